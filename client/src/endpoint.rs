@@ -1,11 +1,11 @@
 //! Calls and connections to one instance.
 
-mod batched_writes;
 pub(crate) mod connection_set;
 pub(crate) mod http2;
 pub(crate) mod open_connections;
 pub(crate) mod subchannel;
 pub(crate) mod tls;
+mod yielding_stream;
 
 use std::sync::Arc;
 use std::time::Instant;

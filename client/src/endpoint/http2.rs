@@ -19,15 +19,15 @@ use tokio_util::io::InspectReader;
 use tonic::body::Body;
 use trimtab_tls::connect::ClientStream;
 
-use crate::endpoint::batched_writes::BatchedWrites;
 use crate::endpoint::subchannel::with_causes;
+use crate::endpoint::yielding_stream::YieldingStream;
 use crate::registry::failed_attempt::needs_tls;
 
 /// A request that was sent. Dropping it before the response arrives cancels it.
 pub(crate) type PendingResponse =
     Pin<Box<dyn Future<Output = Result<Response<Incoming>, TrySendError<Request<Body>>>> + Send>>;
 
-type Io = TokioIo<InspectReader<BatchedWrites, Box<dyn FnMut(&[u8]) + Send>>>;
+type Io = TokioIo<InspectReader<YieldingStream<ClientStream>, Box<dyn FnMut(&[u8]) + Send>>>;
 
 /// An open connection.
 pub(crate) struct Http2 {
@@ -62,7 +62,7 @@ pub(crate) async fn open(
             greet.take().map(|greet| greet.send(()));
         }
     };
-    let stream = BatchedWrites::new(stream);
+    let stream = YieldingStream::new(stream);
     let stream: Io = TokioIo::new(InspectReader::new(stream, Box::new(on_read)));
     let spawner = Spawner::default();
     let mut builder = Builder::new(spawner.clone());
