@@ -3,7 +3,7 @@
 //! There is one file for each service and registry cluster. Processes may share the directory: a file is written under
 //! a temporary name and renamed, so readers see either the old view or the new one.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -115,13 +115,20 @@ impl Cache {
         }
     }
 
+    /// The files with views of a service, from all registries.
+    fn files(&self, service: &str) -> impl Iterator<Item = DirEntry> {
+        let prefix = format!("{service}@");
+        let files = fs::read_dir(&self.directory).into_iter().flatten();
+        files.flatten().filter(move |file| {
+            let name = file.file_name().to_string_lossy().into_owned();
+            name.starts_with(&prefix) && name.ends_with(".view")
+        })
+    }
+
     /// Returns the newest view of a service from this registry, and its age.
     fn read(&self, service: &str) -> Option<(ViewState, Duration)> {
-        let prefix = format!("{service}@");
-        let files = fs::read_dir(&self.directory).ok()?.flatten();
-        let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(&prefix));
         let mut newest: Option<(ViewState, SystemTime)> = None;
-        for file in files.filter(|file| file.path().extension().is_some_and(|it| it == "view")) {
+        for file in self.files(service) {
             let written = file.metadata().and_then(|metadata| metadata.modified());
             let written = written.unwrap_or(SystemTime::UNIX_EPOCH);
             if newest.as_ref().is_some_and(|(_, newest)| *newest > written) {
@@ -181,13 +188,29 @@ impl Cache {
                     update: view.encode(),
                 };
                 fs::create_dir_all(&self.directory)?;
-                replace(&file(*cluster), &cached.encode_to_vec())
+                let path = file(*cluster);
+                let is_first = !path.exists();
+                replace(&path, &cached.encode_to_vec())?;
+                if is_first {
+                    self.remove_replaced(service, &path);
+                }
+                Ok(())
             }
             ViewState::Absent { cluster, .. } => match fs::remove_file(file(*cluster)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             },
             ViewState::Present { .. } | ViewState::Unknown => Ok(()),
+        }
+    }
+
+    /// Removes the views of clusters that had these endpoints before the cluster of `current`.
+    fn remove_replaced(&self, service: &str, current: &Path) {
+        for path in self.files(service).map(|file| file.path()) {
+            if path != current && self.read_file(&path, service).is_ok() {
+                // Another process may have removed it.
+                let _ = fs::remove_file(path);
+            }
         }
     }
 }

@@ -164,6 +164,23 @@ async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     until("its ack", || registry.state.acks("catalog") == [3]).await;
 }
 
+/// Otherwise a process would start with it after the new cluster has removed the service.
+#[tokio::test]
+async fn cached_view_of_a_replaced_cluster_is_removed() {
+    let dir = TempDir::new().unwrap();
+    let v1 = Instance::start_group("v1", 1);
+    let mut registry = earlier_life(dir.path(), &v1).await;
+    let old = files(dir.path()).pop().unwrap();
+    registry.state.cluster.store(8, Ordering::SeqCst);
+    registry.restart();
+    let client = caching(dir.path(), &registry);
+    let _balancer = client.service("catalog").await.unwrap();
+    until("only the view of the new cluster", || {
+        !old.exists() && is_kept(dir.path())
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn damaged_cache_file_fails_no_start() {
     let dir = TempDir::new().unwrap();
@@ -208,7 +225,13 @@ async fn cache_of_another_registry_is_neither_used_nor_removed() {
         matches!(nothing, Err(Error::Deadline { .. })),
         "{nothing:?}"
     );
-    assert!(is_kept(dir.path()));
+    let kept = files(dir.path()).pop().unwrap();
+    elsewhere.state.cluster.store(8, Ordering::SeqCst);
+    elsewhere.state.publish(plain(3, &v1));
+    elsewhere.restart();
+    let _balancer = client.service("catalog").await.unwrap();
+    until("the views of both", || files(dir.path()).len() == 2).await;
+    assert!(kept.exists());
 }
 
 #[tokio::test]
