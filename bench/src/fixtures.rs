@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 /// Number of instances in each service. Some workloads use a different number.
 pub(crate) const PER_SERVICE: usize = 100;
 const ZONES: [&str; 3] = ["eu-west-1a", "eu-west-1b", "eu-west-1c"];
-/// The metadata of each instance. A view of 100 instances has about 25 KB.
+/// The metadata of each instance.
 const METADATA: [(&str, &str); 5] = [
     ("build", "6f1c2d9e8b7a4f3e5d6c7b8a9f0e1d2c3b4a5968"),
     ("protocol", "grpc"),

@@ -20,6 +20,7 @@ pub fn head(view: &View) -> u64 {
         groups: view.groups.clone(),
         instances: Vec::new(),
         address_reuse_revision: view.address_reuse_revision,
+        shared_metadata: Vec::new(),
     };
     checksum(&head.encode_to_vec())
 }
@@ -29,7 +30,7 @@ pub fn instance(instance: &Instance) -> u64 {
     checksum(&instance.encode_to_vec())
 }
 
-/// Digest of a complete view.
+/// Digest of a complete view, as [`crate::view::decode`] returns it.
 pub fn view(view: &View) -> u64 {
     let instances = view.instances.iter();
     instances.fold(head(view), |sum, it| sum.wrapping_add(instance(it)))

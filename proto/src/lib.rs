@@ -5,6 +5,7 @@
 pub mod digest;
 pub mod duration;
 pub mod latency;
+pub mod view;
 
 /// The public API, for callers, instances and operators.
 pub mod v1 {

@@ -7,8 +7,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use trimtab_proto::v1::WatchResponse;
 use trimtab_proto::v1::watch_response::Kind;
-use trimtab_proto::v1::{ViewUpdate, WatchResponse};
 use trimtab_registry::command::{
     Change, Command, ExpireLeases, Register, ServiceShift, SetStatus, Shift, Target, Teardown,
 };
@@ -214,15 +214,8 @@ fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
     let now = Duration::ZERO;
     let mut caller = Caller::new("caller", "", &[SERVICE], 1).expect("valid names");
     caller.open(now);
-    let bytes = encode_view(view).bytes;
-    let update = ViewUpdate {
-        service: SERVICE.to_owned(),
-        revision: view.revision.0,
-        checksum: trimtab_proto::checksum(&bytes),
-        view: bytes,
-    };
     let said = WatchResponse {
-        kind: Some(Kind::View(update)),
+        kind: Some(Kind::View(encode_view(view).update)),
         ..WatchResponse::default()
     };
     caller

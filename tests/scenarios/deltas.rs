@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
-use trimtab_proto::v1::{Hello, Subscribe, ViewUpdate, WatchRequest};
+use trimtab_proto::v1::{Hello, Subscribe, WatchRequest};
 use trimtab_registry::command::{Change, Command, Deregister, Register, SetStatus};
 use trimtab_registry::command::{ServiceShift, Shift, Target};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
@@ -211,16 +211,8 @@ impl Stage {
             }
         }
         let view = self.registry.view(&service());
-        let whole = view.map(|view| {
-            let encoded = encode_view(&view);
-            let update = ViewUpdate {
-                service: "catalog".to_owned(),
-                revision: view.revision.0,
-                checksum: encoded.checksum,
-                view: encoded.bytes,
-            };
-            ReceivedView::decode(&update).expect("a valid view")
-        });
+        let whole = view
+            .map(|view| ReceivedView::decode(&encode_view(&view).update).expect("a valid view"));
         assert_eq!(self.held, whole);
     }
 }

@@ -49,8 +49,11 @@ fn largest_view_is_below_the_documented_receive_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn view_above_4_mib_reaches_stock_client_with_the_documented_limit() {
     let cluster = Cluster::start(1).await;
-    let metadata = (0..8).map(|key| (key.to_string(), "x".repeat(500)));
-    let metadata: BTreeMap<String, String> = metadata.collect();
+    // Equal values would be sent only once.
+    let metadata = |batch: u32, number: u32| -> BTreeMap<String, String> {
+        let pairs = (0..8).map(|key| (key.to_string(), format!("{batch}{number:0499}")));
+        pairs.collect()
+    };
     for batch in 0..3 {
         let instances = (0..400).map(|number| RegisterRequest {
             service: "catalog".to_owned(),
@@ -58,7 +61,7 @@ async fn view_above_4_mib_reaches_stock_client_with_the_documented_limit() {
                 id: format!("i{batch}-{number}"),
                 group: "v1".to_owned(),
                 address: format!("127.0.0.1:{}", number + 1),
-                metadata: metadata.clone(),
+                metadata: metadata(batch, number),
                 ..Instance::default()
             }),
             // Longer than the test, because nothing sends keepalives.

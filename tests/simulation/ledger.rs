@@ -7,9 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use prost::Message as _;
 use raft::eraftpb::{Entry, EntryType};
-use trimtab_proto::v1::View;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{LeaseKey, Ttl};
@@ -145,11 +143,11 @@ struct Shown {
 
 impl Shown {
     fn new(view: ServiceView) -> Self {
-        let encoded = encode_view(&view);
-        let read = View::decode(encoded.bytes).expect("a view");
+        let update = encode_view(&view).update;
+        let read = trimtab_proto::view::decode(&update).expect("a view");
         Self {
             view,
-            checksum: encoded.checksum,
+            checksum: update.checksum,
             digest: trimtab_proto::digest::view(&read),
         }
     }

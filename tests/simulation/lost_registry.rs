@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_proto::v1::watch_response::Kind;
-use trimtab_proto::v1::{ViewUpdate, WatchResponse, Welcome};
+use trimtab_proto::v1::{WatchResponse, Welcome};
 use trimtab_registry::command::{Command, KnownRoute};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
@@ -78,15 +78,8 @@ impl Former {
             cluster_id: CLUSTER,
             ..Welcome::default()
         });
-        let views = self.views.values().map(|view| {
-            let encoded = encode_view(view);
-            Kind::View(ViewUpdate {
-                service: view.service.to_string(),
-                revision: view.revision.0,
-                checksum: encoded.checksum,
-                view: encoded.bytes,
-            })
-        });
+        let views = self.views.values();
+        let views = views.map(|view| Kind::View(encode_view(view).update));
         let said = std::iter::once(welcome).chain(views);
         said.map(|kind| WatchResponse {
             kind: Some(kind),

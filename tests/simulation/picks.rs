@@ -303,7 +303,9 @@ impl World {
             return;
         };
         if let Some(before) = before {
-            let bytes = trimtab_server::watch::encode::encode_view(before).bytes;
+            let bytes = trimtab_server::watch::encode::encode_view(before)
+                .update
+                .view;
             view.route = View::decode(bytes).ok().and_then(|before| before.route);
             update.view = view.encode_to_vec().into();
             update.checksum = trimtab_proto::checksum(&update.view);

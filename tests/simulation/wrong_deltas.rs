@@ -1,9 +1,8 @@
 //! Deltas that do not fit the view of a caller, as if the replica had made an error.
 
-use prost::Message;
 use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1::watch_response::Kind as Said;
-use trimtab_proto::v1::{View, ViewDelta, ViewUpdate, WatchResponse};
+use trimtab_proto::v1::{ViewDelta, ViewUpdate, WatchResponse};
 
 use crate::planted::Planted;
 use crate::world::World;
@@ -41,7 +40,7 @@ impl World {
 
 /// Applies a delta to a view without a check that it fits.
 fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
-    let mut view = View::decode(view.encode().view).expect("a view");
+    let mut view = trimtab_proto::view::decode(&view.encode()).expect("a view");
     view.revision = delta.revision;
     let route = view.route.get_or_insert_default();
     if !delta.weights.is_empty() {
@@ -64,11 +63,5 @@ fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
     }
     view.instances.extend(delta.instances.iter().cloned());
     view.instances.sort_by(|a, b| a.id.cmp(&b.id));
-    let bytes = view.encode_to_vec();
-    ViewUpdate {
-        service: view.service,
-        revision: view.revision,
-        checksum: trimtab_proto::checksum(&bytes),
-        view: bytes.into(),
-    }
+    trimtab_proto::view::encode(view)
 }

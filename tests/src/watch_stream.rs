@@ -1,6 +1,5 @@
 //! A watch stream of a caller. The test sends its messages.
 
-use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
@@ -167,7 +166,7 @@ impl Watch {
         self.subscribe(service, None).await;
         loop {
             if let Answer::View(update) = self.next().await {
-                let view = View::decode(update.view.clone()).expect("a view");
+                let view = trimtab_proto::view::decode(&update).expect("a view");
                 if view.instances.len() == instances {
                     return update;
                 }
@@ -182,8 +181,7 @@ impl Watch {
     pub async fn next_view(&mut self) -> (ViewUpdate, View) {
         match self.next().await {
             Answer::View(update) => {
-                assert_eq!(update.checksum, trimtab_proto::checksum(&update.view));
-                let view = View::decode(update.view.clone()).expect("a view");
+                let view = trimtab_proto::view::decode(&update).expect("a view");
                 (update, view)
             }
             other => panic!("expected a view, got {other:?}"),

@@ -66,13 +66,7 @@ impl World {
     pub(crate) fn update(&self, name: &ServiceName) -> Result<ViewUpdate, Failure> {
         let view = self.registry.view(name);
         let view = view.ok_or_else(|| Failure(format!("{name} has no view")))?;
-        let encoded = encode_view(&view);
-        Ok(ViewUpdate {
-            service: name.to_string(),
-            revision: view.revision.0,
-            checksum: encoded.checksum,
-            view: encoded.bytes,
-        })
+        Ok(encode_view(&view).update)
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use trimtab_proto::v1 as wire;
@@ -368,14 +367,11 @@ impl AdminClient {
                 async move { discovery(channel).resolve(request).await }
             })
             .await?;
-        let malformed = || Error::Malformed(format!("view of {service}"));
         let Some(wire::resolve_response::Result::View(update)) = answer.result else {
-            return Err(malformed());
+            return Err(Error::Malformed(format!("view of {service}")));
         };
-        if trimtab_proto::checksum(&update.view) != update.checksum {
-            return Err(malformed());
-        }
-        let view = wire::View::decode(update.view).map_err(|_| malformed())?;
+        let view = trimtab_proto::view::decode(&update)
+            .map_err(|error| Error::Malformed(error.to_string()))?;
         Ok(convert::service_view(view, answer.possibly_stale))
     }
 

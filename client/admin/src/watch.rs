@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use prost::Message;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
@@ -184,11 +183,8 @@ impl ServiceWatch {
                 Ok(None)
             }
             Some(Answer::View(update)) if update.revision > self.known.revision => {
-                let malformed = || Error::Malformed(format!("view of {}", self.service));
-                if trimtab_proto::checksum(&update.view) != update.checksum {
-                    return Err(malformed());
-                }
-                let view = wire::View::decode(update.view).map_err(|_| malformed())?;
+                let view = trimtab_proto::view::decode(&update)
+                    .map_err(|error| Error::Malformed(error.to_string()))?;
                 self.known = Known {
                     revision: update.revision,
                     checksum: update.checksum,

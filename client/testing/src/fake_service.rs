@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use prost::Message;
 use trimtab_proto::v1 as wire;
 
 use trimtab_admin::service_status::InstanceStatus;
@@ -202,13 +201,7 @@ impl FakeService {
                 .collect(),
             ..wire::View::default()
         };
-        let bytes = view.encode_to_vec();
-        wire::ViewUpdate {
-            service: self.name.clone(),
-            revision: self.revision,
-            checksum: trimtab_proto::checksum(&bytes),
-            view: bytes.into(),
-        }
+        trimtab_proto::view::encode(view)
     }
 
     fn state(&self, group: &str) -> wire::GroupState {

@@ -158,6 +158,17 @@ pub struct View {
     pub instances: ::prost::alloc::vec::Vec<Instance>,
     #[prost(uint64, tag = "7")]
     pub address_reuse_revision: u64,
+    #[prost(message, repeated, tag = "8")]
+    pub shared_metadata: ::prost::alloc::vec::Vec<SharedMetadata>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedMetadata {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    #[prost(uint32, repeated, tag = "3")]
+    pub instance_indexes: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ViewUpdate {

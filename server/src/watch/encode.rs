@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message;
 use trimtab_proto::v1;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::view::ServiceView;
@@ -16,32 +15,21 @@ use crate::watch::delta::{Extent, Step};
 pub struct Encoded {
     /// The response to a lookup, in a gRPC frame. Watch streams send the same bytes.
     pub frame: Bytes,
-    /// The encoded view, which ends the frame.
-    pub bytes: Bytes,
-    /// The checksum of `bytes`.
-    pub checksum: u64,
+    /// The view in `frame`. Both use the same memory.
+    pub update: v1::ViewUpdate,
 }
 
 pub fn encode_view(view: &ServiceView) -> Encoded {
     let mut message = head(view);
     message.instances = view.instances.iter().map(|it| instance(it)).collect();
-    let bytes = Bytes::from(message.encode_to_vec());
-    let (length, checksum) = (bytes.len(), trimtab_proto::checksum(&bytes));
-    let update = v1::ViewUpdate {
-        service: message.service,
-        revision: message.revision,
-        checksum,
-        view: bytes,
-    };
+    let mut update = trimtab_proto::view::encode(message);
     let frame = convert::frame(&v1::ResolveResponse {
-        result: Some(v1::resolve_response::Result::View(update)),
+        result: Some(v1::resolve_response::Result::View(update.clone())),
         possibly_stale: false,
     });
-    Encoded {
-        bytes: frame.slice(frame.len() - length..),
-        frame,
-        checksum,
-    }
+    // The view is the last field of the frame.
+    update.view = frame.slice(frame.len() - update.view.len()..);
+    Encoded { frame, update }
 }
 
 /// The changes of a step, as a message for watch streams.
@@ -134,12 +122,14 @@ fn head(view: &ServiceView) -> v1::View {
             .collect(),
         instances: Vec::new(),
         address_reuse_revision: view.address_reuse.0,
+        shared_metadata: Vec::new(),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message;
     use std::sync::Arc;
     use trimtab_registry::group::GroupState;
     use trimtab_registry::name::{GroupName, ServiceName};
@@ -177,10 +167,7 @@ mod tests {
         };
         assert_eq!(convert::frame(&read), encoded.frame);
         assert_eq!(update.checksum, trimtab_proto::checksum(&update.view));
-        assert_eq!(
-            (&update.view, update.checksum),
-            (&encoded.bytes, encoded.checksum)
-        );
+        assert_eq!(update, &encoded.update);
         let watched = v1::WatchResponse::decode(message).expect("an answer");
         assert_eq!(
             watched.kind,
@@ -191,7 +178,7 @@ mod tests {
     #[test]
     fn view_without_instances_is_encoded() {
         let view = sample();
-        let read = v1::View::decode(encode_view(&view).bytes).expect("a view");
+        let read = trimtab_proto::view::decode(&encode_view(&view).update).expect("a view");
         assert_eq!(trimtab_proto::digest::view(&read), head_digest(&view));
     }
 }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
-use prost::Message;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::transport::Server;
@@ -83,7 +82,7 @@ fn view(instances: usize) -> Bytes {
         service: service.clone(),
         ..View::default()
     };
-    view.encode_to_vec().into()
+    trimtab_proto::view::encode(view).view
 }
 
 impl Null {

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use prost::Message;
 use trimtab_client_core::balance::endpoint::{Connection, Endpoint};
 use trimtab_client_core::balance::endpoint_set::EndpointSet;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
@@ -39,7 +38,7 @@ struct FakeConnection {
 impl Endpoints {
     /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and 1 % of the calls.
     pub(crate) fn canary(count: usize, balancing: Balancing) -> Result<Self, Error> {
-        let view = ReceivedView::decode(&update(&canary(count, balancing)))?;
+        let view = ReceivedView::decode(&trimtab_proto::view::encode(canary(count, balancing)))?;
         let caller = CallerInfo {
             id: "bench".into(),
             secret: 0,
@@ -157,15 +156,5 @@ fn canary(count: usize, balancing: Balancing) -> wire::View {
         }),
         instances: instances.collect(),
         ..wire::View::default()
-    }
-}
-
-fn update(view: &wire::View) -> wire::ViewUpdate {
-    let bytes = view.encode_to_vec();
-    wire::ViewUpdate {
-        service: view.service.clone(),
-        revision: view.revision,
-        checksum: trimtab_proto::checksum(&bytes),
-        view: bytes.into(),
     }
 }

@@ -6,8 +6,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use prost::Message;
 use trimtab_proto::{digest, v1 as wire};
 
 use crate::error::Error;
@@ -32,19 +30,8 @@ impl ReceivedView {
     /// # Errors
     /// [`Error::Malformed`]: the checksum is wrong, or the bytes are not a view of that service and revision.
     pub fn decode(update: &wire::ViewUpdate) -> Result<Self, Error> {
-        let malformed =
-            |what: &str| Error::Malformed(format!("view of {}: {what}", update.service));
-        if trimtab_proto::checksum(&update.view) != update.checksum {
-            return Err(malformed("its checksum is wrong"));
-        }
-        let mut head = wire::View::decode(update.view.clone())
-            .map_err(|error| malformed(&format!("it cannot be decoded: {error}")))?;
-        if head.service != update.service || head.revision != update.revision {
-            return Err(malformed(&format!(
-                "it has revision {} of {}, and was sent as revision {}",
-                head.revision, head.service, update.revision
-            )));
-        }
+        let mut head = trimtab_proto::view::decode(update)
+            .map_err(|error| Error::Malformed(error.to_string()))?;
         let digest = digest::view(&head);
         let instances = std::mem::take(&mut head.instances).into_iter();
         let instances = instances.map(|mut instance| {
@@ -102,13 +89,7 @@ impl ReceivedView {
             whole.instances.extend(instances);
         }
         whole.instances.sort_by(|a, b| a.id.cmp(&b.id));
-        let view = Bytes::from(whole.encode_to_vec());
-        wire::ViewUpdate {
-            service: whole.service,
-            revision: whole.revision,
-            checksum: trimtab_proto::checksum(&view),
-            view,
-        }
+        trimtab_proto::view::encode(whole)
     }
 
     /// The view.
@@ -205,6 +186,7 @@ fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, 
 mod tests {
     use super::*;
     use crate::view::InstanceStatus;
+    use prost::Message;
     use rand::rngs::StdRng;
     use rand::{RngExt, SeedableRng};
     use wire::InstanceStatus as Status;
@@ -258,13 +240,7 @@ mod tests {
     }
 
     fn update(view: &wire::View) -> wire::ViewUpdate {
-        let bytes = Bytes::from(view.encode_to_vec());
-        wire::ViewUpdate {
-            service: view.service.clone(),
-            revision: view.revision,
-            checksum: trimtab_proto::checksum(&bytes),
-            view: bytes,
-        }
+        trimtab_proto::view::encode(view.clone())
     }
 
     fn received(view: &wire::View) -> ReceivedView {

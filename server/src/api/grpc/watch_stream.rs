@@ -372,7 +372,7 @@ impl WatchedService {
 fn has_view(present: &PublishedView, known_view: &Subscribe) -> bool {
     present.view.revision.0 == known_view.known_revision
         && match known_view.known_digest {
-            0 => present.encoded().checksum == known_view.known_checksum,
+            0 => present.encoded().update.checksum == known_view.known_checksum,
             digest => present.digest() == digest,
         }
 }
