@@ -1,6 +1,6 @@
 //! Registration, status reports and deregistration of instances.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl Registry {
         others: &[BatchInstance],
     ) -> Result<Done, Rejection> {
         let forget = self.check_registration(asked, others)?;
-        // The instances of this command that take each address from earlier registrations.
+        // The number of instances of this command that take each address from earlier registrations.
         let mut taken = self.shared_addresses(asked, others)?;
         let (service, addresses) = self.service_or_new(&asked.service);
         let attributes = service.share(
@@ -62,15 +62,12 @@ impl Registry {
         }
         service.revision = at.revision();
         // All instances of the command have one process, so they take an address from the same instances. Without a
-        // process id, only equal ids have one process. So two instances with different ids are enough at each address.
+        // process id, only equal ids have one process. So two instances are enough at each address.
         let takes = |instance: &&Arc<Instance>| {
             let taken = taken.get_mut(instance.address());
-            taken.is_some_and(|ids| {
-                let is_enough = ids.len() == 2 || ids.contains(instance.id());
-                if !is_enough {
-                    ids.push(instance.id().clone());
-                }
-                !is_enough
+            taken.is_some_and(|count| {
+                *count += 1;
+                *count <= 2
             })
         };
         let losing = instances.iter().filter(takes);
@@ -203,6 +200,10 @@ impl Registry {
         if all.any(|status| status == DeclaredStatus::Draining) {
             return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
         }
+        let mut ids = BTreeSet::from([&spec.id]);
+        if let Some(repeated) = others.iter().find(|it| !ids.insert(&it.id)) {
+            return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
+        }
         let Some(service) = self.service(&asked.service) else {
             return self.check_room_for_service().map(|()| None);
         };
@@ -233,18 +234,17 @@ impl Registry {
         }
     }
 
-    /// The addresses of a registration at which instances are registered already, without ids. Checks the number of
+    /// The addresses of a registration at which instances are registered already, each with 0. Checks the number of
     /// instances of the service at each address: all of them lose it to the next process that registers there.
     fn shared_addresses(
         &self,
         asked: &Register,
         others: &[BatchInstance],
-    ) -> Result<BTreeMap<Address, Vec<InstanceId>>, Rejection> {
+    ) -> Result<BTreeMap<Address, usize>, Rejection> {
         let first = (&asked.instance.address, &asked.instance.id);
         let others = others.iter().map(|it| (&it.address, &it.id));
         let mut new: Vec<(&Address, &InstanceId)> = iter::once(first).chain(others).collect();
         new.sort_unstable();
-        new.dedup();
         let mut shared = BTreeMap::new();
         for new in new.chunk_by(|(one, _), (other, _)| one == other) {
             let (address, _) = new[0];
@@ -256,7 +256,7 @@ impl Registry {
                         && new.binary_search(&(address, instance.id())).is_err()
                 };
                 count += registered.filter(is_other).count();
-                shared.insert(address.clone(), Vec::new());
+                shared.insert(address.clone(), 0);
             }
             if count > INSTANCES_PER_ADDRESS_MAX {
                 return Err(Rejection::Full {

@@ -96,11 +96,14 @@ impl LeaseTable {
         None
     }
 
+    /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could leave them all.
     fn remove_outdated_checks(&mut self) {
-        let leases = &self.leases;
-        self.checks
-            .retain(|Reverse(check)| is_current(leases, check));
-        self.checks.shrink_to(2 * self.checks.len());
+        let leases = self.leases.iter();
+        let checks = leases.filter_map(|(key, lease)| match lease.next_check {
+            NextCheck::At(check) => Some(Reverse((check, key.clone()))),
+            NextCheck::Due => None,
+        });
+        self.checks = checks.collect();
     }
 
     #[cfg(test)]
@@ -122,4 +125,38 @@ impl LeaseTable {
 fn is_current(leases: &HashMap<LeaseKey, Lease>, (check, key): &(LeaseTime, LeaseKey)) -> bool {
     let lease = leases.get(key);
     lease.is_some_and(|it| it.next_check == NextCheck::At(*check))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use trimtab_registry::name::{InstanceId, ServiceName, Zone};
+    use trimtab_registry::revision::Revision;
+
+    use super::*;
+    use crate::lease::state::{Granted, LeaderTerm};
+
+    /// Otherwise each new check would visit all of them.
+    #[test]
+    fn equal_checks_of_a_lease_do_not_accumulate() {
+        let key = LeaseKey {
+            service: ServiceName::parse("cart").expect("valid"),
+            instance: InstanceId::parse("a").expect("valid"),
+            lease: Revision(1),
+        };
+        let granted = Granted {
+            ttl: Duration::from_secs(3),
+            zone: Zone::parse("").expect("valid"),
+            leaving: false,
+            suspect_since: None,
+        };
+        let (mut table, now) = (LeaseTable::default(), LeaseTime::default());
+        table.insert(&key, Lease::new(now, LeaderTerm::default(), granted), now);
+        for _ in 0..3 * OUTDATED_MAX {
+            table.check_at(&key, now);
+        }
+        assert!(table.checks.len() <= OUTDATED_MAX + 2);
+        assert_eq!(table.take_check(now), Some(key));
+    }
 }

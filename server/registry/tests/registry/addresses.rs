@@ -232,12 +232,13 @@ fn service_has_a_limited_number_of_instances_at_one_address() {
     world.ask(&register_alike("t", &specs[1..])).unwrap();
 }
 
+/// Each occurrence would get the same lease, and free the metadata of the same earlier instance.
 #[test]
-fn instance_that_is_twice_in_a_registration_hides_no_other_one() {
+fn registration_that_has_an_id_twice_is_refused() {
     let mut world = World::default();
-    let old = register_there(&mut world, "old", "a", 0);
-    world.ask(&suspect(vec![old])).unwrap();
-    let specs = ["a", "a", "b"].map(|id| at_one_address(id, 0));
-    world.ask(&register_alike("new", &specs)).unwrap();
-    assert_eq!(world.status("old", "a"), None);
+    for ids in [["a", "a", "b"], ["a", "b", "b"]] {
+        let specs = ids.map(|id| at_one_address(id, 0));
+        let refused = world.refused(&register_alike("s", &specs));
+        assert!(refused.to_string().contains("only once"), "{refused}");
+    }
 }
