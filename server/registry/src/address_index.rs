@@ -131,18 +131,18 @@ impl Registry {
                 let is_leaving = service.is_none_or(|service| service.is_leaving(instance));
                 instance.suspect_since().is_none() && !is_leaving
             };
-            let called = || {
-                let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
-                registered.filter(|(name, it)| is_called(name, it))
-            };
+            let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
+            let called: Vec<_> = registered
+                .filter(|(name, it)| is_called(name, it))
+                .collect();
+            let own: Vec<_> = called.iter().filter(|(name, _)| *name == service).collect();
             // A service may register the address of another one, but callers of the other one need not care.
-            let concerns = |other: &(&ServiceName, &Arc<Instance>)| {
-                let mut own = called().filter(|(name, _)| *name == service);
-                other.0 == service || own.any(|own| takes_address(*other, own))
+            let concerns = |other: &&(&ServiceName, &Arc<Instance>)| {
+                other.0 == service || own.iter().any(|own| takes_address(**other, **own))
             };
-            let instances: Vec<(ServiceName, Arc<Instance>)> = called()
+            let instances: Vec<(ServiceName, Arc<Instance>)> = (called.iter())
                 .filter(concerns)
-                .map(|(name, it)| (name.clone(), Arc::clone(it)))
+                .map(|&(name, it)| (name.clone(), Arc::clone(it)))
                 .collect();
             let (_, first) = instances.first()?;
             let is_shared = instances.iter().any(|(_, it)| !it.has_process_of(first));

@@ -262,16 +262,20 @@ impl ExpiryStats {
         now: LeaseTime,
         settings: &LeaseSettings,
     ) -> Vec<MassExpiry> {
+        let mut by_scope: BTreeMap<Scope, Vec<(&FailureDomain, usize)>> = BTreeMap::new();
+        for (domain, due) in &self.due {
+            let Some(domain) = domain else { continue };
+            for scope in domain.scopes() {
+                by_scope.entry(scope).or_default().push((domain, due.len()));
+            }
+        }
         let mut reported: BTreeSet<&FailureDomain> = BTreeSet::new();
         let mut mass_expiries = Vec::new();
         for (scope, protection) in &self.protections {
             let end = protection.since.after(settings.mass_expiry_hold);
             let calm = protection.calm.map(|calm| calm.after(self.longest_ttl));
             let ends_in = calm.map_or(end, |calm| calm.min(end)).since(now);
-            let delayed: Vec<(&FailureDomain, usize)> = (self.due.iter())
-                .filter_map(|(domain, due)| Some((domain.as_ref()?, due.len())))
-                .filter(|(domain, _)| domain.scopes().any(|of| of == *scope))
-                .collect();
+            let delayed = by_scope.remove(scope).unwrap_or_default();
             let is_new = delayed.iter().any(|(domain, _)| !reported.contains(domain));
             if ends_in.is_zero() || !is_new {
                 continue;

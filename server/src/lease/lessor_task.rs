@@ -1,9 +1,11 @@
 //! Runs the lessor in real time, and proposes the expiries that it decides.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
@@ -31,6 +33,8 @@ const LOGGED_MAX: usize = 8;
 pub struct LessorTask {
     lessor: Mutex<Lessor>,
     pauses: Mutex<PauseDetector>,
+    /// The result of the last check. Requests of clients read it, so they do not hold the lock that Raft needs.
+    mass_expiries: ArcSwap<Vec<MassExpiry>>,
 }
 
 impl LessorTask {
@@ -38,12 +42,17 @@ impl LessorTask {
     pub fn new(settings: LeaseSettings) -> Self {
         Self {
             lessor: Mutex::new(Lessor::new(settings)),
-            pauses: Mutex::default(),
+            ..Self::default()
         }
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Lessor> {
         self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The active mass-expiry protections at the last check, the largest first.
+    pub fn mass_expiries(&self) -> Arc<Vec<MassExpiry>> {
+        self.mass_expiries.load_full()
     }
 
     /// Whether a pause of this process has just ended.
@@ -99,10 +108,12 @@ impl LessorTask {
             self.was_paused();
             let elapsed = last.elapsed();
             last = Instant::now();
-            let (proposed, mass_expiries) = {
+            let (proposed, mut mass_expiries) = {
                 let mut lessor = self.lock();
                 (lessor.propose(elapsed), lessor.mass_expiries())
             };
+            mass_expiries.sort_by_key(|it| Reverse(it.delayed));
+            self.mass_expiries.store(Arc::new(mass_expiries.clone()));
             log_protections(&mut protections, mass_expiries);
             let Some(mut command) = proposed else {
                 continue;

@@ -1,7 +1,5 @@
 //! Reports active mass-expiry protection to operators.
 
-use std::cmp::Reverse;
-
 use trimtab_proto::v1::{MassExpiry, ReplicaStatus};
 use trimtab_registry::name::{ServiceName, Zone};
 
@@ -17,19 +15,17 @@ const IN_WORDS_MAX: usize = 10;
 
 /// Removals that this replica delays, largest first.
 pub(super) fn own(context: &Context) -> Vec<MassExpiry> {
-    let mut mass_expiries = context.lessor.lock().mass_expiries();
-    mass_expiries.sort_by_key(|mass_expiry| Reverse(mass_expiry.delayed));
-    mass_expiries.truncate(TOLD_MAX);
-    mass_expiries.iter().map(message).collect()
+    let mass_expiries = context.lessor.mass_expiries();
+    mass_expiries.iter().take(TOLD_MAX).map(message).collect()
 }
 
 /// Removals that this replica delays in these services.
 pub(super) fn own_of(context: &Context, services: &[ServiceName]) -> Vec<MassExpiry> {
-    let mass_expiries = context.lessor.lock().mass_expiries();
+    let mass_expiries = context.lessor.mass_expiries();
     let asked = mass_expiries
         .iter()
         .filter(|mass_expiry| services.contains(&mass_expiry.service));
-    asked.map(message).collect()
+    asked.take(TOLD_MAX).map(message).collect()
 }
 
 /// Converts the state of mass-expiry protection.
