@@ -314,6 +314,10 @@ async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
         why.is_some(),
         "an instance with another address must be refused"
     );
+    let mut larger = paused.clone();
+    larger.instance.as_mut().expect("an instance").capacity = 10_000;
+    let why = refusal(&cluster, larger).await;
+    assert!(why.is_some(), "another capacity must be refused");
     assert_eq!(refusal(&cluster, paused).await, None);
 }
 

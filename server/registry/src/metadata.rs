@@ -17,7 +17,7 @@ pub const METADATA_BYTES_MAX: usize = 4_096;
 
 /// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take several times the
 /// memory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Metadata(Vec<(String, String)>);
 
 impl Metadata {

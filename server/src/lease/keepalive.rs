@@ -17,11 +17,11 @@ use crate::lease::lessor_task::LessorTask;
 use crate::raft::handle::Handle;
 
 use self::draining::{Draining, GroupKey};
-use self::expired_instances::{ExpiredInstances, InstanceKey};
+use self::expired_instances::{ExpiredInstances, Registered};
 use self::takeovers::Takeovers;
 
 mod draining;
-mod expired_instances;
+pub mod expired_instances;
 mod takeovers;
 
 /// Id of an open keepalive stream of this replica.
@@ -169,7 +169,7 @@ impl KeepaliveStreams {
 
     /// Whether this instance was removed because its keepalives stopped. Only the latest removals since the start of this
     /// replica are known.
-    pub fn has_expired(&self, instance: &InstanceKey) -> bool {
+    pub fn has_expired(&self, instance: &Registered<'_>) -> bool {
         self.streams().expired.contains(instance)
     }
 

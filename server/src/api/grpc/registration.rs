@@ -16,7 +16,7 @@ use trimtab_proto::v1::{
     RegisterRequest, RegisterResponse, SetStatusRequest, SetStatusResponse,
 };
 use trimtab_registry::command::{Command, Deregister, RegisterBatch};
-use trimtab_registry::instance::{Instance, LeaseKey, Ttl};
+use trimtab_registry::instance::{LeaseKey, Ttl};
 use trimtab_registry::name::{Address, InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
@@ -29,6 +29,7 @@ use super::registration_limit::{Permit, RegistrationLimit};
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::lease::keepalive::expired_instances::Registered;
 use crate::raft::request::COMMANDS_MAX;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay the messages of Raft.
@@ -113,24 +114,11 @@ impl RegistrationService {
         let (name, first) = (&asked.first.service, &asked.first.instance);
         let registry = self.context.handle.registry();
         let service = registry.service(name);
-        let is_same = |it: &Instance, address: &Address| {
-            it.suspect_since().is_some()
-                && it.address() == address
-                && *it.group() == first.group
-                && *it.zone() == first.zone
-                && it.declared_capacity() == first.capacity
-                && *it.metadata() == first.metadata
-                && it.ttl() == asked.first.ttl
-                && it.tls_identity() == first.tls_identity.as_ref()
-        };
-        let is_changed = |(id, address): &(&InstanceId, &Address)| match service
-            .and_then(|service| service.instance(id))
-        {
-            Some(it) => !is_same(it, address),
-            None => {
-                let (id, address) = (InstanceId::clone(id), Address::clone(address));
-                let key = (name.clone(), first.group.clone(), id, address);
-                !self.context.keepalives.has_expired(&key)
+        let is_changed = |&(id, address): &(&InstanceId, &Address)| {
+            let new = Registered::asked(&asked.first, id, address);
+            match service.and_then(|service| service.instance(id)) {
+                Some(old) => old.suspect_since().is_none() || Registered::of(name, old) != new,
+                None => !self.context.keepalives.has_expired(&new),
             }
         };
         let others = asked.others.iter().map(|it| (&it.id, &it.address));

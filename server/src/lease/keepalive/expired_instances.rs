@@ -2,21 +2,68 @@
 //! certificate: their machine may have been paused, or its network cut.
 
 use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::mem;
 
+use trimtab_registry::command::Register;
 use trimtab_registry::event::{Event, InstanceChangeKind};
-use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName};
+use trimtab_registry::instance::{Capacity, Instance, Metadata, Ttl};
+use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 
 /// Minimum number of removed instances that are remembered. The maximum is twice this, plus those of one command.
 const REMEMBERED_MIN: usize = 20_000;
 
 /// What an instance keeps when it registers again.
-pub(super) type InstanceKey = (ServiceName, GroupName, InstanceId, Address);
+#[derive(Debug, Hash, PartialEq)]
+pub struct Registered<'a> {
+    service: &'a ServiceName,
+    id: &'a InstanceId,
+    address: &'a Address,
+    group: &'a GroupName,
+    zone: &'a Zone,
+    capacity: Capacity,
+    metadata: &'a Metadata,
+    ttl: Ttl,
+    tls_identity: Option<&'a TlsIdentity>,
+}
 
+/// Keeps hashes with a secret key, because the metadata of an instance can have 4 KiB.
 #[derive(Debug, Default)]
 pub(super) struct ExpiredInstances {
-    newer: HashSet<InstanceKey>,
-    older: HashSet<InstanceKey>,
+    hasher: RandomState,
+    newer: HashSet<u64>,
+    older: HashSet<u64>,
+}
+
+impl<'a> Registered<'a> {
+    pub fn of(service: &'a ServiceName, instance: &'a Instance) -> Self {
+        Self {
+            service,
+            id: instance.id(),
+            address: instance.address(),
+            group: instance.group(),
+            zone: instance.zone(),
+            capacity: instance.declared_capacity(),
+            metadata: instance.metadata(),
+            ttl: instance.ttl(),
+            tls_identity: instance.tls_identity(),
+        }
+    }
+
+    /// An instance with the attributes of a registration.
+    pub fn asked(asked: &'a Register, id: &'a InstanceId, address: &'a Address) -> Self {
+        Self {
+            service: &asked.service,
+            id,
+            address,
+            group: &asked.instance.group,
+            zone: &asked.instance.zone,
+            capacity: asked.instance.capacity,
+            metadata: &asked.instance.metadata,
+            ttl: asked.ttl,
+            tls_identity: asked.instance.tls_identity.as_ref(),
+        }
+    }
 }
 
 impl ExpiredInstances {
@@ -25,11 +72,9 @@ impl ExpiredInstances {
             if let Event::InstancesChanged(change) = event
                 && change.kind == InstanceChangeKind::Expired
             {
-                self.newer.extend(change.instances.iter().map(|it| {
-                    let service = change.service.clone();
-                    let (group, id, address) = (it.group(), it.id(), it.address());
-                    (service, group.clone(), id.clone(), address.clone())
-                }));
+                let instances = change.instances.iter();
+                let instances = instances.map(|it| Registered::of(&change.service, it));
+                (self.newer).extend(instances.map(|it| self.hasher.hash_one(it)));
             }
         }
         if self.newer.len() >= REMEMBERED_MIN {
@@ -37,7 +82,8 @@ impl ExpiredInstances {
         }
     }
 
-    pub(super) fn contains(&self, instance: &InstanceKey) -> bool {
-        self.newer.contains(instance) || self.older.contains(instance)
+    pub(super) fn contains(&self, instance: &Registered<'_>) -> bool {
+        let hash = self.hasher.hash_one(instance);
+        self.newer.contains(&hash) || self.older.contains(&hash)
     }
 }
