@@ -32,6 +32,7 @@ use crate::api::listener;
 use crate::api::metrics;
 use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
+use crate::auth::access::REQUEST_BYTES_MAX;
 use crate::auth::tls_settings::Dialer;
 use crate::bootstrap::error::BootstrapError;
 use crate::bootstrap::marker_files::MarkerFiles;
@@ -70,8 +71,6 @@ use self::tasks::{
     reserve_for_replicas, save_callers, stop_when_removed, write_callers,
 };
 
-/// Maximum size of a client's request: 10,000 leases with the longest names.
-const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long open requests may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 

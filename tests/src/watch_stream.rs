@@ -51,6 +51,7 @@ impl Watch {
         let hello = Hello {
             watcher_id: watcher.to_owned(),
             name: format!("{watcher}-name"),
+            secret: 1,
             ..Hello::default()
         };
         let mut watch = Watch {

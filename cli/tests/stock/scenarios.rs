@@ -4,6 +4,7 @@ mod conformance;
 mod older;
 mod over_tls;
 mod protos;
+mod proxy_loop;
 mod quiet_call;
 mod refusal;
 mod reports;
@@ -39,6 +40,10 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",
         play: quiet_call::play,
+    },
+    Scenario {
+        name: "request_that_returns_to_envoy_is_refused",
+        play: proxy_loop::play,
     },
     Scenario {
         name: "weights_reach_older_clients",

@@ -79,6 +79,20 @@ pub struct RouteConfiguration {
     pub name: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub virtual_hosts: ::prost::alloc::vec::Vec<VirtualHost>,
+    #[prost(message, repeated, tag = "6")]
+    pub request_headers_to_add: ::prost::alloc::vec::Vec<HeaderValueOption>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderValueOption {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<HeaderValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderValue {
+    #[prost(string, tag = "1")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VirtualHost {
@@ -95,9 +109,18 @@ pub struct Route {
     pub r#match: ::core::option::Option<RouteMatch>,
     #[prost(message, optional, tag = "2")]
     pub route: ::core::option::Option<RouteAction>,
+    #[prost(message, optional, tag = "7")]
+    pub direct_response: ::core::option::Option<DirectResponseAction>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DirectResponseAction {
+    #[prost(uint32, tag = "1")]
+    pub status: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RouteMatch {
+    #[prost(message, repeated, tag = "6")]
+    pub headers: ::prost::alloc::vec::Vec<HeaderMatcher>,
     #[prost(oneof = "route_match::PathSpecifier", tags = "1")]
     pub path_specifier: ::core::option::Option<route_match::PathSpecifier>,
 }
@@ -108,6 +131,13 @@ pub mod route_match {
         #[prost(string, tag = "1")]
         Prefix(::prost::alloc::string::String),
     }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderMatcher {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "13")]
+    pub string_match: ::core::option::Option<StringMatcher>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RouteAction {
@@ -240,6 +270,8 @@ pub struct SubjectAltNameMatcher {
 pub struct StringMatcher {
     #[prost(string, tag = "1")]
     pub exact: ::prost::alloc::string::String,
+    #[prost(string, tag = "7")]
+    pub contains: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EdsClusterConfig {

@@ -8,4 +8,5 @@ pub(crate) mod listener;
 pub(crate) mod memory_limit;
 pub mod metrics;
 mod request_body;
+mod unary_request;
 pub mod xds;

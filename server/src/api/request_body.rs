@@ -16,8 +16,8 @@ use tonic::Status;
 use crate::api::connection::data_frames::frame_memory;
 use crate::auth::client_memory::{ClientMemory, HeldMemory};
 
-/// A request without any message counts as this many bytes: its headers, its stream and its task.
-const WAITING_BYTES: usize = 16 << 10;
+/// A request without a response counts as this many bytes: its headers, its stream and its task.
+pub(super) const WAITING_BYTES: usize = 16 << 10;
 
 /// Time in which the first message of a request must arrive. All clients send it at once, also in streams.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -2,6 +2,12 @@
 
 use trimtab_tls::Role;
 
+/// Maximum size of a message of a client, in bytes: 10,000 leases with the longest names.
+pub const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// Maximum size of a unary request that only reads, in bytes. The largest has 64 names.
+const READ_REQUEST_BYTES_MAX: usize = 64 << 10;
+
 /// What a request does.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Access {
@@ -64,6 +70,17 @@ pub fn needed_access(path: &str) -> Option<Access> {
         ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats") => Access::Report,
         _ => return None,
     })
+}
+
+/// The maximum size of a request with one message, in bytes. `None`: the client sends a stream of messages.
+pub fn unary_bytes_max(path: &str) -> Option<usize> {
+    match (path.rsplit('/').next(), needed_access(path)?) {
+        (Some("Watch" | "Keepalive" | "StreamAggregatedResources" | "StreamLoadStats"), _) => None,
+        // Also without TLS, where the client is not known as a replica.
+        (_, Access::Replicate) => None,
+        (_, Access::Read | Access::Report) => Some(READ_REQUEST_BYTES_MAX),
+        (_, Access::Register | Access::Operate) => Some(REQUEST_BYTES_MAX),
+    }
 }
 
 /// Whether a request reads a large part of the registry.

@@ -19,6 +19,7 @@ use trimtab_tls::{Certificate, Credentials, Identity, Role};
 use crate::audit::{Audit, ClientRequest};
 use crate::auth::access::{Access, Subject, action, allows, issue_command};
 use crate::auth::client_memory::{ClientMemory, HeldMemory};
+use crate::auth::identity_limits::IdentityLimits;
 use crate::auth::tls_settings::TlsSettings;
 
 /// The use of connections between replicas.
@@ -40,7 +41,7 @@ const USES_MAX: usize = 4;
 const SUBSCRIPTIONS_MAX: usize = 32_768;
 
 /// Memory of a subscription, in bytes.
-const SUBSCRIPTION_BYTES: usize = 1 << 10;
+pub(crate) const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
 /// Each request has it as an extension.
 #[derive(Debug)]
@@ -66,6 +67,8 @@ pub struct ClientConnection {
     /// One permit, for reads that take long.
     pub reads: Arc<Semaphore>,
     pub(crate) memory: Arc<ClientMemory>,
+    /// `None`: it is a replica, or uses no TLS.
+    pub(crate) limits: Option<Arc<IdentityLimits>>,
     /// The subscriptions that are still possible.
     subscriptions: Arc<Semaphore>,
 }
@@ -99,6 +102,7 @@ impl ClientConnection {
             uses: Mutex::default(),
             reads: Arc::new(Semaphore::new(1)),
             memory: Arc::default(),
+            limits: None,
             subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
         }
     }

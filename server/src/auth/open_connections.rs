@@ -11,6 +11,7 @@ use trimtab_tls::{Identity, credentials};
 use crate::auth::access::Subject;
 use crate::auth::client_connection::{ClientConnection, REPLICA};
 use crate::auth::client_memory::ClientMemory;
+use crate::auth::identity_limits::LimitsByIdentity;
 
 /// How long requests in progress may take after the client had to leave the connection, in seconds. A replica needs it
 /// to send a snapshot.
@@ -36,6 +37,7 @@ struct Inner {
     open: Mutex<HashMap<u64, Open>>,
     /// Memory of all clients in bytes, without unread responses.
     memory: Arc<AtomicUsize>,
+    limits: LimitsByIdentity,
     /// Clients without TLS that have disconnected, and when, in seconds since 1970.
     past: Mutex<HashMap<PastClient, u64>>,
 }
@@ -61,6 +63,9 @@ impl OpenConnections {
         mut client: ClientConnection,
     ) -> (Arc<ClientConnection>, Entry, oneshot::Receiver<()>) {
         client.memory = ClientMemory::new(Arc::clone(&self.inner.memory));
+        if client.subject != Subject::PlainText && !client.is_replica() {
+            client.limits = Some(self.inner.limits.of(client.identity()));
+        }
         let client = Arc::new(client);
         let number = self.inner.next.fetch_add(1, Ordering::Relaxed);
         let (close, closed) = oneshot::channel();

@@ -91,28 +91,49 @@ impl Observation {
         *instances.entry(instance).or_default() += errors;
     }
 
-    /// Adds the identity that reported most failed calls to an alarm about them: the reports may be false.
-    pub fn with_reporter(&self, service: &ServiceName, alarm: String) -> String {
+    /// The findings of `check` for the calls of all callers to a service. Without any, those for the calls of one identity.
+    ///
+    /// Reports may be false. So each finding names an identity whose own calls show it.
+    pub fn findings(
+        &self,
+        service: &ServiceName,
+        check: impl Fn(&BTreeMap<Called, Load>) -> Vec<String>,
+    ) -> Vec<String> {
+        let errors = |loads: &BTreeMap<Called, Load>| {
+            let errors = loads.values().map(|load| load.errors);
+            errors.fold(0, u64::saturating_add)
+        };
         let callers = self.caller_loads.get(service).into_iter().flatten();
-        let reported = callers.map(|(identity, groups)| {
-            let errors = groups.values().map(|load| load.errors);
-            (identity, errors.fold(0, u64::saturating_add))
-        });
-        let all = reported.clone().map(|(_, errors)| errors);
+        let all = callers.clone().map(|(_, loads)| errors(loads));
         let all = all.fold(0, u64::saturating_add);
-        match reported.max_by_key(|(_, errors)| *errors) {
-            Some((identity, errors)) => {
-                format!("{alarm}. {identity} reported {errors} of the {all} failed calls")
+        let reporter = callers
+            .map(|(identity, loads)| (identity, errors(loads), check(loads)))
+            .filter(|(_, _, findings)| !findings.is_empty())
+            .max_by_key(|(_, errors, _)| *errors);
+        let mut findings = self.loads.get(service).map(check).unwrap_or_default();
+        let source = match reporter {
+            Some((identity, errors, own)) => {
+                if findings.is_empty() {
+                    findings = own;
+                }
+                format!("{identity} reported {errors} of the {all} failed calls")
             }
-            None => alarm,
-        }
+            // Without TLS there are no identities.
+            None if all == 0 => return findings,
+            None => "Only the reports of several identities together show this".to_owned(),
+        };
+        let findings = findings.into_iter();
+        findings.map(|it| format!("{it}. {source}")).collect()
     }
 
     /// Adds calls in flight. If two replicas report a caller, the higher number counts.
     pub fn add_in_flight(&mut self, in_flight: CallsInFlight) {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
         let key = (in_flight.group.clone(), in_flight.watcher_id.clone());
-        match callers.get(&key) {
+        match callers.get_mut(&key) {
+            Some(others) if in_flight.watcher_id.is_empty() => {
+                others.calls = others.calls.saturating_add(in_flight.calls);
+            }
             Some(known) if known.calls >= in_flight.calls => {}
             _ => {
                 callers.insert(key, in_flight);

@@ -37,6 +37,7 @@ pub(super) async fn open(
     let hello = Hello {
         watcher_id: name.clone(),
         name,
+        secret: 1,
         ..Hello::default()
     };
     let subscribe = Subscribe {

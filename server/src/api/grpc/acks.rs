@@ -1,5 +1,6 @@
 //! Streams how many callers acknowledged a revision.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
@@ -9,7 +10,7 @@ use trimtab_proto::v1::{AcksResponse, Laggard};
 use trimtab_registry::name::ServiceName;
 
 use super::context::Context;
-use crate::auth::client_connection::Subscriptions;
+use crate::auth::client_connection::{ClientConnection, Subscriptions};
 use crate::watch::cluster_acks::Acks;
 
 const LAGGARDS_MAX: usize = 100;
@@ -23,29 +24,19 @@ const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
 /// Time after which an answer is sent although nothing changed.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Collects the acks of `revision` from all replicas. Returns when all callers have confirmed it, or after a short
-/// time.
-async fn collect(context: &Context, services: &[ServiceName], revision: u64) -> Acks {
-    // A replica that has applied the change knows all members.
-    let is_behind = context.handle.status().borrow().applied < revision;
-    let observation = context.ack_collector.collect_when(services, revision).await;
-    Acks {
-        is_behind,
-        ..observation.acks(services, revision)
-    }
-}
-
 /// Sends an answer after each change and each second, until all callers have confirmed.
 pub(super) fn follow(
     context: Context,
     services: Vec<ServiceName>,
     revision: u64,
+    client: Arc<ClientConnection>,
     subscriptions: Subscriptions,
 ) -> impl Stream<Item = Result<AcksResponse, Status>> + Send {
     let following = Following {
         context,
         services,
         revision,
+        client,
         opened: Instant::now(),
         last: None,
         ended: false,
@@ -61,20 +52,37 @@ struct Following {
     context: Context,
     services: Vec<ServiceName>,
     revision: u64,
+    client: Arc<ClientConnection>,
     opened: Instant,
-    last: Option<(Acks, Instant)>,
+    last: Option<(AcksResponse, Instant)>,
     ended: bool,
     _subscriptions: Subscriptions,
 }
 
 impl Following {
+    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision, or after a short time.
+    async fn collect(&self) -> Acks {
+        let _permit = match &self.client.limits {
+            Some(limits) => limits.collect_acks().await,
+            None => None,
+        };
+        let (context, services, revision) = (&self.context, &self.services, self.revision);
+        // A replica that has applied the change knows all members.
+        let is_behind = context.handle.status().borrow().applied < revision;
+        let observation = context.ack_collector.collect_when(services, revision).await;
+        Acks {
+            is_behind,
+            ..observation.acks(services, revision)
+        }
+    }
+
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
         if self.ended {
             return None;
         }
         loop {
             let began = Instant::now();
-            let acks = collect(&self.context, &self.services, self.revision);
+            let acks = self.collect();
             let Some(acks) = self.context.stop.run_until_cancelled(acks).await else {
                 self.ended = true;
                 let words = "the replica is stopping; use another one";
@@ -85,14 +93,14 @@ impl Following {
                 true => ROUND_FOR_ABSENT_EVERY,
                 false => ROUND_EVERY,
             };
+            let answer = message(acks);
             let news = match &self.last {
                 None => true,
-                Some((last, at)) => *last != acks || at.elapsed() >= ANSWER_INTERVAL,
+                Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,
             };
             if news {
-                self.ended = acks.complete();
-                let answer = message(&acks);
-                self.last = Some((acks, Instant::now()));
+                self.ended = answer.complete;
+                self.last = Some((answer.clone(), Instant::now()));
                 return Some(Ok(answer));
             }
             let pause = pause.max(self.opened.elapsed() / AGE_PER_ROUND);
@@ -101,7 +109,8 @@ impl Following {
     }
 }
 
-fn message(acks: &Acks) -> AcksResponse {
+/// Takes the acks by value: a waiting stream must not keep the list of all callers in memory.
+fn message(acks: Acks) -> AcksResponse {
     let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
     AcksResponse {
         watchers: acks.watchers as u32,

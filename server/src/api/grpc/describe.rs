@@ -158,9 +158,7 @@ pub(super) fn overview(
         false => alarms::of_route(view),
     };
     let follows_route = alarms.is_empty();
-    let failures = calls.failures(observation.samples(&view.service));
-    let failures = failures.into_iter();
-    alarms.extend(failures.map(|it| observation.with_reporter(&view.service, it)));
+    alarms.extend(Calls::failures(view, observation));
     alarms.extend(details.alarms.iter().cloned());
     if follows_route && !is_gone && is_settled {
         alarms.extend(calls.shares());

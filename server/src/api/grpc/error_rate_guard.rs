@@ -25,9 +25,8 @@ pub(super) fn may_refuse(observation: &Observation) -> bool {
 /// calls, with the numbers.
 pub(super) fn find(changes: &[Arc<RouteChange>], observation: &Observation) -> Option<String> {
     changes.iter().find_map(|change| {
-        let mut samples = observation.samples(&change.service);
-        let found = samples.find_map(|loads| find_in(change, loads))?;
-        Some(observation.with_reporter(&change.service, found))
+        let check = |loads: &_| find_in(change, loads).into_iter().collect();
+        observation.findings(&change.service, check).pop()
     })
 }
 

@@ -1,5 +1,6 @@
 //! `trimtab.v1.Routing`: changes of routes, their history, and descriptions of services.
 
+use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -399,13 +400,14 @@ impl Routing for RoutingService {
             )));
         }
         let services = request.services.iter().map(|name| ServiceName::parse(name));
-        let services: Vec<ServiceName> =
+        let services: BTreeSet<ServiceName> =
             services.collect::<Result<_, _>>().map_err(from_invalid)?;
         let subscriptions = client.subscribe(ACKS_SUBSCRIPTIONS)?;
         let followed = acks::follow(
             self.context.clone(),
-            services,
+            services.into_iter().collect(),
             request.revision,
+            client,
             subscriptions,
         );
         Ok(Response::new(Box::pin(followed)))

@@ -19,6 +19,8 @@ use trimtab_tls::Identity;
 
 use super::errors::from_invalid;
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
+use crate::auth::client_memory::HeldMemory;
+use crate::watch::acks::in_flight::GROUP_BYTES;
 use crate::watch::acks::reports::{REPORT_INTERVAL, ReportLimit};
 use crate::watch::acks::{ConnectionId, Watchers};
 use crate::watch::encoded_view::PublishedView;
@@ -60,6 +62,7 @@ pub struct WatchStream {
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
+    in_flight_memory: HeldMemory,
 }
 
 #[derive(Debug)]
@@ -98,6 +101,7 @@ impl WatchStream {
         watchers: Arc<Watchers>,
     ) -> WatchStream {
         WatchStream {
+            in_flight_memory: client.memory.hold(0),
             replica,
             client,
             views,
@@ -198,6 +202,11 @@ impl WatchStream {
                 hello.name,
                 "must be at most 128 bytes",
             )));
+        }
+        if hello.secret == 0 && !hello.observer && self.client.identity().is_some() {
+            let rule =
+                "must be a random number; otherwise other clients can acknowledge for this caller";
+            return Err(from_invalid(Invalid::new("hello.secret", 0, rule)));
         }
         self.client
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
@@ -305,7 +314,8 @@ impl WatchStream {
         let identity = self.client.identity().map(Identity::as_str);
         self.watchers.report(now, identity, loads);
         self.watchers.report_errors(now, errors);
-        self.watchers.set_in_flight(connection, in_flight);
+        let groups = self.watchers.set_in_flight(connection, in_flight);
+        self.in_flight_memory.set(groups * GROUP_BYTES);
         Ok(())
     }
 }

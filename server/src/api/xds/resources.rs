@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use http::StatusCode;
 use prost::Message;
 use trimtab_proto::checksum;
 use trimtab_proto::xds::discovery::v3::Any;
@@ -14,11 +15,12 @@ use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
 use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{
     Address, ApiListener, ApiVersion, AssignmentPolicy, CircuitBreakers, Cluster,
-    ClusterLoadAssignment, ClusterWeight, CommonLbConfig, ConfigSource, DiscoveryType,
-    EdsClusterConfig, Endpoint, Filter, FilterChain, HealthStatus, HttpConnectionManager,
-    HttpProtocolOptions, LbEndpoint, Listener, Locality, LocalityLbEndpoints, Nothing,
-    OutlierDetection, Percent, Rds, RetryPolicy, Route, RouteAction, RouteConfiguration,
-    RouteMatch, SocketAddress, Thresholds, UseDownstreamHttpConfig, VirtualHost, WeightedCluster,
+    ClusterLoadAssignment, ClusterWeight, CommonLbConfig, ConfigSource, DirectResponseAction,
+    DiscoveryType, EdsClusterConfig, Endpoint, Filter, FilterChain, HeaderMatcher, HeaderValue,
+    HeaderValueOption, HealthStatus, HttpConnectionManager, HttpProtocolOptions, LbEndpoint,
+    Listener, Locality, LocalityLbEndpoints, Nothing, OutlierDetection, Percent, Rds, RetryPolicy,
+    Route, RouteAction, RouteConfiguration, RouteMatch, SocketAddress, StringMatcher, Thresholds,
+    UseDownstreamHttpConfig, VirtualHost, WeightedCluster,
 };
 
 use super::names::{self, DOMAIN, EDGE_ROUTE, Type};
@@ -35,9 +37,15 @@ pub const EDGE_LISTENER: &str = "trimtab-edge";
 /// Connect timeout of Envoy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of connections of an Envoy to one release. A service can register the address of the Envoy itself. Then a
-/// request goes round, and would use up all files of the Envoy.
+/// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could use up all its files.
 const CONNECTIONS_MAX: u32 = 4_096;
+
+/// Envoy appends `1` to this header of each request. A service can register the address of the Envoy itself. Then a request
+/// would go round until the Envoy has no memory left.
+const HOP_HEADER: &str = "x-trimtab-hop";
+
+/// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies between them keep the header.
+const HOPS_MAX: usize = 8;
 
 /// Envoy retries only calls that the instance has not processed.
 const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
@@ -155,15 +163,17 @@ fn same_stream() -> ConfigSource {
     }
 }
 
-pub fn route(host: Host<'_>) -> Resource {
-    let everything = vec!["*".to_owned()];
-    Resource::new(
-        Type::Route,
-        &RouteConfiguration {
-            name: host.service.to_owned(),
-            virtual_hosts: vec![virtual_host(host, everything)],
-        },
-    )
+/// The route of one service. gRPC clients do not forward requests, and some reject a route that detects loops.
+pub fn route(host: Host<'_>, is_envoy: bool) -> Resource {
+    let route = RouteConfiguration {
+        name: host.service.to_owned(),
+        virtual_hosts: vec![virtual_host(host, vec!["*".to_owned()])],
+        ..RouteConfiguration::default()
+    };
+    match is_envoy {
+        true => Resource::new(Type::Route, &with_loop_detection(route)),
+        false => Resource::new(Type::Route, &route),
+    }
 }
 
 /// The route of an Envoy at the edge. With one service, it matches every host.
@@ -179,13 +189,41 @@ pub fn edge_route(hosts: &[Host<'_>], takes_all_requests: bool) -> Resource {
         }
         virtual_host(*host, domains)
     });
-    Resource::new(
-        Type::Route,
-        &RouteConfiguration {
-            name: EDGE_ROUTE.to_owned(),
-            virtual_hosts: virtual_hosts.collect(),
-        },
-    )
+    let route = RouteConfiguration {
+        name: EDGE_ROUTE.to_owned(),
+        virtual_hosts: virtual_hosts.collect(),
+        ..RouteConfiguration::default()
+    };
+    Resource::new(Type::Route, &with_loop_detection(route))
+}
+
+fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
+    let header = Some(HeaderValue {
+        key: HOP_HEADER.to_owned(),
+        value: "1".to_owned(),
+    });
+    route.request_headers_to_add = vec![HeaderValueOption { header }];
+    let has_looped = HeaderMatcher {
+        name: HOP_HEADER.to_owned(),
+        string_match: Some(StringMatcher {
+            contains: ["1"; HOPS_MAX].join(","),
+            ..StringMatcher::default()
+        }),
+    };
+    let refusal = Route {
+        r#match: Some(RouteMatch {
+            path_specifier: Some(PathSpecifier::Prefix(String::new())),
+            headers: vec![has_looped],
+        }),
+        route: None,
+        direct_response: Some(DirectResponseAction {
+            status: StatusCode::LOOP_DETECTED.as_u16().into(),
+        }),
+    };
+    for host in &mut route.virtual_hosts {
+        host.routes.insert(0, refusal.clone());
+    }
+    route
 }
 
 fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
@@ -213,8 +251,10 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
         routes: vec![Route {
             r#match: Some(RouteMatch {
                 path_specifier: Some(PathSpecifier::Prefix(String::new())),
+                headers: Vec::new(),
             }),
             route: Some(action),
+            direct_response: None,
         }],
     }
 }

@@ -208,7 +208,7 @@ impl AggregatedDiscoveryService for Service {
             request.into_inner(),
         );
         let until = self.end_of_stream(&client);
-        Ok(Response::new(session.take_until(until).boxed()))
+        Ok(Response::new(session.responses().take_until(until).boxed()))
     }
 }
 

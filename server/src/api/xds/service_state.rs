@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_registry::limits::GROUPS_MAX;
+
 use super::resources::{self, Resource};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::TypeSubscription;
@@ -16,19 +18,38 @@ pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
 /// cluster until these calls are sent or, in some languages, answered.
 pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// A route that was sent to the client.
+/// Maximum number of retained clusters of a service. A service can create and remove groups at any rate.
+const RETAINED_MAX: usize = 2 * GROUPS_MAX;
+
+/// Memory of a retained cluster without its endpoints, in bytes.
+const RETAINED_BYTES: usize = 256;
+
+/// The weights of a snapshot. A stream keeps an old route for long, and the endpoints can have megabytes.
 #[derive(Clone, Debug)]
-pub(super) struct SentRoute {
-    pub(super) snapshot: Arc<ServiceSnapshot>,
+pub(super) struct Route {
+    pub(super) weights: Arc<[(String, u32)]>,
     /// The latest revision with the same weights.
     pub(super) revision: u64,
+}
+
+impl Route {
+    pub(super) fn of(snapshot: &ServiceSnapshot) -> Route {
+        Route {
+            weights: Arc::clone(&snapshot.weights),
+            revision: snapshot.revision,
+        }
+    }
+
+    fn routes_to(&self, cluster: &str) -> bool {
+        self.weights.iter().any(|(name, _)| name == cluster)
+    }
 }
 
 /// A cluster that has no endpoints any more but that the client may still call.
 #[derive(Debug)]
 pub(super) struct RetainedCluster {
     /// Its last endpoints. `None` if the client got it on another stream.
-    pub(super) resource: Option<Resource>,
+    pub(super) resource: Option<Arc<Resource>>,
     /// Time until which to wait for calls that already chose the cluster.
     sent_by: Option<Duration>,
 }
@@ -53,9 +74,9 @@ pub(super) struct ServiceState {
     /// Clusters that the client may still call because of an older route.
     pub(super) retained: BTreeMap<String, RetainedCluster>,
     /// The newest route that may be sent: the client has its clusters.
-    pub(super) sendable: Option<Arc<ServiceSnapshot>>,
-    pub(super) last_sent: Option<SentRoute>,
-    pub(super) acked: Option<SentRoute>,
+    pub(super) sendable: Option<Route>,
+    pub(super) last_sent: Option<Route>,
+    pub(super) acked: Option<Route>,
     /// Whether the client acknowledged any route of this stream.
     pub(super) has_route: bool,
     /// Whether the client calls this service, so that its acks count.
@@ -111,6 +132,13 @@ impl ServiceState {
         pending_outage.chain(sent_by).min()
     }
 
+    /// This stream's part of the memory of its retained clusters. Streams that keep the same endpoints share them.
+    pub(super) fn retained_bytes(&self) -> usize {
+        let resources = self.retained.values().filter_map(|it| it.resource.as_ref());
+        let parts = resources.map(|it| it.body.value.len() / Arc::strong_count(it));
+        parts.map(|bytes| RETAINED_BYTES + bytes).sum()
+    }
+
     /// Adds a cluster that the client got on another stream.
     pub(super) fn retain_unknown(&mut self, cluster: &str) {
         self.retained
@@ -139,18 +167,19 @@ impl ServiceState {
         };
         self.retained.retain(|name, _| !is_in_use(name));
         for (name, endpoints) in before.iter().flat_map(|it| &it.clusters) {
-            if endpoints.is_callable && !is_in_use(name) {
+            if endpoints.is_callable && !is_in_use(name) && self.retained.len() < RETAINED_MAX {
                 let retained = RetainedCluster {
-                    resource: Some(endpoints.resource.clone()),
+                    resource: Some(Arc::clone(&endpoints.resource)),
                     sent_by: Some(now + DRAIN_TIME),
                 };
                 self.retained.insert(name.clone(), retained);
             }
         }
-        if has_reused_address {
+        // A client with `ignore_resource_deletion` would call the instances of a removed service for ever, also revoked ones.
+        if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
-                    *resource = resources::endpoints(name, &[]);
+                    *resource = Arc::new(resources::endpoints(name, &[]));
                 }
             }
         }
@@ -159,11 +188,11 @@ impl ServiceState {
         };
         // The sent and the acknowledged route are still current if their weights are.
         if let Some(last_sent) = &mut self.last_sent
-            && last_sent.snapshot.weights == snapshot.weights
+            && last_sent.weights == snapshot.weights
         {
             last_sent.revision = snapshot.revision;
             if let Some(acked) = &mut self.acked
-                && acked.snapshot.weights == snapshot.weights
+                && acked.weights == snapshot.weights
             {
                 acked.revision = snapshot.revision;
             }
@@ -172,7 +201,7 @@ impl ServiceState {
 
     /// Allows the newest route to be sent. Returns whether its weights changed.
     pub(super) fn release_route(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.sendable, self.snapshot.clone());
+        let before = std::mem::replace(&mut self.sendable, self.snapshot.as_deref().map(Route::of));
         match (&before, &self.sendable) {
             (Some(before), Some(now)) => before.weights != now.weights,
             (before, now) => before.is_some() != now.is_some(),
@@ -182,12 +211,8 @@ impl ServiceState {
     /// Drops clusters that the client can no longer call: no route in use has them, and it does not subscribe to
     /// them. Returns whether there were any.
     pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
-        let last_sent = self
-            .last_sent
-            .iter()
-            .chain(&self.acked)
-            .map(|it| &it.snapshot);
-        let routes: Vec<&Arc<ServiceSnapshot>> = last_sent.chain(&self.sendable).collect();
+        let last_sent = self.last_sent.iter().chain(&self.acked);
+        let routes: Vec<&Route> = last_sent.chain(&self.sendable).collect();
         let is_routed = |cluster: &String| routes.iter().any(|it| it.routes_to(cluster));
         // The client may use a route from its earlier stream, which is not known here.
         let has_older_route =
@@ -212,7 +237,7 @@ impl ServiceState {
             return 0;
         };
         let mut revision = acked.revision;
-        for (name, _) in &acked.snapshot.weights {
+        for (name, _) in acked.weights.iter() {
             if let Some(newest) = snapshot.clusters.get(name) {
                 endpoints.confirm(name, newest.resource.version, snapshot.revision);
             }
@@ -225,7 +250,7 @@ impl ServiceState {
         let others = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
             let is_given_up = retained.is_some_and(|it| it.sent_by.is_none());
-            clusters.names.contains(*name) && !acked.snapshot.routes_to(name) && !is_given_up
+            clusters.names.contains(*name) && !acked.routes_to(name) && !is_given_up
         });
         for (name, newest) in others {
             endpoints.confirm(name, newest.resource.version, snapshot.revision);

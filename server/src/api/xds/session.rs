@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
-use futures_util::Stream as _;
-use tokio::time::{Instant, Sleep, sleep_until};
+use futures_util::{Stream as _, stream};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_stream::wrappers::WatchStream;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::{Status, Streaming};
 use tracing::debug;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
@@ -24,8 +26,11 @@ use crate::watch::views::{Subscription, Views};
 /// Maximum number of changed services that are read before other streams have a turn.
 const CHANGES_PER_TURN: usize = 64;
 
-/// Maximum number of requests handled before other tasks run.
-const REQUESTS_PER_TURN: usize = 16;
+/// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024 services.
+const REQUESTS_PER_TURN: usize = 4;
+
+/// How often a stream that cannot send reads the changes of its services.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Data shared by all streams.
 #[derive(Clone, Debug)]
@@ -56,6 +61,10 @@ pub(super) struct Session {
     connection: Option<ConnectionId>,
     timer: Pin<Box<Sleep>>,
     has_ended: bool,
+    /// Why the stream must end at the next poll.
+    error: Option<XdsError>,
+    /// Whether the last poll returned a response. The next poll comes when the client has room for more.
+    is_sending: bool,
 }
 
 impl Drop for Session {
@@ -65,9 +74,7 @@ impl Drop for Session {
             let now = self.shared.started.elapsed();
             self.shared.watchers.broke(now, connection);
         }
-        self.services.clear();
-        self.stream = Stream::default();
-        self.shared.snapshots.evict_unused();
+        self.release();
     }
 }
 
@@ -92,7 +99,47 @@ impl Session {
             service_list: None,
             connection: None,
             has_ended: false,
+            error: None,
+            is_sending: false,
         }
+    }
+
+    /// The responses of the session. A task keeps it up to date while its client reads nothing. Otherwise each such stream
+    /// would keep another old snapshot in memory.
+    pub(super) fn responses(
+        self,
+    ) -> impl futures_util::Stream<Item = Result<DiscoveryResponse, Status>> {
+        let session = Arc::new(Mutex::new(self));
+        let weak = Arc::downgrade(&session);
+        let refresh = AbortOnDropHandle::new(tokio::spawn(async move {
+            loop {
+                sleep(REFRESH_INTERVAL).await;
+                if let Some(session) = weak.upgrade()
+                    && let Ok(mut session) = session.try_lock()
+                    && session.is_sending
+                    && let Err(error) =
+                        session.read_changes(&mut Context::from_waker(Waker::noop()))
+                {
+                    session.release();
+                    session.error = Some(error);
+                    return;
+                }
+            }
+        }));
+        stream::poll_fn(move |context| {
+            let _keep = &refresh;
+            let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+            let polled = session.poll_next(context);
+            session.is_sending = matches!(polled, Poll::Ready(Some(Ok(_))));
+            polled
+        })
+    }
+
+    /// Frees the memory of the subscriptions.
+    fn release(&mut self) {
+        self.services.clear();
+        self.stream = Stream::default();
+        self.shared.snapshots.evict_unused();
     }
 
     /// Handles requests. Returns whether there may be more, or `None` if the client disconnected.
@@ -214,13 +261,16 @@ impl Session {
             context.waker().wake_by_ref();
         }
         self.run_actions();
-        Ok(())
+        self.count_subscriptions()
     }
 
     fn poll_response(
         &mut self,
         context: &mut Context<'_>,
     ) -> Result<Poll<Option<DiscoveryResponse>>, XdsError> {
+        if let Some(error) = self.error.take() {
+            return Err(error);
+        }
         self.notifier.set_waker(context);
         let Some(more) = self.handle_requests(context)? else {
             return Ok(Poll::Ready(None));
@@ -246,12 +296,11 @@ impl Session {
         }
         Ok(Poll::Pending)
     }
-}
 
-impl futures_util::Stream for Session {
-    type Item = Result<DiscoveryResponse, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<DiscoveryResponse, Status>>> {
         if self.has_ended {
             return Poll::Ready(None);
         }
@@ -259,6 +308,7 @@ impl futures_util::Stream for Session {
             Ok(polled) => polled.map(|response| response.map(Ok)),
             Err(error) => {
                 self.has_ended = true;
+                self.release();
                 debug!(%error, "an xDS stream was ended");
                 let status = match &error {
                     XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{Address, GroupName, ServiceName, TlsIdentity};
@@ -26,7 +27,7 @@ pub struct ServiceSnapshot {
     pub revision: u64,
     /// Clusters that get calls, sorted by name. The weights are above 0 and their sum is a `u32`, because clients
     /// reject others.
-    pub weights: Vec<(String, u32)>,
+    pub weights: Arc<[(String, u32)]>,
     /// Endpoints of clusters that have any or get calls.
     pub clusters: BTreeMap<String, Endpoints>,
     /// Whether any instance can be called.
@@ -37,7 +38,7 @@ pub struct ServiceSnapshot {
 
 #[derive(Debug, Eq, PartialEq)]
 pub struct Endpoints {
-    pub resource: Resource,
+    pub resource: Arc<Resource>,
     /// Whether the cluster has own instances to call.
     pub is_callable: bool,
 }
@@ -118,7 +119,7 @@ impl ServiceSnapshot {
                     tiers.extend(fallbacks.iter().cloned());
                 }
                 let endpoints = Endpoints {
-                    resource: resources::endpoints(&name, &tiers),
+                    resource: Arc::new(resources::endpoints(&name, &tiers)),
                     is_callable,
                 };
                 clusters.insert(name, endpoints);
@@ -128,7 +129,7 @@ impl ServiceSnapshot {
         ServiceSnapshot {
             service: view.service.clone(),
             revision: view.revision.0,
-            weights: fit(weights),
+            weights: fit(weights).into(),
             clusters,
             is_callable,
             address_reuse: view.address_reuse.0,

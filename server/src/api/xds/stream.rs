@@ -24,9 +24,10 @@ use trimtab_registry::name::ServiceName;
 use super::names::{self, EDGE_ROUTE, Type};
 use crate::api::xds::error::XdsError;
 use crate::api::xds::node_info::ClientInfo;
-use crate::api::xds::service_state::{SentRoute, ServiceState};
+use crate::api::xds::service_state::{Route, ServiceState};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::{AckResult, TypeSubscription};
+use crate::auth::client_connection::SUBSCRIPTION_BYTES;
 
 mod pending_resources;
 
@@ -57,6 +58,8 @@ pub struct Stream {
     services: BTreeMap<ServiceName, ServiceState>,
     registered: BTreeSet<ServiceName>,
     actions: Vec<Action>,
+    /// Whether services were updated since the last [`Stream::advance`]. It visits all services, so it runs once for many updates.
+    has_updates: bool,
     /// Until when a client that has a view gets no responses.
     new_until: Duration,
 }
@@ -150,18 +153,23 @@ impl Stream {
     ) {
         if let Some(state) = self.services.get_mut(service) {
             state.update(now, snapshot);
-            self.advance();
+            self.has_updates = true;
         }
     }
 
-    /// Number of the services and names that it follows. A long name counts more than once.
+    /// Number of the services and names that it follows. A long name counts more than once. So do old endpoints
+    /// that only this stream keeps in memory.
     pub fn subscriptions(&self) -> usize {
         let names: usize = self.subscriptions.iter().map(|it| it.count).sum();
-        self.services.len() + names
+        let retained = self.services.values().map(ServiceState::retained_bytes);
+        self.services.len() + names + retained.sum::<usize>() / SUBSCRIPTION_BYTES
     }
 
     /// Returns and clears the actions for the session.
     pub fn actions(&mut self) -> Vec<Action> {
+        if self.has_updates {
+            self.advance();
+        }
         std::mem::take(&mut self.actions)
     }
 
@@ -184,6 +192,9 @@ impl Stream {
 
     /// The next response, if there is an update.
     pub fn next(&mut self, now: Duration) -> Option<DiscoveryResponse> {
+        if self.has_updates {
+            self.advance();
+        }
         if self.keeps_previous_view(now) {
             return None;
         }
@@ -322,6 +333,7 @@ impl Stream {
     /// Allows routes to be sent if the client has their clusters, drops clusters that are no longer used, and reports
     /// acks.
     fn advance(&mut self) {
+        self.has_updates = false;
         let [clusters, endpoints, listeners, routes] = &mut self.subscriptions;
         for (service, state) in &mut self.services {
             let changes = std::mem::take(&mut state.changes);
@@ -403,12 +415,9 @@ impl Stream {
     /// Records the routes that were just sent.
     fn record_sent_routes(&mut self) {
         for state in self.services.values_mut().filter(|state| state.is_called) {
-            state.last_sent = state.sendable.clone().map(|snapshot| SentRoute {
-                revision: match &state.snapshot {
-                    Some(newest) if newest.weights == snapshot.weights => newest.revision,
-                    _ => snapshot.revision,
-                },
-                snapshot,
+            state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
+                Some(newest) if newest.weights == route.weights => Route::of(newest),
+                _ => route,
             });
         }
     }

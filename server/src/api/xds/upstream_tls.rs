@@ -37,6 +37,7 @@ pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> Tr
     };
     let matcher = StringMatcher {
         exact: name.to_owned(),
+        ..StringMatcher::default()
     };
     let context = UpstreamTlsContext {
         common_tls_context: Some(match source {

@@ -1,15 +1,18 @@
 //! Calls in flight, as callers report them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use super::{ConnectionId, Watcher, Watchers};
+use super::{ConnectionId, NAMED_MAX, Watcher, Watchers};
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
 pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
+
+/// Memory of an entry of [`CallsByGroup`], in bytes.
+pub const GROUP_BYTES: usize = 256;
 
 impl Watchers {
     /// An xDS client opened a stream of load reports. It does not count as a watcher: its other
@@ -22,15 +25,16 @@ impl Watchers {
         connection
     }
 
-    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its number is 0.
+    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its number is 0. Returns
+    /// the number of groups to which the caller has calls in flight.
     pub fn set_in_flight(
         &self,
         connection: ConnectionId,
         calls: Vec<((ServiceName, GroupName), u64)>,
-    ) {
+    ) -> usize {
         let table = &mut *self.lock();
         let Some(watcher) = table.watchers.get_mut(&connection) else {
-            return;
+            return 0;
         };
         for (group, calls) in calls {
             let caller = (group.0.clone(), connection);
@@ -43,6 +47,7 @@ impl Watchers {
                 table.calling.remove(&caller);
             }
         }
+        watcher.in_flight.len()
     }
 
     /// Replaces the calls in flight of an xDS client.
@@ -59,28 +64,37 @@ impl Watchers {
     }
 
     /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
-    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice.
+    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond [`NAMED_MAX`] entries, each group has one
+    /// entry without an id for all other callers.
     pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<CallsInFlight> {
         let mut table = self.lock();
         table.forget_broken(now);
         let first = (service.clone(), ConnectionId::default());
         let callers = table.calling.range(first..);
         let callers = callers.take_while(|(called, _)| called == service);
-        let mut in_flight = Vec::new();
+        let mut named = Vec::new();
+        let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
+        let entry = |id: &str, name: &str, group: &GroupName, calls| CallsInFlight {
+            watcher_id: id.to_owned(),
+            name: name.to_owned(),
+            service: service.to_string(),
+            group: group.to_string(),
+            calls,
+        };
         for watcher in callers.filter_map(|(_, connection)| table.watcher(*connection)) {
-            for ((of, group), calls) in &watcher.in_flight {
-                if of == service {
-                    in_flight.push(CallsInFlight {
-                        watcher_id: watcher.id.clone(),
-                        name: watcher.name.clone(),
-                        service: service.to_string(),
-                        group: group.to_string(),
-                        calls: *calls,
-                    });
+            let groups = watcher.in_flight.iter();
+            for ((_, group), calls) in groups.filter(|((of, _), _)| of == service) {
+                if named.len() < NAMED_MAX {
+                    named.push(entry(&watcher.id, &watcher.name, group, *calls));
+                } else {
+                    let sum = others.entry(group).or_default();
+                    *sum = sum.saturating_add(*calls);
                 }
             }
         }
-        in_flight
+        let others = others.into_iter();
+        named.extend(others.map(|(group, calls)| entry("", "other callers", group, calls)));
+        named
     }
 }
 
@@ -130,5 +144,19 @@ mod tests {
         assert_eq!(in_flight, [("v2".to_owned(), 2)]);
         watchers.set_in_flight(client, vec![(group("v2"), 0)]);
         assert_eq!(watchers.in_flight(Duration::ZERO, &catalog), []);
+    }
+
+    #[test]
+    fn calls_of_very_many_callers_are_added_up() {
+        let watchers = Watchers::default();
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));
+        for number in 0..3 * NAMED_MAX {
+            let client = watchers.connect(format!("w{number}"), String::new(), String::new());
+            watchers.set_in_flight(client, vec![(group.clone(), 1)]);
+        }
+        let in_flight = watchers.in_flight(Duration::ZERO, &catalog);
+        let calls: u64 = in_flight.iter().map(|it| it.calls).sum();
+        assert_eq!((in_flight.len(), calls), (NAMED_MAX + 1, 3_000));
     }
 }

@@ -10,6 +10,7 @@ use trimtab_registry::view::ServiceView;
 use crate::watch::acks::load::Load;
 use crate::watch::acks::reports::Called;
 use crate::watch::canary_analysis::{failed_part, fails_less, may_be_chance, much_faster};
+use crate::watch::cluster_acks::Observation;
 
 /// A service that fails at least this part of its calls has an alarm, also without another release to compare with.
 const FAILED_PART_ALARM: f64 = 0.05;
@@ -41,15 +42,24 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Alarms about releases that clearly fail more calls than another release, in the first of `samples` that shows any.
-    /// If there are none: an alarm if the whole service fails.
-    pub(in crate::api::grpc) fn failures<'b>(
-        &self,
-        samples: impl Iterator<Item = &'b BTreeMap<Called, Load>>,
+    /// Alarms about releases that clearly fail more calls than another release. If there are none: an alarm if the whole
+    /// service fails.
+    pub(in crate::api::grpc) fn failures(
+        view: &ServiceView,
+        observation: &Observation,
     ) -> Vec<String> {
-        let mut failing = samples.map(|loads| Calls::of(self.view, loads).failing_groups());
-        let failing = failing.find(|alarms| !alarms.is_empty());
-        failing.unwrap_or_else(|| self.failure_of_all().into_iter().collect())
+        let service = &view.service;
+        let failing =
+            observation.findings(service, |loads| Calls::of(view, loads).failing_groups());
+        if !failing.is_empty() {
+            return failing;
+        }
+        observation.findings(service, |loads| {
+            Calls::of(view, loads)
+                .failure_of_all()
+                .into_iter()
+                .collect()
+        })
     }
 
     fn failing_groups(&self) -> Vec<String> {
@@ -163,13 +173,27 @@ fn percent(part: f64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::iter;
     use std::time::Duration;
 
     use trimtab_proto::latency::Latencies;
 
     use super::*;
     use crate::watch::fallback::testing::Catalog;
+
+    /// The reports of some identities. An empty identity has no TLS.
+    fn observed(view: &ServiceView, reports: &[(&str, &BTreeMap<Called, Load>)]) -> Observation {
+        let mut observation = Observation::default();
+        for (identity, loads) in reports {
+            for (called, load) in *loads {
+                observation.load(&view.service, called.clone(), *load);
+            }
+            if !identity.is_empty() && loads.values().any(|load| load.errors > 0) {
+                let callers = observation.caller_loads.entry(view.service.clone());
+                (callers.or_default()).insert((*identity).to_owned(), (*loads).clone());
+            }
+        }
+        observation
+    }
 
     fn load(calls: u64, errors: u64) -> Load {
         Load {
@@ -192,7 +216,7 @@ mod tests {
     fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
         let (view, loads) = half_and_half(loads);
         assert_eq!(
-            Calls::of(&view, &loads).failures(iter::once(&loads)),
+            Calls::failures(&view, &observed(&view, &[("", &loads)])),
             alarms
         );
     }
@@ -203,6 +227,25 @@ mod tests {
                      trimtab rollback catalog v44";
         assert_failures([("v41", load(600, 0)), ("v44", load(609, 182))], &[alarm]);
         assert_failures([("v41", load(600, 30)), ("v44", load(609, 29))], &[]);
+    }
+
+    #[test]
+    fn false_successes_neither_hide_failures_nor_blame_another_identity() {
+        let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
+        let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
+        let reports = [("web", &failing), ("eve", &forged)];
+        let alarm =
+            "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
+        assert_eq!(Calls::failures(&view, &observed(&view, &reports)), [alarm]);
+
+        let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
+        for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
+            let (_, forged) =
+                half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
+            let reports = [("web", &equal), ("eve", &forged)];
+            let alarms = Calls::failures(&view, &observed(&view, &reports));
+            assert!(alarms[0].contains(source), "{alarms:?}");
+        }
     }
 
     #[test]
@@ -227,7 +270,7 @@ mod tests {
         ]
         .into();
         assert_eq!(
-            Calls::of(&view, &loads).failures(iter::once(&loads)),
+            Calls::failures(&view, &observed(&view, &[("", &loads)])),
             [""; 0]
         );
     }
@@ -240,7 +283,7 @@ mod tests {
         let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the new release: trimtab \
                      rollback catalog v44";
         assert_eq!(
-            Calls::of(&view, &loads).failures(iter::once(&loads)),
+            Calls::failures(&view, &observed(&view, &[("", &loads)])),
             [alarm]
         );
     }

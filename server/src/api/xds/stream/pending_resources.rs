@@ -7,7 +7,6 @@ use trimtab_registry::name::ServiceName;
 use super::Stream;
 use crate::api::xds::names::{self, EDGE_ROUTE, Type};
 use crate::api::xds::resources::{self, Host, Resource};
-use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::{Content, SentVersion};
 
 impl Stream {
@@ -55,7 +54,7 @@ impl Stream {
                 revision: snapshot.revision,
                 is_callable: endpoints.is_callable,
             };
-            Some((sent, &endpoints.resource))
+            Some((sent, &*endpoints.resource))
         });
         let is_named = self.subscription(Type::Cluster).names.contains(name);
         let is_routed = state.snapshot.as_ref().is_some_and(|it| it.routes_to(name));
@@ -63,7 +62,7 @@ impl Stream {
             (Some((sent, resource)), _) if sent.is_callable => {
                 Content::Known(sent, resource.clone())
             }
-            (_, Some(Some(retained))) => known(retained.clone()),
+            (_, Some(Some(retained))) => known(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
             // The client has the cluster from an older route, and drops it after it accepts a newer one.
             _ if is_named && !is_routed => Content::Unchanged,
@@ -115,26 +114,24 @@ impl Stream {
 
     fn route(&self, name: &str) -> Content {
         let service = ServiceName::parse(name).ok();
-        let state = service.and_then(|it| self.services.get(&it));
-        match state.and_then(|state| state.sendable.as_ref()) {
-            Some(snapshot) => known(resources::route(host(snapshot))),
+        let is_envoy = (self.client.as_ref()).is_some_and(|it| it.kind.starts_with("envoy"));
+        match service.as_ref().and_then(|it| self.host(it)) {
+            Some(host) => known(resources::route(host, is_envoy)),
             None => Content::Unknown,
         }
     }
 
+    fn host<'a>(&'a self, service: &'a ServiceName) -> Option<Host<'a>> {
+        Some(Host {
+            service: service.as_str(),
+            weights: &self.services.get(service)?.sendable.as_ref()?.weights,
+        })
+    }
+
     fn edge_route(&self) -> Resource {
-        let services = self.edge().iter().filter_map(|it| self.services.get(it));
-        let snapshots = services.filter_map(|state| state.sendable.as_deref());
-        let hosts: Vec<Host<'_>> = snapshots.map(host).collect();
+        let hosts: Vec<Host<'_>> = self.edge().iter().filter_map(|it| self.host(it)).collect();
         let named = self.client.as_ref().map(|client| &client.edge.services);
         resources::edge_route(&hosts, named.is_some_and(|named| named.len() == 1))
-    }
-}
-
-fn host(snapshot: &ServiceSnapshot) -> Host<'_> {
-    Host {
-        service: snapshot.service.as_str(),
-        weights: &snapshot.weights,
     }
 }
 

@@ -15,6 +15,7 @@ use trimtab_registry::name::Address;
 use self::caller::{Caller, ClientKind};
 use super::Stream;
 use crate::api::xds::names::Type;
+use crate::api::xds::resources;
 use crate::api::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::watch::fallback::testing::Catalog;
@@ -52,6 +53,25 @@ fn weights(caller: &Caller) -> Vec<(&str, u32)> {
     route
         .map(|(name, weight)| (name.as_str(), *weight))
         .collect()
+}
+
+#[test]
+fn stream_keeps_no_old_snapshot_in_memory() {
+    let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
+    for client_kind in CLIENT_KINDS {
+        let mut caller = synced_client(client_kind, &catalog);
+        let mut old = Vec::new();
+        for (v1, v2) in [(9_000, 1_000), (8_000, 2_000), (7_000, 3_000)] {
+            catalog.weigh(&[("v1", v1), ("v2", v2)]);
+            let newest = Arc::new(snapshot(&catalog));
+            old.push(Arc::downgrade(&newest));
+            (caller.stream).update_service(START, &Catalog::name(), Some(newest));
+            // The client acknowledges nothing.
+            while caller.answer(START) {}
+        }
+        let kept: Vec<bool> = old.iter().map(|it| it.strong_count() > 0).collect();
+        assert_eq!(kept, [false, false, true], "{client_kind:?}");
+    }
 }
 
 #[test]
@@ -135,6 +155,21 @@ fn cluster_without_instances_is_emptied_after_a_minute() {
         caller.settle(OUTAGE_DELAY);
         assert!(!caller.can_call(), "{client_kind:?}");
     }
+}
+
+/// The bootstrap tells gRPC clients to keep a service that the registry no longer has. Its instances may be revoked.
+#[test]
+fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
+    let mut caller = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
+    caller.stream.update_service(START, &Catalog::name(), None);
+    let mut sent = |now| {
+        let responses = std::iter::from_fn(|| caller.stream.next(now));
+        let endpoints = responses.filter(|it| it.type_url == Type::Endpoints.url());
+        endpoints.flat_map(|it| it.resources).collect::<Vec<_>>()
+    };
+    assert_eq!(sent(START), []);
+    let empty = resources::endpoints("catalog/v1", &[]);
+    assert_eq!(sent(OUTAGE_DELAY), [empty.body]);
 }
 
 #[test]
@@ -354,7 +389,7 @@ proptest! {
         let newest = snapshot(&scenario.catalog);
         if newest.is_callable {
             let last_sent: Vec<(String, u32)> = caller.route.clone().into_iter().collect();
-            prop_assert_eq!(last_sent, newest.weights);
+            prop_assert_eq!(last_sent, newest.weights.to_vec());
             prop_assert_eq!(caller.acked_revision, newest.revision);
         }
     }

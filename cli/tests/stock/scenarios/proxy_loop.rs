@@ -1,0 +1,38 @@
+//! A service registers the address of an Envoy, so that each request returns to the Envoy.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use trimtab_tests::eventually::{PATIENCE, wait_until};
+use trimtab_tests::process::{Process, command};
+
+use crate::callers::{Edge, Ground};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::registry::TRIMTAB;
+use crate::stage::Stage;
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let stage = Stage::new(directory);
+    let ground = Ground {
+        installs,
+        registry: &stage.registry,
+        instances: &stage.instances,
+        directory,
+    };
+    let edge = Edge::start(&ground, "edge");
+    let mut register = command(TRIMTAB);
+    register.args(["register", SERVICE, "v1", edge.address()]);
+    register.args(["--endpoints", &stage.registry.endpoints()]);
+    let _instance = Process::start("instance", register, directory, |_| {});
+    wait_until("508 Loop Detected", || {
+        let mut stream = TcpStream::connect(edge.address()).expect("connected");
+        stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+        let request = format!("GET / HTTP/1.1\r\nHost: {SERVICE}\r\nx-trimtab-hop: x\r\n\r\n");
+        stream.write_all(request.as_bytes()).expect("sent");
+        let mut status = [0; 12];
+        stream.read_exact(&mut status).expect("a response");
+        (&status == b"HTTP/1.1 508").then_some(())
+    });
+}
