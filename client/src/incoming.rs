@@ -26,11 +26,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::future::{Fuse, FusedFuture, FutureExt};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, Sleep, sleep, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 use tokio_stream::Stream;
 use tokio_util::either::Either;
 use tonic::transport::server::{Connected, TcpIncoming};
@@ -38,10 +39,16 @@ use trimtab_tls::accept::{AcceptOptions, ServerStream, accept, client_chain};
 use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::{Credentials, Identity};
 
+use self::open_connections::OpenConnections;
+use crate::open_files::FILES;
+
+mod open_connections;
+
 /// The time limit of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of unfinished handshakes. Beyond it, the oldest one ends: anyone can open connections.
+/// The maximum number of unfinished handshakes. They also use at most an eighth of the open files. Beyond it, the oldest
+/// handshake ends: it needs no certificate to begin.
 const HANDSHAKES_MAX: usize = 256;
 
 /// The pause after an error of the listener. There may be no file descriptors.
@@ -57,7 +64,8 @@ pub struct Incoming<I = TcpIncoming> {
     credentials: Option<Credentials>,
     /// Whether callers without TLS are accepted, although there is a certificate.
     allow_plain_text: Arc<AtomicBool>,
-    handshakes: JoinSet<io::Result<IncomingConnection>>,
+    handshakes: JoinSet<io::Result<Accepted>>,
+    open: OpenConnections,
     /// The tasks of `handshakes`, the oldest first. Some may have finished.
     begun: VecDeque<AbortHandle>,
     /// The end of [`ERROR_PAUSE`].
@@ -69,19 +77,16 @@ pub struct IncomingConnection {
     stream: ServerStream,
     caller: Caller,
     /// `None`: the connection has no TLS.
-    certificate: Option<CallerCertificate>,
+    end: Option<ConnectionEnd>,
     /// Whether callers without TLS are accepted. `None`: this process has no certificate.
     allow_plain_text: Option<Arc<AtomicBool>>,
 }
 
-/// The certificate of a caller. It can be revoked, expire, or lose its CA while the connection is open.
-struct CallerCertificate {
-    chain: CertificateChain,
-    credentials: Credentials,
-    /// The revoked identities.
-    revoked: watch::Receiver<HashSet<Identity>>,
-    checked_at: Instant,
-}
+/// Returns when a connection with TLS must end.
+type ConnectionEnd = Fuse<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>;
+
+/// A connection after its handshake. The sender ends a connection with TLS.
+type Accepted = (IncomingConnection, oneshot::Sender<()>);
 
 /// The caller at the other end of a connection. Each request has it in its extensions.
 ///
@@ -105,6 +110,7 @@ impl<I> Incoming<I> {
             credentials,
             allow_plain_text,
             handshakes: JoinSet::new(),
+            open: OpenConnections::new(*FILES - *FILES / 4),
             begun: VecDeque::new(),
             pause: None,
         }
@@ -118,10 +124,11 @@ impl<I> Incoming<I> {
             allow_anonymous: false,
             allow_plain_text: self.allow_plain_text.load(Ordering::Relaxed),
         };
-        if self.begun.len() >= HANDSHAKES_MAX {
+        let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
+        if self.begun.len() >= handshakes_max {
             self.begun.retain(|it| !it.is_finished());
         }
-        if self.begun.len() >= HANDSHAKES_MAX
+        if self.begun.len() >= handshakes_max
             && let Some(oldest) = self.begun.pop_front()
         {
             oldest.abort();
@@ -130,33 +137,35 @@ impl<I> Incoming<I> {
             // Otherwise each handshake takes 40 ms longer.
             stream.set_nodelay(true)?;
             let address = stream.peer_addr()?;
+            let (close, closed) = oneshot::channel();
             let Some(credentials) = credentials else {
-                return Ok(IncomingConnection {
+                let connection = IncomingConnection {
                     stream: Either::Right(stream),
                     caller: Caller {
                         address,
                         identity: None,
                     },
-                    certificate: None,
+                    end: None,
                     allow_plain_text: None,
-                });
+                };
+                return Ok((connection, close));
             };
-            let (revoked, checked_at) = (credentials.revoked(), Instant::now());
+            let revoked = credentials.revoked();
             let accepted = accept(stream, &credentials, options);
             let (stream, certificate) = timeout(HANDSHAKE_TIMEOUT, accepted).await??;
             let identity = certificate.map(|certificate| certificate.identity);
-            let certificate = client_chain(&stream).map(|chain| CallerCertificate {
-                chain,
-                credentials,
-                revoked,
-                checked_at,
+            let end = client_chain(&stream).map(|chain| {
+                let end: Pin<Box<dyn Future<Output = ()> + Send + Sync>> =
+                    Box::pin(until_refused(chain, credentials, revoked, closed));
+                end.fuse()
             });
-            Ok(IncomingConnection {
+            let connection = IncomingConnection {
                 stream,
                 caller: Caller { address, identity },
-                certificate,
+                end,
                 allow_plain_text: Some(allow_plain_text),
-            })
+            };
+            Ok((connection, close))
         });
         self.begun.push_back(handshake);
     }
@@ -188,7 +197,12 @@ where
         }
         loop {
             match ready!(self.handshakes.poll_join_next(cx)) {
-                Some(Ok(Ok(connection))) => return Poll::Ready(Some(Ok(connection))),
+                Some(Ok(Ok((connection, close)))) => match &connection.caller.identity {
+                    Some(identity) if !self.open.admit(identity, close) => {
+                        tracing::debug!(%identity, "connection refused: this identity has too many");
+                    }
+                    _ => return Poll::Ready(Some(Ok(connection))),
+                },
                 Some(Ok(Err(error))) => tracing::debug!(%error, "connection refused"),
                 Some(Err(error)) => tracing::debug!(%error, "handshake stopped"),
                 // The next connection wakes this task.
@@ -221,25 +235,48 @@ impl Caller {
     }
 }
 
-// === impl CallerCertificate ===
+// === impl IncomingConnection ===
 
-impl CallerCertificate {
-    /// Whether the caller could connect again. Checked when identities are revoked, and each [`CHECK_INTERVAL`].
-    fn is_accepted(&mut self) -> bool {
-        let is_due = self.checked_at.elapsed() >= CHECK_INTERVAL;
-        if !is_due && !self.revoked.has_changed().unwrap_or(false) {
-            return true;
+/// Returns when the caller could not connect again, or when `closed` returns. A certificate can be revoked, expire, or lose
+/// its CA while the connection is open.
+async fn until_refused(
+    chain: CertificateChain,
+    credentials: Credentials,
+    mut revoked: watch::Receiver<HashSet<Identity>>,
+    mut closed: oneshot::Receiver<()>,
+) {
+    let mut has_listener = true;
+    loop {
+        tokio::select! {
+            result = &mut closed, if has_listener => match result {
+                Ok(()) => return,
+                // A server that shuts down drops its listener first, and still answers calls.
+                Err(_) => has_listener = false,
+            },
+            Ok(()) = revoked.changed() => {}
+            () = sleep(CHECK_INTERVAL) => {}
         }
-        let is_accepted = self.credentials.current().accepts(&self.chain);
-        if is_accepted {
-            self.revoked.mark_unchanged();
-            self.checked_at = Instant::now();
+        if !credentials.current().accepts(&chain) {
+            return;
         }
-        is_accepted
     }
 }
 
-// === impl IncomingConnection ===
+impl IncomingConnection {
+    /// Fails if the caller is not accepted any more. Wakes the task at that time, also if the connection is idle.
+    fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let is_accepted = match (&mut self.end, &self.allow_plain_text) {
+            (Some(end), _) => !end.is_terminated() && end.poll_unpin(cx).is_pending(),
+            (None, Some(allow_plain_text)) => allow_plain_text.load(Ordering::Relaxed),
+            (None, None) => true,
+        };
+        let reason = "the caller is not accepted any more";
+        match is_accepted {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
+        }
+    }
+}
 
 impl Connected for IncomingConnection {
     type ConnectInfo = Caller;
@@ -255,27 +292,18 @@ impl AsyncRead for IncomingConnection {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        let is_accepted = match (&mut this.certificate, &this.allow_plain_text) {
-            (Some(certificate), _) => certificate.is_accepted(),
-            (None, Some(allow_plain_text)) => allow_plain_text.load(Ordering::Relaxed),
-            (None, None) => true,
-        };
-        if !is_accepted {
-            let reason = "the caller is not accepted any more";
-            return Poll::Ready(Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)));
-        }
-        Pin::new(&mut this.stream).poll_read(cx, buffer)
+        self.check(cx)?;
+        Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for IncomingConnection {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
     fn poll_write_vectored(
@@ -283,7 +311,12 @@ impl AsyncWrite for IncomingConnection {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        // The server may not read while the caller reads nothing.
+        if written.is_pending() {
+            self.check(cx)?;
+        }
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -291,7 +324,11 @@ impl AsyncWrite for IncomingConnection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        if flushed.is_pending() {
+            self.check(cx)?;
+        }
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -316,6 +353,7 @@ mod tests {
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
+    use tokio::time::Instant;
     use tokio_stream::StreamExt;
     use trimtab_tls::connect::connect;
     use trimtab_tls::credentials::{CA_FILE, GRACE_MAX};

@@ -182,6 +182,8 @@ mod endpoint;
 mod endpoint_picker;
 mod error;
 mod metrics;
+mod open_files;
+mod pace;
 mod registration;
 mod service;
 mod shutdown;

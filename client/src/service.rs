@@ -24,10 +24,15 @@ use crate::endpoint::tls::InstanceTls;
 use crate::endpoint::{Endpoint, InFlight};
 use crate::error::Error;
 use crate::metrics::ServiceMetrics;
+use crate::pace::pause_after;
 use crate::registry::subscriptions::Subscription;
 
 /// The maximum number of concurrent attempts to connect, for one service.
 const ATTEMPTS_AT_ONCE: usize = 256;
+
+/// The maximum number of concurrent lookups of host names, for one service. Each takes a thread of Tokio's blocking pool,
+/// which the connections to the registry need too.
+const LOOKUPS_AT_ONCE: usize = 32;
 
 /// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting call needs a few kB.
 const WAITING_CALLS_MAX: usize = 10_000;
@@ -70,6 +75,15 @@ struct Worker {
     endpoint_set: EndpointSet<Subchannel>,
 }
 
+/// What makes the worker run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Event {
+    View,
+    Connections,
+    /// Time has passed, or calls have failed.
+    Check,
+}
+
 // === impl ServiceChannel ===
 
 impl ServiceChannel {
@@ -92,6 +106,7 @@ impl ServiceChannel {
                 suspicion: Arc::default(),
                 last_error: Mutex::new(None),
                 attempts: Semaphore::new(ATTEMPTS_AT_ONCE),
+                lookups: Arc::new(Semaphore::new(LOOKUPS_AT_ONCE)),
                 stream_freed: Arc::default(),
                 connecting: Arc::default(),
             }),
@@ -290,21 +305,31 @@ impl Worker {
         loop {
             let context = &self.shared.context;
             let due = self.endpoint_set.next_tick(Instant::now());
-            tokio::select! {
+            let event = tokio::select! {
                 () = stop.cancelled() => break,
-                result = view_state.changed() => {
-                    if result.is_err() {
-                        break;
-                    }
+                result = view_state.changed() => match result {
+                    Ok(()) => Event::View,
+                    Err(_) => break,
+                },
+                () = context.changed.notified() => Event::Connections,
+                () = context.suspicion.notified() => Event::Check,
+                () = sleep_until(due.into()) => Event::Check,
+            };
+            let began = Instant::now();
+            match event {
+                Event::View => {
                     let newest = view_state.borrow_and_update().clone();
                     self.apply(newest).await;
                 }
-                () = context.changed.notified() => {
+                Event::Connections => {
                     self.tick();
                     self.swap_picker();
                 }
-                () = context.suspicion.notified() => self.refresh(),
-                () = sleep_until(due.into()) => self.refresh(),
+                Event::Check => self.refresh(),
+            }
+            // The watch stream sets the pace of views.
+            if let Some(pause) = pause_after(began).filter(|_| event != Event::View) {
+                sleep(pause).await;
             }
         }
         for endpoint in self.endpoint_set.endpoints() {

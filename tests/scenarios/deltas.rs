@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use proptest::prelude::*;
+use trimtab_client_core::watch::backlog::merge_deltas;
 use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
-use trimtab_proto::v1::{Hello, Subscribe, WatchRequest};
+use trimtab_proto::v1::{Hello, Subscribe, WatchRequest, WatchResponse};
 use trimtab_registry::command::{Change, Command, Deregister, Register, SetStatus};
 use trimtab_registry::command::{ServiceShift, Shift, Target};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
@@ -70,6 +71,18 @@ fn instance(number: u8) -> InstanceId {
     InstanceId::parse(&format!("i{number}")).expect("valid")
 }
 
+fn apply(held: Option<ReceivedView>, response: WatchResponse) -> Option<ReceivedView> {
+    match response.kind.expect("a kind") {
+        Answer::View(update) => Some(ReceivedView::decode(&update).expect("a valid view")),
+        Answer::Delta(delta) => {
+            let held = held.expect("a view must come before a delta");
+            Some(held.apply(&delta).expect("the delta applies to the view"))
+        }
+        Answer::Absent(_) => None,
+        other => panic!("unexpected {other:?}"),
+    }
+}
+
 /// A registry, its views, and a caller that accepts deltas.
 struct Stage {
     registry: Registry,
@@ -78,6 +91,8 @@ struct Stage {
     watching: WatchStream,
     held: Option<ReceivedView>,
     deltas: usize,
+    /// All responses so far, for a caller that applies them late.
+    backlog: Vec<WatchResponse>,
 }
 
 impl Stage {
@@ -108,6 +123,7 @@ impl Stage {
             watching,
             held: None,
             deltas: 0,
+            backlog: Vec::new(),
         }
     }
 
@@ -197,19 +213,15 @@ impl Stage {
     fn look(&mut self) {
         let context = Context::from_waker(Waker::noop());
         while let Poll::Ready(news) = self.watching.poll_update(&context) {
-            match news.arrived(false).expect("decodes").kind.expect("a kind") {
-                Answer::View(update) => {
-                    self.held = Some(ReceivedView::decode(&update).expect("a valid view"))
-                }
-                Answer::Delta(delta) => {
-                    let held = self.held.as_ref().expect("a view must come before a delta");
-                    self.held = Some(held.apply(&delta).expect("the delta applies to the view"));
-                    self.deltas += 1;
-                }
-                Answer::Absent(_) => self.held = None,
-                other => panic!("unexpected {other:?}"),
-            }
+            let response = news.arrived(false).expect("decodes");
+            self.deltas += usize::from(matches!(response.kind, Some(Answer::Delta(_))));
+            self.backlog.push(response.clone());
+            self.held = apply(self.held.take(), response);
         }
+        let merged = merge_deltas(self.backlog.clone());
+        let is_delta = |it: &WatchResponse| matches!(it.kind, Some(Answer::Delta(_)));
+        assert!(!merged.windows(2).any(|two| two.iter().all(is_delta)));
+        assert_eq!(merged.into_iter().fold(None, apply), self.held);
         let view = self.registry.view(&service());
         let whole = view
             .map(|view| ReceivedView::decode(&encode_view(&view).update).expect("a valid view"));

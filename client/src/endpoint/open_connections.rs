@@ -3,17 +3,13 @@
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::open_files::FILES;
+
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of connections above which endpoints get no additional ones: a quarter of the files that this process may
-/// open. Its other services and its own callers need files too.
-pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| {
-    #[cfg(unix)]
-    let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    #[cfg(not(unix))]
-    let files: Option<u64> = None;
-    files.map_or(usize::MAX, |files| (files / 4).max(1) as usize)
-});
+/// The number of connections above which endpoints get no additional ones: a quarter of [`FILES`]. The other services
+/// and the callers of this process need files too.
+pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILES / 4).max(1));
 
 /// Whether this process has so many connections that additional ones could use up its files.
 pub(crate) fn are_too_many() -> bool {

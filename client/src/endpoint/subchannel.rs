@@ -1,6 +1,7 @@
 //! The connections to one endpoint. They are opened before they are needed, monitored, and reopened.
 
 use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,6 +10,7 @@ use http::uri::{Authority, Scheme};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use trimtab_client_core::backoff::Backoff;
@@ -71,6 +73,8 @@ pub(crate) struct Subchannel {
     connections: Arc<ConnectionSet>,
     /// Set at each read from one of the connections.
     heard: Arc<AtomicBool>,
+    /// One permit, for a lookup of the host name.
+    lookup: Arc<Semaphore>,
     retry_now: Notify,
     unreachable: Notify,
     closing: CancellationToken,
@@ -91,6 +95,8 @@ pub(crate) struct ConnectionContext {
     pub(crate) last_error: Mutex<Option<String>>,
     /// Limits the number of concurrent attempts to connect.
     pub(crate) attempts: Semaphore,
+    /// Limits the number of concurrent lookups of host names.
+    pub(crate) lookups: Arc<Semaphore>,
     /// Cloned while calls wait for a connection that is being opened.
     pub(crate) connecting: Arc<()>,
 }
@@ -133,6 +139,7 @@ impl Subchannel {
             suspicion: Arc::default(),
             connections: Arc::new(connections),
             heard: Arc::default(),
+            lookup: Arc::new(Semaphore::new(1)),
             retry_now: Notify::new(),
             unreachable: Notify::new(),
             closing: CancellationToken::new(),
@@ -183,7 +190,7 @@ impl Subchannel {
 
     async fn attempt(&self, context: &ConnectionContext) -> Result<(), String> {
         match context.protocol {
-            Protocol::Tcp => drop(self.connect_tcp().await?),
+            Protocol::Tcp => drop(self.connect_tcp(context).await?),
             Protocol::Http2 { keepalive } => {
                 let opened = self.connect_http2(context, keepalive, &self.heard).await?;
                 self.connections.add(opened);
@@ -198,19 +205,34 @@ impl Subchannel {
         keepalive: Option<Duration>,
         heard: &Arc<AtomicBool>,
     ) -> Result<Http2, String> {
-        let stream = self.connect_tcp().await?;
+        let stream = self.connect_tcp(context).await?;
         let host = self.authority.as_ref().map_or("", Authority::host);
         let identity = self.tls_identity.as_ref();
         let stream = context.tls.secure(stream, host, identity).await?;
         open(stream, keepalive, heard).await
     }
 
-    async fn connect_tcp(&self) -> Result<TcpStream, String> {
+    async fn connect_tcp(&self, context: &ConnectionContext) -> Result<TcpStream, String> {
         if self.authority.is_none() {
             return Err("the address is not host:port".to_owned());
         }
-        let connected = connect_tcp(&self.address).await;
-        connected.map_err(|error| error.to_string())
+        let connected = async { connect_tcp(&self.resolve(context).await?).await };
+        connected.await.map_err(|error| error.to_string())
+    }
+
+    async fn resolve(&self, context: &ConnectionContext) -> io::Result<Vec<SocketAddr>> {
+        if let Ok(numeric) = self.address.parse() {
+            return Ok(vec![numeric]);
+        }
+        let acquire = |limit: &Arc<Semaphore>| Arc::clone(limit).acquire_owned();
+        let permits = (acquire(&self.lookup).await, acquire(&context.lookups).await);
+        let address = Arc::clone(&self.address);
+        // A lookup cannot be cancelled. So it keeps the permits after the attempt has timed out.
+        let found = spawn_blocking(move || {
+            let _permits = permits;
+            address.to_socket_addrs().map(Iterator::collect)
+        });
+        found.await?
     }
 
     /// Waits until another connection is needed. Returns the reason. Returns `None` if there are connections and all
@@ -371,8 +393,8 @@ async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext)
 }
 
 /// Connects, and sets TCP options with which the kernel detects a lost machine.
-async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
+async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(addresses).await?;
     stream.set_nodelay(true)?;
     let socket = SockRef::from(&stream);
     let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE);

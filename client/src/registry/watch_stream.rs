@@ -3,15 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use trimtab_client_core::watch::backlog::merge_deltas;
 use trimtab_client_core::watch::protocol::{DisconnectReason, OPEN_TIMEOUT, WatchProtocol};
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use wire::watch_response::Kind as Response;
 
+use crate::pace::pause_after;
 use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
@@ -19,6 +22,9 @@ use crate::registry::subscriptions::SharedSubscriptions;
 
 /// The maximum number of messages that the transport has received but not sent. Further messages wait in order.
 const UNSENT_MAX: usize = 64;
+
+/// The maximum number of responses that are read before they are applied.
+const RESPONSES_AT_ONCE: usize = 4_096;
 
 /// Runs a stream to its end.
 pub(crate) async fn run(
@@ -57,21 +63,28 @@ async fn exchange(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
     replicas: &Replicas,
-    mut responses: Streaming<wire::WatchResponse>,
+    responses: Streaming<wire::WatchResponse>,
     sender: mpsc::Sender<wire::WatchRequest>,
 ) -> Result<DisconnectReason, DisconnectReason> {
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
     let opened = Instant::now();
     // The welcome sets the interval.
     let mut reports = reports_every(OPEN_TIMEOUT);
+    let mut responses = responses.ready_chunks(RESPONSES_AT_ONCE);
+    let mut read_at = None;
     loop {
         let due = protocol.next_timeout();
         tokio::select! {
             () = sleep_until(opened + due.unwrap_or_default()), if due.is_some() => {
                 subscriptions.read(|all| protocol.on_timeout(all, opened.elapsed()))?;
             }
-            response = responses.message() => match response {
-                Ok(Some(response)) => {
+            arrived = next_responses(&mut responses, read_at) => {
+                let Some(arrived) = arrived else {
+                    return Ok(broken("the replica ended the stream"));
+                };
+                let began = std::time::Instant::now();
+                let error = arrived.iter().find_map(|it| it.as_ref().err().map(describe));
+                for response in merge_deltas(arrived.into_iter().map_while(Result::ok).collect()) {
                     if let Some(Response::Revoked(revoked)) = &response.kind
                         && protocol.is_established()
                     {
@@ -82,9 +95,11 @@ async fn exchange(
                         reports = reports_every(interval);
                     }
                 }
-                Ok(None) => return Ok(broken("the replica ended the stream")),
-                Err(status) => return Ok(DisconnectReason::Broken(describe(&status))),
-            },
+                if let Some(error) = error {
+                    return Ok(DisconnectReason::Broken(error));
+                }
+                read_at = pause_after(began).map(|pause| Instant::now() + pause);
+            }
             () = subscriptions.changed.notified() => {
                 subscriptions.read(|all| protocol.on_subscriptions_changed(all))?;
             }
@@ -102,6 +117,17 @@ async fn exchange(
             },
         }
     }
+}
+
+/// The responses that have arrived, not before `read_at`.
+async fn next_responses<S: Stream + Unpin>(
+    responses: &mut S,
+    read_at: Option<Instant>,
+) -> Option<S::Item> {
+    if let Some(read_at) = read_at {
+        sleep_until(read_at).await;
+    }
+    responses.next().await
 }
 
 /// The first report comes at a random time within the interval, because many processes may start together.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncReadExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, transport};
@@ -286,10 +286,7 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
         |is_accepted| !is_accepted,
     )
     .await;
-    // The HTTP/2 preface and an empty SETTINGS frame.
-    let begin = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    open.write_all(begin).await.unwrap();
-    open.flush().await.unwrap();
+    // The caller sends nothing.
     let ended = timeout(PATIENCE, open.read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the connection stays open");
 }

@@ -14,7 +14,7 @@ use crate::balance::outlier_detection::{Host, OutlierDetector};
 use crate::balance::picker::{Picker, PickerConfig, PickerSource};
 use crate::balance::picker_state::PickerState;
 use crate::balance::retained_endpoints::RetainedEndpoints;
-use crate::balance::subset::SubsetSelector;
+use crate::balance::subset::{Health, SubsetSelector};
 use crate::balance::warm_up::WarmUp;
 use crate::caller_info::CallerInfo;
 use crate::load_report::Loads;
@@ -196,18 +196,31 @@ impl<C: Connection> EndpointSet<C> {
 
     /// Selects the instances of a group to connect to: all instances, or this caller's subset. In the subset, another
     /// instance replaces a disconnected instance.
-    fn select(&self, group: &Group, endpoints: &Endpoints<C>) -> Vec<bool> {
+    fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
         };
-        let is_alive = |instance: &Instance| {
+        let health = |instance: &Instance| {
             let endpoint = endpoints.get(&instance.id);
             let state = endpoint.map(|endpoint| endpoint.connection.state());
-            instance.status == InstanceStatus::Ready && state != Some(ConnectionState::Disconnected)
+            match (instance.status, state) {
+                (InstanceStatus::Ready, Some(ConnectionState::Disconnected))
+                | (InstanceStatus::Draining, None) => Health::NotConnected,
+                (InstanceStatus::Ready, _) => Health::Alive,
+                (InstanceStatus::Suspect | InstanceStatus::Retained, _) => Health::LastResort,
+                (InstanceStatus::Starting | InstanceStatus::Draining, _) => Health::TakesNoCalls,
+            }
         };
         let instances = group.instances.iter();
-        let instances: Vec<_> = instances.map(|it| (&it.id, is_alive(it))).collect();
-        self.subset.select(size, &instances)
+        let instances: Vec<_> = instances.map(|it| (&it.id, health(it))).collect();
+        self.subset.select(size, spare, &instances)
+    }
+
+    /// The connections of this service that the subsets of its groups leave.
+    fn spare_connections(&self) -> usize {
+        let sizes = self.view.groups.iter();
+        let sizes = sizes.map(|group| self.subset_size(group).unwrap_or(group.instances.len()));
+        self.caller.connections_max.saturating_sub(sizes.sum())
     }
 
     /// The number of connected instances to have in a group. `None`: all.
@@ -232,9 +245,10 @@ impl<C: Connection> EndpointSet<C> {
         self.warm_up.apply_view(&self.view, &view, now);
         self.view = view;
         let mut former = std::mem::take(&mut self.endpoints);
+        let mut spare = self.spare_connections();
         for group in &self.view.groups {
             let group_load = self.loads.group(&group.name);
-            let selected = self.select(group, &former);
+            let selected = self.select(group, &former, &mut spare);
             for (instance, is_selected) in group.instances.iter().zip(selected) {
                 let is_draining = instance.status == InstanceStatus::Draining;
                 let has_moved = |it: &Endpoint<C>| {
@@ -242,7 +256,7 @@ impl<C: Connection> EndpointSet<C> {
                         || it.tls_identity != instance.tls_identity
                 };
                 let known = match former.remove(&instance.id) {
-                    Some(known) if has_moved(&known) || !(is_selected || is_draining) => {
+                    Some(known) if has_moved(&known) || !is_selected => {
                         known.connection.close();
                         None
                     }

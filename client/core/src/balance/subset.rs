@@ -15,6 +15,18 @@ pub(crate) struct SubsetSelector {
     seed: u64,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Health {
+    /// READY, and not known as disconnected.
+    Alive,
+    /// It needs no connection: it is READY and cannot be reached, or DRAINING and was not connected.
+    NotConnected,
+    /// SUSPECT or retained.
+    LastResort,
+    /// STARTING or DRAINING.
+    TakesNoCalls,
+}
+
 impl SubsetSelector {
     pub(crate) fn new(caller_id: &str) -> Self {
         Self {
@@ -22,21 +34,36 @@ impl SubsetSelector {
         }
     }
 
-    /// `endpoints` has the id of each endpoint, and whether it is alive. Selects endpoints in the order of their rank
-    /// until `size` of them are alive. The dead endpoints before them are selected too, so that they return to the
-    /// subset.
-    pub(crate) fn select(self, size: usize, endpoints: &[(&Arc<str>, bool)]) -> Vec<bool> {
+    /// Selects endpoints in the order of their rank until `size` of them are alive. The others before them are selected
+    /// too, so that they can return to the subset.
+    ///
+    /// Those that need a connection take the places that no alive endpoint has. Then they use up `spare` connections.
+    pub(crate) fn select(
+        self,
+        size: usize,
+        spare: &mut usize,
+        endpoints: &[(&Arc<str>, Health)],
+    ) -> Vec<bool> {
         let hash = |id: &str| xxh3_64_with_seed(id.as_bytes(), self.seed);
         let mut ranked: Vec<usize> = (0..endpoints.len()).collect();
         ranked.sort_by_cached_key(|position| (Reverse(hash(endpoints[*position].0)), *position));
         let mut selected = vec![false; endpoints.len()];
-        let mut alive = 0;
+        let (mut free, mut not_ready) = (size, Vec::new());
         for position in ranked {
-            if alive >= size {
+            if free == 0 {
                 break;
             }
+            match endpoints[position].1 {
+                Health::Alive => (selected[position], free) = (true, free - 1),
+                Health::NotConnected => selected[position] = true,
+                Health::LastResort | Health::TakesNoCalls => not_ready.push(position),
+            }
+        }
+        not_ready.sort_by_key(|position| endpoints[*position].1 == Health::TakesNoCalls);
+        not_ready.truncate(free.saturating_add(*spare));
+        *spare -= not_ready.len().saturating_sub(free);
+        for position in not_ready {
             selected[position] = true;
-            alive += usize::from(endpoints[position].1);
         }
         selected
     }
@@ -52,12 +79,16 @@ mod tests {
     }
 
     fn subset(caller: usize, size: usize, ids: &[Arc<str>], dead: &[usize]) -> Vec<usize> {
-        let instances: Vec<(&Arc<str>, bool)> = ids
+        let instances: Vec<(&Arc<str>, Health)> = ids
             .iter()
             .enumerate()
-            .map(|(n, id)| (id, !dead.contains(&n)))
+            .map(|(n, id)| match dead.contains(&n) {
+                true => (id, Health::NotConnected),
+                false => (id, Health::Alive),
+            })
             .collect();
-        let selected = SubsetSelector::new(&format!("caller-{caller}")).select(size, &instances);
+        let selected =
+            SubsetSelector::new(&format!("caller-{caller}")).select(size, &mut 0, &instances);
         (0..ids.len()).filter(|n| selected[*n]).collect()
     }
 
@@ -93,6 +124,22 @@ mod tests {
             moved += gone;
         }
         assert!((5..=40).contains(&moved), "{moved} of 20,000 connections");
+    }
+
+    #[test]
+    fn endpoints_that_are_not_ready_get_only_free_connections() {
+        let ids = ids(1_000);
+        let health = |n: usize| match n {
+            0..5 => Health::Alive,
+            5..15 => Health::LastResort,
+            _ => Health::TakesNoCalls,
+        };
+        let all = ids.iter().enumerate();
+        let all: Vec<_> = all.map(|(n, id)| (id, health(n))).collect();
+        let mut spare = 7;
+        let selected = SubsetSelector::new("caller").select(20, &mut spare, &all);
+        assert_eq!(selected.iter().filter(|it| **it).count(), 27);
+        assert_eq!((&selected[..15], spare), (&[true; 15][..], 0));
     }
 
     proptest! {
