@@ -86,6 +86,8 @@ pub struct RouteConfiguration {
 pub struct HeaderValueOption {
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<HeaderValue>,
+    #[prost(enumeration = "HeaderAppendAction", tag = "3")]
+    pub append_action: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeaderValue {
@@ -415,6 +417,38 @@ impl ApiVersion {
         match value {
             "API_VERSION_UNSPECIFIED" => Some(Self::Unspecified),
             "API_VERSION_V3" => Some(Self::V3),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HeaderAppendAction {
+    AppendIfExistsOrAdd = 0,
+    OverwriteIfExistsOrAdd = 2,
+}
+impl HeaderAppendAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::AppendIfExistsOrAdd => "HEADER_APPEND_ACTION_APPEND_IF_EXISTS_OR_ADD",
+            Self::OverwriteIfExistsOrAdd => {
+                "HEADER_APPEND_ACTION_OVERWRITE_IF_EXISTS_OR_ADD"
+            }
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HEADER_APPEND_ACTION_APPEND_IF_EXISTS_OR_ADD" => {
+                Some(Self::AppendIfExistsOrAdd)
+            }
+            "HEADER_APPEND_ACTION_OVERWRITE_IF_EXISTS_OR_ADD" => {
+                Some(Self::OverwriteIfExistsOrAdd)
+            }
             _ => None,
         }
     }

@@ -208,7 +208,14 @@ fn stock_callers(status: &ServiceStatus) -> String {
         0 => String::new(),
         more => format!("and {} more\n", format_count(more as u64)),
     };
-    table.fit(1, 10);
+    // With TLS a name ends with its identity, which an operator may need to revoke.
+    if !status
+        .stock_callers
+        .iter()
+        .any(|it| it.name.contains(" of "))
+    {
+        table.fit(1, 10);
+    }
     table.render() + &more
 }
 

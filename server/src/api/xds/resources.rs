@@ -16,11 +16,12 @@ use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{
     Address, ApiListener, ApiVersion, AssignmentPolicy, CircuitBreakers, Cluster,
     ClusterLoadAssignment, ClusterWeight, CommonLbConfig, ConfigSource, DirectResponseAction,
-    DiscoveryType, EdsClusterConfig, Endpoint, Filter, FilterChain, HeaderMatcher, HeaderValue,
-    HeaderValueOption, HealthStatus, HttpConnectionManager, HttpProtocolOptions, LbEndpoint,
-    Listener, Locality, LocalityLbEndpoints, Nothing, OutlierDetection, Percent, Rds, RetryPolicy,
-    Route, RouteAction, RouteConfiguration, RouteMatch, SocketAddress, StringMatcher, Thresholds,
-    UseDownstreamHttpConfig, VirtualHost, WeightedCluster,
+    DiscoveryType, EdsClusterConfig, Endpoint, Filter, FilterChain, HeaderAppendAction,
+    HeaderMatcher, HeaderValue, HeaderValueOption, HealthStatus, HttpConnectionManager,
+    HttpProtocolOptions, LbEndpoint, Listener, Locality, LocalityLbEndpoints, Nothing,
+    OutlierDetection, Percent, Rds, RetryPolicy, Route, RouteAction, RouteConfiguration,
+    RouteMatch, SocketAddress, StringMatcher, Thresholds, UseDownstreamHttpConfig, VirtualHost,
+    WeightedCluster,
 };
 
 use super::names::{self, DOMAIN, EDGE_ROUTE, Type};
@@ -40,7 +41,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could use up all its files.
 const CONNECTIONS_MAX: u32 = 4_096;
 
-/// Envoy appends `1` to this header of each request. A service can register the address of the Envoy itself. Then a request
+/// Envoy appends `1` to the value of this header of each request. A service can register the address of the Envoy itself. Then a request
 /// would go round until the Envoy has no memory left.
 const HOP_HEADER: &str = "x-trimtab-hop";
 
@@ -200,13 +201,16 @@ pub fn edge_route(hosts: &[Host<'_>], takes_all_requests: bool) -> Resource {
 fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
     let header = Some(HeaderValue {
         key: HOP_HEADER.to_owned(),
-        value: "1".to_owned(),
+        value: format!("%REQ({HOP_HEADER})%1"),
     });
-    route.request_headers_to_add = vec![HeaderValueOption { header }];
+    route.request_headers_to_add = vec![HeaderValueOption {
+        header,
+        append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
+    }];
     let has_looped = HeaderMatcher {
         name: HOP_HEADER.to_owned(),
         string_match: Some(StringMatcher {
-            contains: ["1"; HOPS_MAX].join(","),
+            contains: "1".repeat(HOPS_MAX),
             ..StringMatcher::default()
         }),
     };
