@@ -40,7 +40,7 @@ use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::{Credentials, Identity};
 
 use self::open_connections::OpenConnections;
-use crate::open_files::FILES;
+use crate::open_files::{FILES, is_exhausted};
 
 mod open_connections;
 
@@ -66,6 +66,8 @@ pub struct Incoming<I = TcpIncoming> {
     allow_plain_text: Arc<AtomicBool>,
     handshakes: JoinSet<io::Result<Accepted>>,
     open: OpenConnections,
+    /// `None`: all callers with a valid certificate are allowed.
+    allow: Option<Box<AllowCaller>>,
     /// The tasks of `handshakes`, the oldest first. Some may have finished.
     begun: VecDeque<AbortHandle>,
     /// The end of [`ERROR_PAUSE`].
@@ -81,6 +83,8 @@ pub struct IncomingConnection {
     /// Whether callers without TLS are accepted. `None`: this process has no certificate.
     allow_plain_text: Option<Arc<AtomicBool>>,
 }
+
+type AllowCaller = dyn Fn(&str) -> bool + Send + Sync;
 
 /// Returns when a connection with TLS must end.
 type ConnectionEnd = Fuse<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>;
@@ -111,9 +115,23 @@ impl<I> Incoming<I> {
             allow_plain_text,
             handshakes: JoinSet::new(),
             open: OpenConnections::new(*FILES - *FILES / 4),
+            allow: None,
             begun: VecDeque::new(),
             pause: None,
         }
+    }
+
+    /// Accepts only callers whose identity passes `allow`, such as `spiffe://trimtab/service/cart`. Other connections are
+    /// closed after the handshake, before the server reads a request. It does not apply to connections without TLS.
+    #[must_use]
+    pub fn allow(mut self, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
+        self.allow = Some(Box::new(allow));
+        self
+    }
+
+    fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
+        let is_allowed = self.allow.as_ref().is_none_or(|it| it(identity.as_str()));
+        is_allowed && self.open.admit(identity, close)
     }
 
     fn accept(&mut self, stream: TcpStream) {
@@ -189,6 +207,9 @@ where
                 Poll::Pending => break,
                 Poll::Ready(Some(Ok(stream))) => self.accept(stream),
                 Poll::Ready(Some(Err(error))) => {
+                    if is_exhausted(&error) {
+                        self.open.free_files(*FILES / 8);
+                    }
                     self.pause = Some(Box::pin(sleep(ERROR_PAUSE)));
                     return Poll::Ready(Some(Err(error)));
                 }
@@ -198,8 +219,8 @@ where
         loop {
             match ready!(self.handshakes.poll_join_next(cx)) {
                 Some(Ok(Ok((connection, close)))) => match &connection.caller.identity {
-                    Some(identity) if !self.open.admit(identity, close) => {
-                        tracing::debug!(%identity, "connection refused: this identity has too many");
+                    Some(identity) if !self.admit(identity, close) => {
+                        tracing::debug!(%identity, "connection refused: this identity is not allowed, or has too many");
                     }
                     _ => return Poll::Ready(Some(Ok(connection))),
                 },

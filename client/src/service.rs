@@ -19,6 +19,7 @@ use trimtab_client_core::explain::Explanation;
 use trimtab_client_core::sticky::Affinity;
 use trimtab_client_core::watch::subscriptions::{Source, ViewState};
 
+use crate::endpoint::open_connections::{CONNECTIONS_MAX, ClosedEndpoints};
 use crate::endpoint::subchannel::{ConnectionContext, Protocol, Subchannel};
 use crate::endpoint::tls::InstanceTls;
 use crate::endpoint::{Endpoint, InFlight};
@@ -109,6 +110,8 @@ impl ServiceChannel {
                 lookups: Arc::new(Semaphore::new(LOOKUPS_AT_ONCE)),
                 stream_freed: Arc::default(),
                 connecting: Arc::default(),
+                connected: Mutex::new(None),
+                closed: ClosedEndpoints::new(*CONNECTIONS_MAX),
             }),
             metrics: ServiceMetrics::new(subscription.service()),
             waiting: Semaphore::new(WAITING_CALLS_MAX),
@@ -383,8 +386,12 @@ impl Worker {
 
     /// Returns the picker that was in use.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
+        let connected = &self.shared.context.connected;
+        let connected = (connected.lock().unwrap_or_else(PoisonError::into_inner)).take();
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));
+        // Before waiting calls are woken: they wait again while it exists.
+        drop(connected);
         self.shared.version.send_modify(|version| *version += 1);
         replaced
     }

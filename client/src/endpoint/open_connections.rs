@@ -1,7 +1,10 @@
 //! Counts the connections of this process to instances. Each needs a file descriptor, and the process has a limited number.
 
-use std::sync::LazyLock;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, Mutex, PoisonError};
+
+use tokio::sync::oneshot;
 
 use crate::open_files::FILES;
 
@@ -30,5 +33,53 @@ impl Counted {
 impl Drop for Counted {
     fn drop(&mut self) {
         OPEN.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The endpoints of a service that take no more calls, and wait for their last answers. A service could otherwise use up
+/// the files of its callers: it answers no call, and registers ever new addresses.
+#[derive(Debug)]
+pub(crate) struct ClosedEndpoints {
+    max: usize,
+    /// The oldest first. Some have ended.
+    waiting: Mutex<VecDeque<oneshot::Sender<()>>>,
+}
+
+impl ClosedEndpoints {
+    pub(crate) fn new(max: usize) -> Self {
+        let waiting = Mutex::default();
+        Self { max, waiting }
+    }
+
+    /// Adds an endpoint. The receiver returns when it must end its calls, because too many newer endpoints wait.
+    pub(crate) fn add(&self) -> oneshot::Receiver<()> {
+        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        if waiting.len() >= self.max.min(waiting.capacity()) {
+            waiting.retain(|end| !end.is_closed());
+        }
+        if waiting.len() >= self.max {
+            waiting.pop_front();
+        }
+        let (end, ended) = oneshot::channel();
+        waiting.push_back(end);
+        ended
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    #[test]
+    fn oldest_closed_endpoint_ends_only_when_too_many_still_wait() {
+        let closed = ClosedEndpoints::new(2);
+        let mut oldest = closed.add();
+        (0..10).for_each(|_| drop(closed.add()));
+        let _second = closed.add();
+        assert_eq!(oldest.try_recv(), Err(TryRecvError::Empty));
+        let _third = closed.add();
+        assert_eq!(oldest.try_recv(), Err(TryRecvError::Closed));
     }
 }

@@ -19,6 +19,7 @@ use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStat
 use crate::endpoint::Connection;
 use crate::endpoint::connection_set::{ConnectionSet, StreamPermit};
 use crate::endpoint::http2::{Http2, open};
+use crate::endpoint::open_connections::ClosedEndpoints;
 use crate::endpoint::tls::InstanceTls;
 
 /// The time limit of an attempt to connect. Calls may wait for it.
@@ -99,6 +100,9 @@ pub(crate) struct ConnectionContext {
     pub(crate) lookups: Arc<Semaphore>,
     /// Cloned while calls wait for a connection that is being opened.
     pub(crate) connecting: Arc<()>,
+    /// A clone of `connecting`, from when a connection was opened until a picker has it.
+    pub(crate) connected: Mutex<Option<Arc<()>>>,
+    pub(crate) closed: ClosedEndpoints,
 }
 
 // === impl Subchannel ===
@@ -261,6 +265,11 @@ impl Subchannel {
 
     fn set_state(&self, state: ConnectionState, context: &ConnectionContext) {
         self.stats.set_state(state);
+        if state == ConnectionState::Connected {
+            let connected = context.connected.lock();
+            *connected.unwrap_or_else(PoisonError::into_inner) =
+                Some(Arc::clone(&context.connecting));
+        }
         context.changed.notify_one();
     }
 
@@ -305,7 +314,15 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
         }
         subchannel.set_state(ConnectionState::Disconnected, &context);
         subchannel.connections.close();
-        subchannel.connections.ended().await;
+        let reason = tokio::select! {
+            biased;
+            () = subchannel.connections.ended() => return,
+            _ = async { context.closed.add().await } => "too many removed instances have calls without an answer",
+            () = context.tls.revoked(subchannel.tls_identity.as_deref()) => {
+                "the identity of the instance is revoked"
+            }
+        };
+        subchannel.connections.abort(reason);
     };
     tokio::select! {
         () = connections => {}

@@ -67,6 +67,19 @@ impl InstanceTls {
         Ok(tls)
     }
 
+    /// Returns when the identity of an instance is revoked. Never returns for an instance without an identity.
+    pub(crate) async fn revoked(&self, identity: Option<&str>) {
+        if let Some((credentials, identity)) = self.credentials.as_ref().zip(identity) {
+            let (mut changes, identity) = (credentials.revoked(), identity.into());
+            while !credentials.is_revoked(&identity) {
+                // It cannot fail: `credentials` has the sender.
+                let _ = changes.changed().await;
+            }
+            return;
+        }
+        std::future::pending().await
+    }
+
     /// Whether connections to an instance use TLS. `identity` is the one that it must prove, if it serves TLS. Without a
     /// certificate, this process tries it without TLS: while a cluster moves to TLS, instances accept both.
     pub(crate) fn applies_to(&self, identity: Option<&Arc<str>>) -> bool {

@@ -1,44 +1,74 @@
 //! Limits the connections of callers with a certificate. Otherwise one identity could use up the files of an instance.
 
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use trimtab_tls::Identity;
 
+/// The number of connections that end when the process has no free file.
+const FREED: usize = 32;
+
+/// How long the limit stays lower after that.
+const LOWERED_FOR: Duration = Duration::from_secs(60);
+
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
+    /// A lower limit, and since when. The process needs more files for other uses than `max` leaves.
+    lowered: Option<(usize, Instant)>,
     /// The oldest first. A sender ends its connection. Some connections have ended already.
     open: Vec<(Identity, oneshot::Sender<()>)>,
 }
 
 impl OpenConnections {
     pub(super) fn new(max: usize) -> Self {
-        let open = Vec::new();
-        Self { max, open }
+        Self {
+            max,
+            lowered: None,
+            open: Vec::new(),
+        }
     }
 
     /// Whether a new connection may stay. At the limit, the identity with most connections loses its newest connection.
     pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
-        if self.open.len() >= self.max.min(self.open.capacity()) {
+        let lowered = self.lowered.filter(|(_, at)| at.elapsed() < LOWERED_FOR);
+        let max = lowered.map_or(self.max, |(max, _)| max);
+        if self.open.len() >= max.min(self.open.capacity()) {
             self.open.retain(|(_, close)| !close.is_closed());
         }
-        if self.open.len() >= self.max {
-            // The number of connections of each identity, and the position of the newest.
-            let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
-            for (position, (identity, _)) in self.open.iter().enumerate() {
-                let (count, newest) = found.entry(identity).or_default();
-                (*count, *newest) = (*count + 1, position);
-            }
-            let own = found.get(identity).map_or(0, |(count, _)| *count);
-            let most = found.into_values().max();
-            let Some((_, newest)) = most.filter(|(count, _)| *count > own + 1) else {
+        if self.open.len() >= max {
+            let own = self.open.iter().filter(|(it, _)| it == identity).count();
+            if !self.end_newest(own + 1) {
                 return false;
-            };
-            // It fails if the connection has just ended.
-            let _ = self.open.remove(newest).1.send(());
+            }
         }
         self.open.push((identity.clone(), close));
+        true
+    }
+
+    /// Call it when the process has no free file. Ends connections of identities that have more than `kept`.
+    pub(super) fn free_files(&mut self, kept: usize) {
+        self.open.retain(|(_, close)| !close.is_closed());
+        if (0..FREED).take_while(|_| self.end_newest(kept)).count() > 0 {
+            self.lowered = Some((self.open.len(), Instant::now()));
+        }
+    }
+
+    /// Ends the newest connection of the identity with most connections, if it has more than `kept`.
+    fn end_newest(&mut self, kept: usize) -> bool {
+        // The number of connections of each identity, and the position of the newest.
+        let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();
+        for (position, (identity, _)) in self.open.iter().enumerate() {
+            let (count, newest) = found.entry(identity).or_default();
+            (*count, *newest) = (*count + 1, position);
+        }
+        let most = found.into_values().max();
+        let Some((_, newest)) = most.filter(|(count, _)| *count > kept) else {
+            return false;
+        };
+        // It fails if the connection has just ended.
+        let _ = self.open.remove(newest).1.send(());
         true
     }
 }
@@ -62,5 +92,20 @@ mod tests {
         assert!(connect("eve").is_none());
         drop(of_web);
         assert!(connect("eve").is_some());
+    }
+
+    #[test]
+    fn limit_is_lowered_when_the_process_has_no_free_file() {
+        let mut open = OpenConnections::new(1_000);
+        let connect = |open: &mut OpenConnections, name: &str| {
+            let (close, closed) = oneshot::channel();
+            open.admit(&name.into(), close).then_some(closed)
+        };
+        let mut of_eve: Vec<_> = (0..100).flat_map(|_| connect(&mut open, "eve")).collect();
+        open.free_files(10);
+        let ended = of_eve.iter_mut().flat_map(|it| it.try_recv());
+        assert_eq!(ended.count(), FREED);
+        assert!(connect(&mut open, "eve").is_none());
+        assert!(connect(&mut open, "web").is_some());
     }
 }

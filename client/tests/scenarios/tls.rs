@@ -292,6 +292,24 @@ async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn instance_accepts_only_the_callers_that_it_allows() {
+    let certificates = Certificates::default();
+    let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
+    let owner = owner.build("127.0.0.1:1").unwrap();
+    let calls = Arc::new(AtomicU64::new(0));
+    let service = CatalogServer::new(Service(Arc::clone(&calls)));
+    let server = Server::start("127.0.0.1:0", |incoming| {
+        let incoming = owner.incoming(incoming);
+        let incoming = incoming.allow(|caller| caller == "spiffe://trimtab/service/cart");
+        let server = transport::Server::builder().add_service(service);
+        server.serve_with_incoming(incoming)
+    });
+    let instance = SecureInstance { server, calls };
+    assert!(accepts(&instance, &certificates.of("service/cart")).await);
+    assert!(!accepts(&instance, &certificates.of("reader")).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn idle_connections_end_when_there_are_many() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));

@@ -15,6 +15,10 @@ const SLOTS_PER_ENDPOINT: usize = 100;
 /// The maximum number of endpoints in a table. Larger groups have no table. A service may have 20,000 endpoints.
 const ENDPOINTS_MAX: usize = u16::MAX as usize;
 
+/// Random ids need about 11 probes for each slot. Ids can be chosen so that they have the same preferences, and need
+/// thousands. Beyond this limit, endpoints claim the free slots in order.
+const PROBES_PER_SLOT_MAX: u32 = 32;
+
 /// The lookup table of Maglev (D. E. Eisenbud and others, "Maglev: a fast and reliable software network load balancer",
 /// NSDI 2016, section 3.4).
 ///
@@ -88,15 +92,21 @@ fn fill(endpoints: &[(u64, u32)]) -> Box<[u16]> {
             Reverse((cost, position, cost))
         })
         .collect();
+    let (mut probes_left, mut in_order) = (PROBES_PER_SLOT_MAX * size, 0..size as usize);
     for _ in 0..size {
         let Some(Reverse((spent, position, cost))) = claims.pop() else {
             break;
         };
         let preference = &mut preferences[position];
-        while slots[preference.next as usize] != FREE {
+        while slots[preference.next as usize] != FREE && probes_left > 0 {
             preference.advance(size);
+            probes_left -= 1;
         }
-        slots[preference.next as usize] = position as u16;
+        let slot = match probes_left {
+            0 => in_order.find(|slot| slots[*slot] == FREE).unwrap_or(0),
+            _ => preference.next as usize,
+        };
+        slots[slot] = position as u16;
         claims.push(Reverse((spent + cost, position, cost)));
     }
     slots.into()
@@ -125,6 +135,14 @@ mod tests {
     fn first(table: &Table, key: u64) -> (u64, u32) {
         let hash = xxh3_64(&key.to_le_bytes());
         table.endpoints[table.preferences(hash).next().unwrap()]
+    }
+
+    #[test]
+    fn endpoints_with_equal_preferences_get_equal_shares() {
+        let table = Table::new(vec![(7, 100); 20_000]);
+        let mut counts = vec![0; 20_000];
+        table.preferences(0).for_each(|it| counts[it] += 1);
+        assert!(counts.iter().all(|count| (3..=4).contains(count)));
     }
 
     #[test]
