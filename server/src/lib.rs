@@ -22,5 +22,6 @@ pub mod event_dispatch;
 pub mod lease;
 pub mod node;
 pub mod raft;
+mod sparse_map;
 mod wall_clock;
 pub mod watch;

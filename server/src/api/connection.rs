@@ -11,6 +11,7 @@
 
 use std::any::Any;
 use std::io::{self, IoSlice};
+use std::iter;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -66,6 +67,8 @@ pub(crate) struct Connection<S> {
     data_frames: Option<DataFrames>,
     /// Returns when the connection must be closed.
     closed: oneshot::Receiver<()>,
+    /// Returns when a new connection got its place. `None`: it keeps its place.
+    replaced: Option<oneshot::Receiver<()>>,
     _entry: Entry,
     /// The place in the connection limit.
     _place: Box<dyn Any + Send>,
@@ -95,6 +98,7 @@ impl<S> Connection<S> {
             client,
             data_frames: None,
             closed,
+            replaced: None,
             _entry: entry,
             turn: Turn::Idle,
             opening: Some(Opening::default()),
@@ -105,9 +109,10 @@ impl<S> Connection<S> {
         }
     }
 
-    /// Closes the connection when `closed` returns, and not when its client is revoked.
-    pub(crate) fn closed_by(self, closed: oneshot::Receiver<()>) -> Self {
-        Self { closed, ..self }
+    /// Also closes the connection when `replaced` returns.
+    pub(crate) fn closed_by(self, replaced: oneshot::Receiver<()>) -> Self {
+        let replaced = Some(replaced);
+        Self { replaced, ..self }
     }
 
     /// Counts the data of HTTP/2 requests from now on. It must be subtracted when it is read.
@@ -121,9 +126,10 @@ impl<S> Connection<S> {
 
     /// Fails if the connection must be closed.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
-        match Pin::new(&mut self.closed).poll(context) {
-            Poll::Ready(_) => Err(io::ErrorKind::ConnectionAborted.into()),
-            Poll::Pending => Ok(()),
+        let mut signals = iter::once(&mut self.closed).chain(&mut self.replaced);
+        match signals.any(|it| it.is_terminated() || Pin::new(it).poll(context).is_ready()) {
+            true => Err(io::ErrorKind::ConnectionAborted.into()),
+            false => Ok(()),
         }
     }
 

@@ -41,9 +41,12 @@ const REPLICA_HOSTS_MAX: usize = 64;
 /// Connections reserved for each replica host. A replica needs two. Callers on the same host can use them too.
 const PERMITS_PER_REPLICA_HOST: usize = 8;
 
-/// Connections that only operators and replicas can use, at most a quarter of all. So an operator can connect to revoke
-/// those that use all others.
-const PRIORITY_PERMITS: usize = 16;
+/// Connections that only operators, replicas and handshakes can use, at most a quarter of all. So an operator can connect to
+/// revoke those that use all others, also during a flood of handshakes.
+const PRIORITY_PERMITS: usize = 512;
+
+/// Sockets that may be open above a separate limit.
+const SEPARATE_EXTRA_SOCKETS: usize = 8;
 
 /// TCP keepalive, which detects hosts that disappeared. HTTP/2 pings do the same, but only after the client's
 /// first request.
@@ -59,6 +62,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of unfinished TLS handshakes of a listener. Beyond it, the oldest one ends, of the host with most of them.
 /// Each uses up to 80 KB.
 const HANDSHAKES_MAX: usize = 4_096;
+
+pub(crate) type SocketPermit = Option<OwnedSemaphorePermit>;
 
 /// What a listener is for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -81,6 +86,8 @@ pub struct ConnectionLimit {
 struct Inner {
     max: usize,
     permits: Arc<Semaphore>,
+    /// One for each open socket. A connection loses its place at once, but its socket is closed when its task runs.
+    sockets: Arc<Semaphore>,
     replica_permits: Mutex<VecDeque<(IpAddr, Arc<Semaphore>)>>,
     places: Places,
     /// `None`: connections have no TLS.
@@ -96,10 +103,19 @@ struct Inner {
 impl ConnectionLimit {
     /// Creates a limit for a process that may open `files` file descriptors.
     pub fn new(files: u64, tls: Option<Arc<TlsSettings>>, audit: Audit) -> Self {
-        let max = files - OWN_FILES.min(files / 2);
-        let max = usize::try_from(max).unwrap_or(usize::MAX);
+        let own = OWN_FILES.min(files / 2);
+        let max = usize::try_from(files - own).unwrap_or(usize::MAX);
+        // For the reserved connections of replicas, and for those that are about to be closed.
+        let extra_sockets = (own / 3) as usize;
         let open = OpenConnections::default();
-        Self::with(max, tls, MemoryLimit::new(open.clone()), open, audit)
+        Self::with(
+            max,
+            extra_sockets,
+            tls,
+            MemoryLimit::new(open.clone()),
+            open,
+            audit,
+        )
     }
 
     /// A separate limit, with the same TLS settings and the same list of connections.
@@ -107,6 +123,7 @@ impl ConnectionLimit {
         let inner = &self.inner;
         Self::with(
             max,
+            SEPARATE_EXTRA_SOCKETS,
             inner.tls.clone(),
             inner.memory.clone(),
             inner.open.clone(),
@@ -116,16 +133,19 @@ impl ConnectionLimit {
 
     fn with(
         max: usize,
+        extra_sockets: usize,
         tls: Option<Arc<TlsSettings>>,
         memory: MemoryLimit,
         open: OpenConnections,
         audit: Audit,
     ) -> Self {
         let max = max.min(Semaphore::MAX_PERMITS);
+        let sockets = (max + extra_sockets).min(Semaphore::MAX_PERMITS);
         Self {
             inner: Arc::new(Inner {
                 max,
                 permits: Arc::new(Semaphore::new(max)),
+                sockets: Arc::new(Semaphore::new(sockets)),
                 replica_permits: Mutex::default(),
                 places: Places::default(),
                 tls,
@@ -222,6 +242,18 @@ impl ConnectionLimit {
         }
     }
 
+    /// Accepts a connection when the process may open another socket. Keep the permit until the socket is closed.
+    pub(crate) async fn accept(
+        &self,
+        listener: &mut TcpListener,
+    ) -> (TcpStream, SocketAddr, SocketPermit) {
+        // It fails only for a closed semaphore.
+        let permit = Arc::clone(&self.inner.sockets).acquire_owned().await.ok();
+        // Waits before it tries again when there are no file descriptors.
+        let (socket, from) = Listener::accept(listener).await;
+        (socket, from, permit)
+    }
+
     /// A place for a connection from this host. The connection must end when the receiver returns: a new one got the
     /// place.
     pub(crate) fn place(&self, host: IpAddr) -> Option<(Place, oneshot::Receiver<()>)> {
@@ -235,18 +267,23 @@ impl ConnectionLimit {
         socket: ServerStream,
         client: ClientConnection,
         port: Port,
-        (place, ended): (Place, oneshot::Receiver<()>),
+        (place, ended, socket_permit): (Place, oneshot::Receiver<()>, SocketPermit),
     ) -> Option<Connection<ServerStream>> {
         let open = &self.inner.open;
         if port == Port::Metrics {
             // Prometheus sends no gRPC request, which would name its use.
             client.add_use(|| "metrics".to_owned());
-            let connection = Connection::new(socket, client, open, Box::new(place));
-            // All requests are short, so this need not wait for a revocation.
+            let connection =
+                Connection::new(socket, client, open, Box::new((place, socket_permit)));
             return Some(connection.closed_by(ended));
         }
         let permit = place.keep()?;
-        Some(Connection::new(socket, client, open, Box::new(permit)))
+        Some(Connection::new(
+            socket,
+            client,
+            open,
+            Box::new((permit, socket_permit)),
+        ))
     }
 
     fn acquire(&self, host: IpAddr) -> Option<OwnedSemaphorePermit> {
@@ -307,9 +344,8 @@ impl Listener for LimitedListener {
 
     async fn accept(&mut self) -> (Self::Io, SocketAddr) {
         loop {
-            // Waits before it tries again when there are no file descriptors.
-            let (socket, from) = tokio::select! {
-                accepted = Listener::accept(&mut self.listener) => accepted,
+            let (socket, from, open) = tokio::select! {
+                accepted = self.connection_limit.accept(&mut self.listener) => accepted,
                 Some(done) = self.handshakes.join_next() => match done {
                     Ok(Some(connection)) => {
                         let from = connection.client().address;
@@ -333,7 +369,7 @@ impl Listener for LimitedListener {
             let Some(tls) = limit.inner.tls.clone() else {
                 let client = ClientConnection::plain_text(from);
                 let socket = Either::Right(socket);
-                match limit.connection(socket, client, port, (place, ended)) {
+                match limit.connection(socket, client, port, (place, ended, open)) {
                     Some(connection) => return (connection, from),
                     None => continue,
                 }
@@ -344,7 +380,7 @@ impl Listener for LimitedListener {
                     done = handshake(socket, from, port, &tls, limit.audit().clone()) => done?,
                     _ = &mut ended => return None,
                 };
-                let connection = limit.connection(socket, client, port, (place, ended))?;
+                let connection = limit.connection(socket, client, port, (place, ended, open))?;
                 // Since the handshake, the client may have been revoked, or its CA removed.
                 let (client, now) = (connection.client(), tls.credentials.current());
                 let is_accepted = Arc::ptr_eq(&before, &now) || client.is_accepted_by(&now);

@@ -13,8 +13,8 @@ use trimtab_tls::Identity;
 /// Maximum number of tasks of an identity in Tokio's run queue. With fewer, each write to a connection has fewer responses.
 const RUNNABLE_TASKS_MAX: usize = 64;
 
-/// Maximum number of `Routing.Acks` streams of an identity that collect acks at once. Each collection has a list of all
-/// callers in memory.
+/// Maximum number of services whose acks the `Routing.Acks` streams of an identity collect at once. A collection has a list
+/// of all callers in memory.
 const ACK_COLLECTIONS_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -46,10 +46,13 @@ impl IdentityLimits {
         .await
     }
 
-    /// Waits until a stream may collect acks.
-    pub(crate) async fn collect_acks(&self) -> Option<SemaphorePermit<'_>> {
+    /// Waits until a stream may collect the acks of this number of services.
+    pub(crate) async fn collect_acks(&self, services: usize) -> Option<SemaphorePermit<'_>> {
         // It fails only for a closed semaphore.
-        self.ack_collections.acquire().await.ok()
+        self.ack_collections
+            .acquire_many(services.min(ACK_COLLECTIONS_MAX) as u32)
+            .await
+            .ok()
     }
 }
 

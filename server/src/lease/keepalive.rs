@@ -180,21 +180,21 @@ impl KeepaliveStreams {
         StreamId(streams.next)
     }
 
-    /// Closes a keepalive stream. If it is `broken`, reports its leases to the leader, except those that use another
+    /// Closes a keepalive stream. Reports the first `broken` of its leases to the leader, except those that use another
     /// stream of this replica. After a pause of this process it reports none: the instances use other replicas by then,
     /// and a new leader may not know that yet.
-    pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: bool) {
+    pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
         let mut streams = self.streams();
         streams.open = streams.open.saturating_sub(1);
-        let abandoned: Vec<LeaseKey> = leases
-            .into_iter()
-            .filter(|lease| streams.holders.get(lease) == Some(&stream))
-            .collect();
-        for lease in &abandoned {
-            streams.holders.remove(lease);
+        let mut abandoned = Vec::new();
+        for (position, lease) in leases.into_iter().enumerate() {
+            if streams.holders.get(&lease) == Some(&stream) {
+                streams.holders.remove(&lease);
+                abandoned.extend((position < broken).then_some(lease));
+            }
         }
         drop(streams);
-        if broken && !self.lessor.was_paused() {
+        if broken > 0 && !self.lessor.was_paused() {
             self.report_broken(abandoned);
         }
     }
@@ -351,7 +351,7 @@ mod tests {
             let stream = streams.open_stream();
             streams.hold(stream, iter::once(&lease));
             advance(Duration::from_millis(passed_ms)).await;
-            streams.close_stream(stream, vec![lease.clone()], true);
+            streams.close_stream(stream, vec![lease.clone()], 1);
             assert_eq!(forwarded.try_recv().is_ok(), is_reported, "{passed_ms}");
         }
     }

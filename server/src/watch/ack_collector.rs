@@ -22,6 +22,7 @@ use crate::watch::acks::load::LOAD_WINDOW;
 use crate::watch::cluster_acks::{Observation, merge};
 use crate::watch::convert;
 use crate::watch::encoded_view::ack_after;
+use crate::watch::long_work;
 use crate::watch::lost_callers::{Loss, LostCallers};
 
 /// Time that a replica with few watchers waits for their acks before it answers with the current
@@ -42,6 +43,9 @@ const SILENT_AFTER: Duration = Duration::from_secs(5);
 /// Timeout for a replica that did not answer the last request.
 const SILENT_REPLICA_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// The number of acks from which their list takes tens of milliseconds.
+const LONG_LIST: usize = 50_000;
+
 /// Collects acks, load reports and lists of callers from all replicas.
 #[derive(Debug)]
 pub struct AckCollector {
@@ -54,6 +58,8 @@ pub struct AckCollector {
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
     contacts: Mutex<HashMap<u64, Contact>>,
+    /// Held while a long list is built. Each takes a thread and up to hundreds of megabytes, and cannot be cancelled.
+    long_list: tokio::sync::Mutex<()>,
     /// The whole list of callers at the time when this replica began to stop.
     last: OnceLock<CallerListUpdate>,
 }
@@ -86,12 +92,21 @@ impl AckCollector {
             status,
             lost: Mutex::new(lost),
             contacts: Mutex::default(),
+            long_list: tokio::sync::Mutex::default(),
             last: OnceLock::new(),
         }
     }
 
     /// The callers of some services at this replica, their acks and their load.
-    pub fn local(&self, services: &[ServiceName]) -> CollectAcksResponse {
+    pub async fn local(&self, services: &[ServiceName]) -> CollectAcksResponse {
+        if services.len() * self.watchers.count() < LONG_LIST {
+            return self.list_local(services);
+        }
+        let _turn = self.long_list.lock().await;
+        long_work::run(true, || self.list_local(services))
+    }
+
+    fn list_local(&self, services: &[ServiceName]) -> CollectAcksResponse {
         let now = self.started.elapsed();
         let mut response = self.losses(now, services);
         let mut stock_callers = Callers::new();
@@ -241,7 +256,12 @@ impl AckCollector {
         });
         let ((), mut answers) = join(self.confirmed(services, revision), join_all(asked)).await;
         self.update_callers(&others, &mut answers);
-        self.observe(self.local(services), others.into_iter().zip(answers))
+        let own = self.local(services).await;
+        let all = answers.iter().flatten().chain([&own]);
+        let is_long = all.map(|it| it.watchers.len()).sum::<usize>() >= LONG_LIST;
+        long_work::run(is_long, || {
+            self.observe(own, others.into_iter().zip(answers))
+        })
     }
 
     /// Updates the lists of callers of all replicas, and finds replicas that are lost.

@@ -12,6 +12,7 @@ use trimtab_registry::name::ServiceName;
 use self::callers::{Caller, CallerLog, hash};
 use self::in_flight::CallsByGroup;
 use self::reports::Reports;
+use crate::sparse_map;
 use crate::watch::acks::min_acked_revision::{AckedRevisions, CallerCount};
 
 pub mod callers;
@@ -270,6 +271,8 @@ impl Watchers {
             && let Some(revision) = watcher.confirmed.remove(service)
         {
             watcher.refusals.remove(service);
+            sparse_map::shrink(&mut watcher.refusals);
+            sparse_map::shrink(&mut watcher.confirmed);
             table.caller_log.remove(service, &watcher.caller);
             table.acked.remove(service, connection, revision);
         }

@@ -91,9 +91,10 @@ impl Observation {
         *instances.entry(instance).or_default() += errors;
     }
 
-    /// The findings of `check` for the calls of all callers to a service. Without any, those for the calls of one identity.
+    /// The findings of `check` for the calls of one identity to a service: of those that have any, the identity with most
+    /// failed calls. Otherwise the findings for the calls of all callers.
     ///
-    /// Reports may be false. So each finding names an identity whose own calls show it.
+    /// Reports may be false. So the reports of one identity do not change a finding that names another identity.
     pub fn findings(
         &self,
         service: &ServiceName,
@@ -110,17 +111,18 @@ impl Observation {
             .map(|(identity, loads)| (identity, errors(loads), check(loads)))
             .filter(|(_, _, findings)| !findings.is_empty())
             .max_by_key(|(_, errors, _)| *errors);
-        let mut findings = self.loads.get(service).map(check).unwrap_or_default();
-        let source = match reporter {
-            Some((identity, errors, own)) => {
-                if findings.is_empty() {
-                    findings = own;
-                }
-                format!("{identity} reported {errors} of the {all} failed calls")
-            }
+        let of_all = || self.loads.get(service).map(&check).unwrap_or_default();
+        let (findings, source) = match reporter {
+            Some((identity, errors, own)) => (
+                own,
+                format!("{identity} reported {errors} of the {all} failed calls"),
+            ),
             // Without TLS there are no identities.
-            None if all == 0 => return findings,
-            None => "Only the reports of several identities together show this".to_owned(),
+            None if all == 0 => return of_all(),
+            None => (
+                of_all(),
+                "Only the reports of several identities together show this".to_owned(),
+            ),
         };
         let findings = findings.into_iter();
         findings.map(|it| format!("{it}. {source}")).collect()

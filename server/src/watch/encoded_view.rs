@@ -5,13 +5,12 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use crate::watch::delta::Step;
 use crate::watch::encode::{self, Encoded};
+use crate::watch::long_work;
 
 /// Maximum number of steps. A watcher that is further behind gets the whole view.
 const STEPS_MAX: usize = 64;
@@ -124,20 +123,10 @@ impl PublishedView {
     }
 
     /// Computes a value that all watchers share. For a large view this takes some 100 ms, and other threads wait for the
-    /// result. So Tokio first moves the other tasks of these threads.
+    /// result.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
-        let has_other_threads = || {
-            let runtime = Handle::try_current();
-            runtime.is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
-        };
         let is_large = self.view.instances.len() >= LARGE_VIEW;
-        match value.get() {
-            Some(known) => known,
-            None if is_large && has_other_threads() => {
-                block_in_place(|| value.get_or_init(compute))
-            }
-            None => value.get_or_init(compute),
-        }
+        (value.get()).unwrap_or_else(|| long_work::run(is_large, || value.get_or_init(compute)))
     }
 
     /// The encoded delta from `revision`. It is encoded once. `None` if the whole view has to be

@@ -10,6 +10,7 @@ pub mod delta;
 pub mod encode;
 pub mod encoded_view;
 pub mod fallback;
+mod long_work;
 pub mod lost_callers;
 pub mod notifier;
 pub mod views;

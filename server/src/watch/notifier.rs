@@ -42,7 +42,11 @@ impl Notifier {
     }
 
     pub fn forget(&self, service: &ServiceName) {
-        self.due().retain(|due| due != service);
+        let mut due = self.due();
+        due.retain(|due| due != service);
+        if due.is_empty() {
+            due.shrink_to_fit();
+        }
     }
 
     fn due(&self) -> MutexGuard<'_, VecDeque<ServiceName>> {

@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::Duration;
 
 use dashmap::DashMap;
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
+use tokio::time::sleep;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
@@ -16,6 +18,9 @@ use crate::watch::notifier::Notifier;
 
 /// Maximum number of watchers that are woken before other tasks can run.
 const WAKE_BATCH: usize = 256;
+
+/// How often the views of groups are updated if no watcher reads them.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The latest views of all services. One thread publishes them; reads do not wait for it.
 #[derive(Debug)]
@@ -80,9 +85,25 @@ impl Views {
     /// Wakes the watchers of services that changed, in batches. So the answer to a
     /// change, and all other requests, do not wait for thousands of watchers.
     pub async fn run(&self) {
+        let wake = async {
+            loop {
+                self.has_to_wake.notified().await;
+                while self.wake_batch() {
+                    yield_now().await;
+                }
+            }
+        };
+        tokio::join!(wake, self.refresh_groups());
+    }
+
+    /// Updates the views of groups whose watchers read nothing. Otherwise each name would keep another old view in memory.
+    async fn refresh_groups(&self) {
         loop {
-            self.has_to_wake.notified().await;
-            while self.wake_batch() {
+            sleep(REFRESH_INTERVAL).await;
+            let outdated = self.services.iter().filter(|it| it.is_outdated());
+            let outdated: Vec<ServiceName> = outdated.map(|it| it.key().clone()).collect();
+            for name in outdated {
+                self.latest(&name);
                 yield_now().await;
             }
         }

@@ -8,6 +8,12 @@ const HEAD_BYTES: usize = 9;
 /// The type of an HTTP/2 frame with request data.
 const DATA: u8 = 0;
 
+/// The type of an HTTP/2 frame with headers or trailers.
+const HEADERS: u8 = 1;
+
+/// Memory of the trailers of a request, in bytes. It counts until the connection ends, because gRPC clients send none.
+const TRAILERS_BYTES: usize = 64 << 10;
+
 /// Minimum memory of a frame, in bytes.
 const FRAME_BYTES_MIN: usize = 256;
 
@@ -18,6 +24,8 @@ pub(super) struct DataFrames {
     head: [u8; HEAD_BYTES],
     /// Received bytes of `head`.
     received: usize,
+    /// The id of the newest stream. Later streams have higher ids.
+    stream: u32,
 }
 
 impl Default for DataFrames {
@@ -26,12 +34,13 @@ impl Default for DataFrames {
             skipped: PREFACE_BYTES,
             head: [0; HEAD_BYTES],
             received: 0,
+            stream: 0,
         }
     }
 }
 
 impl DataFrames {
-    /// Adds received bytes. Returns the memory of the DATA frames that begin in them.
+    /// Adds received bytes. Returns the memory of the DATA frames and trailers that begin in them.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) -> usize {
         let mut memory = 0;
         while !bytes.is_empty() {
@@ -45,13 +54,16 @@ impl DataFrames {
             bytes = rest;
             if self.received == HEAD_BYTES {
                 self.received = 0;
-                let [high, middle, low, kind, ..] = self.head;
+                let [high, middle, low, kind, _flags, stream @ ..] = self.head;
+                // The first bit is reserved.
+                let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
                 self.skipped = u32::from_be_bytes([0, high, middle, low]) as usize;
-                memory += if kind == DATA {
-                    frame_memory(self.skipped)
-                } else {
-                    0
-                };
+                match kind {
+                    DATA => memory += frame_memory(self.skipped),
+                    HEADERS if stream <= self.stream => memory += TRAILERS_BYTES,
+                    HEADERS => self.stream = stream,
+                    _ => {}
+                }
             }
         }
         memory
@@ -81,15 +93,16 @@ mod tests {
             b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(),
             frame(4, 6),
             frame(DATA, 1_000),
-            frame(1, 300),
+            frame(HEADERS, 300),
             frame(DATA, 0),
             frame(DATA, 5),
+            frame(HEADERS, 20),
         ]
         .concat();
         for size in [1, 2, 10, 100, sent.len()] {
             let mut frames = DataFrames::default();
             let memory: usize = sent.chunks(size).map(|part| frames.receive(part)).sum();
-            assert_eq!(memory, 1_000 + FRAME_BYTES_MIN, "{size}");
+            assert_eq!(memory, 1_000 + FRAME_BYTES_MIN + TRAILERS_BYTES, "{size}");
         }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use axum::serve::Listener;
 use futures_util::StreamExt;
 use hickory_server::net::runtime::TokioTime;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
@@ -28,8 +27,7 @@ pub(super) async fn serve(
 ) {
     let mut connections = JoinSet::new();
     loop {
-        // Waits before it tries again when there are no file descriptors.
-        let (socket, from) = Listener::accept(&mut listener).await;
+        let (socket, from, open) = connection_limit.accept(&mut listener).await;
         while connections.try_join_next().is_some() {}
         let Some((place, ended)) = connection_limit.place(from.ip()) else {
             continue;
@@ -52,6 +50,7 @@ pub(super) async fn serve(
             }
         };
         connections.spawn(async move {
+            let _open = open;
             tokio::select! {
                 () = answered => {}
                 _ = ended => {}

@@ -63,7 +63,7 @@ impl Following {
     /// Collects the acks from all replicas. Returns when all callers have confirmed the revision, or after a short time.
     async fn collect(&self) -> Acks {
         let _permit = match &self.client.limits {
-            Some(limits) => limits.collect_acks().await,
+            Some(limits) => limits.collect_acks(self.services.len()).await,
             None => None,
         };
         let (context, services, revision) = (&self.context, &self.services, self.revision);

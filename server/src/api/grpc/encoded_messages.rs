@@ -42,7 +42,7 @@ pub(super) fn unary_response(frame: Bytes) -> Response<Body> {
 }
 
 /// A response with this body, which ends with [`trailers`].
-pub(super) fn response<B>(body: B) -> Response<Body>
+pub(in crate::api) fn response<B>(body: B) -> Response<Body>
 where
     B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
 {
@@ -53,7 +53,7 @@ where
 }
 
 /// The status of a call.
-pub(super) fn trailers(ended: Result<(), Status>) -> HeaderMap {
+pub(in crate::api) fn trailers(ended: Result<(), Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(2);
     match ended {
         Ok(()) => {

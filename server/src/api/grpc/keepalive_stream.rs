@@ -37,6 +37,8 @@ pub(super) struct Session {
     answers: VecDeque<Result<KeepaliveResponse, Status>>,
     id: StreamId,
     leases: LeaseCache,
+    /// The number of `leases` that the leader has confirmed. The others come after them.
+    confirmed: usize,
     told_to_retire: HashSet<LeaseKey>,
     notices: watch::Receiver<u64>,
     /// The route revision that was sent last, by service; 0 for none.
@@ -54,6 +56,8 @@ impl Drop for Session {
         let is_stopping = self.context.stop.is_cancelled();
         // Otherwise the owner of an expired certificate could make all instances of its service SUSPECT.
         let broken = !self.ended && !is_stopping && !self.client.is_expired();
+        // Otherwise a client could fill the queue to the leader with invented leases.
+        let broken = if broken { self.confirmed } else { 0 };
         self.context
             .keepalives
             .close_stream(self.id, leases, broken);
@@ -80,6 +84,7 @@ impl Session {
             requests,
             answers: VecDeque::new(),
             leases: LeaseCache::default(),
+            confirmed: 0,
             told_to_retire: HashSet::new(),
             ended: false,
         }
@@ -174,7 +179,10 @@ impl Session {
                 }
             }
         }
-        self.answers.extend(invalid.map(|(_, status)| Err(status)));
+        match invalid {
+            None => self.confirmed = self.leases.len(),
+            Some((_, status)) => self.answers.push_back(Err(status)),
+        }
     }
 
     /// Returns the leases that are lost.
@@ -254,6 +262,9 @@ impl Session {
         for key in lost {
             self.told_to_retire.remove(key);
             self.leases.remove(key);
+        }
+        if !lost.is_empty() {
+            self.told_to_retire.shrink_to_fit();
         }
         if let Some(limit) = &mut self.limit {
             // It cannot fail, because there are fewer.

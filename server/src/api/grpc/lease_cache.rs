@@ -9,7 +9,7 @@ use trimtab_proto::v1::LeaseRef;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::rejection::Invalid;
 
-use crate::convert;
+use crate::{convert, sparse_map};
 
 /// The number of moves between streams when this stream last got the lease; `None` for a new lease. See
 /// [`crate::lease::keepalive::KeepaliveStreams::hold`].
@@ -28,6 +28,7 @@ impl LeaseCache {
         self.entries.len()
     }
 
+    /// New leases are at the end, until a lease is removed.
     pub(super) fn keys(&self) -> impl Iterator<Item = &LeaseKey> {
         self.entries.iter().map(|(key, _)| key)
     }
@@ -53,6 +54,10 @@ impl LeaseCache {
         self.entries.swap_remove(place);
         if let Some((moved, _)) = self.entries.get(place) {
             self.places.insert(moved.clone(), place);
+        }
+        sparse_map::shrink(&mut self.places);
+        if self.entries.len() < self.entries.capacity() / 4 {
+            self.entries.shrink_to(2 * self.entries.len());
         }
     }
 

@@ -11,7 +11,7 @@ pub mod context;
 mod describe;
 mod describe_all;
 pub mod discovery;
-mod encoded_messages;
+pub(super) mod encoded_messages;
 mod error_rate_guard;
 pub mod errors;
 mod keepalive_stream;

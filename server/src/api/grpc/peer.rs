@@ -191,9 +191,10 @@ impl Peer for PeerService {
             if request.when_callers_change {
                 collector.callers_change(request.known_callers).await;
             }
+            let local = collector.local(&services).await;
             CollectAcksResponse {
                 caller_list: Some(collector.caller_list(request.known_callers)),
-                ..collector.local(&services)
+                ..local
             }
         };
         response.mass_expiries = mass_expiry::own_of(&self.context, &services);

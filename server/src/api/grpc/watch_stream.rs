@@ -26,7 +26,7 @@ use crate::watch::acks::{ConnectionId, Watchers};
 use crate::watch::encoded_view::PublishedView;
 use crate::watch::notifier::Notifier;
 use crate::watch::views::{Subscription, Views};
-use crate::{convert, watch};
+use crate::{convert, sparse_map, watch};
 
 pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 pub const LOADS_PER_REPORT_MAX: usize = 1_024;
@@ -166,6 +166,7 @@ impl WatchStream {
             Some(watch_request::Kind::Unsubscribe(unsubscribe)) => {
                 let service = ServiceName::parse(&unsubscribe.service).map_err(from_invalid)?;
                 self.services.remove(&service);
+                sparse_map::shrink(&mut self.services);
                 self.notifier.forget(&service);
                 self.watchers.unsubscribe(connection, &service);
             }

@@ -64,9 +64,7 @@ impl ClientInfo {
         if kind.is_empty() || kind == DNS {
             kind = "xDS client".to_owned();
         }
-        let said = node
-            .metadata
-            .and_then(|it| it.fields.get("trimtab").cloned());
+        let said = node.metadata.and_then(|mut it| it.fields.remove("trimtab"));
         let fields = match said.map(|it| it.kind) {
             None => BTreeMap::new(),
             Some(Some(Kind::StructValue(said))) => said.fields,

@@ -7,29 +7,26 @@
 //! closes all connections and the port for 10 s, so that clients connect to another replica. Then it serves for
 //! 50 s, for clients that reach no other replica, and repeats this until there is a leader.
 
+use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use futures_util::StreamExt;
-use futures_util::stream::BoxStream;
+use http::{Request, Response};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
 use tonic::service::Routes;
-use tonic::{Request, Response, Status, Streaming};
+use tower::service_fn;
 use tracing::{info, warn};
-use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_server::{
-    AggregatedDiscoveryService, AggregatedDiscoveryServiceServer,
-};
-use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
-use trimtab_proto::xds::load_stats::v3::load_reporting_service_server::{
-    LoadReportingService, LoadReportingServiceServer,
-};
-use trimtab_proto::xds::load_stats::v3::{LoadStatsRequest, LoadStatsResponse};
 
+use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
 use crate::api::connection_limit::Port;
@@ -155,8 +152,11 @@ async fn open(listener: TcpListener, context: &Context) {
             snapshots: Arc::clone(&snapshots),
         },
     };
-    let routes = Routes::new(AggregatedDiscoveryServiceServer::new(service.clone()))
-        .add_service(LoadReportingServiceServer::new(service));
+    let answer = service_fn(move |request: Request<axum::body::Body>| {
+        let answered = service.answer(request.map(Body::new));
+        ready(Ok(answered.unwrap_or_else(Status::into_http)))
+    });
+    let routes = Routes::from(Router::new().fallback_service(answer));
     let limit = context.connection_limit.clone();
     let runtime = Handle::current();
     let server = listener::serve(listener, Port::Xds, limit, routes, runtime, closing.clone());
@@ -191,42 +191,21 @@ impl Service {
             }
         }
     }
-}
 
-#[tonic::async_trait]
-impl AggregatedDiscoveryService for Service {
-    type StreamAggregatedResourcesStream = BoxStream<'static, Result<DiscoveryResponse, Status>>;
-
-    async fn stream_aggregated_resources(
-        &self,
-        request: Request<Streaming<DiscoveryRequest>>,
-    ) -> Result<Response<Self::StreamAggregatedResourcesStream>, Status> {
+    fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let session = Session::new(
-            self.shared.clone(),
-            Arc::clone(&client),
-            request.into_inner(),
-        );
-        let until = self.end_of_stream(&client);
-        Ok(Response::new(session.responses().take_until(until).boxed()))
-    }
-}
-
-#[tonic::async_trait]
-impl LoadReportingService for Service {
-    type StreamLoadStatsStream = BoxStream<'static, Result<LoadStatsResponse, Status>>;
-
-    async fn stream_load_stats(
-        &self,
-        request: Request<Streaming<LoadStatsRequest>>,
-    ) -> Result<Response<Self::StreamLoadStatsStream>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
-        let reports = LoadReports::new(
-            self.shared.clone(),
-            Arc::clone(&client),
-            request.into_inner(),
-        );
-        let until = self.end_of_stream(&client);
-        Ok(Response::new(reports.take_until(until).boxed()))
+        let (shared, until) = (self.shared.clone(), self.end_of_stream(&client));
+        let (head, body) = request.into_parts();
+        match head.uri.path().rsplit('/').next() {
+            Some("StreamAggregatedResources") => {
+                let session = Session::new(shared, client, codec::requests(body, 2));
+                Ok(codec::responses(session.responses().take_until(until)))
+            }
+            Some("StreamLoadStats") => {
+                let reports = LoadReports::new(shared, client, codec::requests(body, 1));
+                Ok(codec::responses(reports.take_until(until)))
+            }
+            _ => Err(Status::unimplemented("this port serves only xDS")),
+        }
     }
 }

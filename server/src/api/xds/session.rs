@@ -19,6 +19,7 @@ use super::stream::{Action, Stream};
 use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
+use crate::sparse_map;
 use crate::watch::acks::{ConnectionId, Watchers};
 use crate::watch::notifier::Notifier;
 use crate::watch::views::{Subscription, Views};
@@ -63,8 +64,8 @@ pub(super) struct Session {
     has_ended: bool,
     /// Why the stream must end at the next poll.
     error: Option<XdsError>,
-    /// Whether the last poll returned a response. The next poll comes when the client has room for more.
-    is_sending: bool,
+    /// Wakes the task of the stream. That task polls the session only while the client has room for a response.
+    waker: Waker,
 }
 
 impl Drop for Session {
@@ -100,7 +101,7 @@ impl Session {
             connection: None,
             has_ended: false,
             error: None,
-            is_sending: false,
+            waker: Waker::noop().clone(),
         }
     }
 
@@ -116,23 +117,30 @@ impl Session {
                 sleep(REFRESH_INTERVAL).await;
                 if let Some(session) = weak.upgrade()
                     && let Ok(mut session) = session.try_lock()
-                    && session.is_sending
-                    && let Err(error) =
-                        session.read_changes(&mut Context::from_waker(Waker::noop()))
                 {
-                    session.release();
-                    session.error = Some(error);
-                    return;
+                    session.refresh();
                 }
             }
         }));
         stream::poll_fn(move |context| {
             let _keep = &refresh;
             let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
-            let polled = session.poll_next(context);
-            session.is_sending = matches!(polled, Poll::Ready(Some(Ok(_))));
-            polled
+            session.waker.clone_from(context.waker());
+            session.poll_next(context)
         })
+    }
+
+    /// Reads the changes that the task of the stream has not read.
+    fn refresh(&mut self) {
+        if self.has_ended || self.error.is_some() || !self.notifier.has_more() {
+            return;
+        }
+        let waker = self.waker.clone();
+        if let Err(error) = self.read_changes(&mut Context::from_waker(&waker)) {
+            self.release();
+            self.error = Some(error);
+        }
+        waker.wake();
     }
 
     /// Frees the memory of the subscriptions.
@@ -202,6 +210,7 @@ impl Session {
                 }
                 Action::Unwatch(service) => {
                     self.services.remove(&service);
+                    sparse_map::shrink(&mut self.services);
                     self.with_host_names.remove(&service);
                     self.notifier.forget(&service);
                     watchers.unsubscribe(connection, &service);

@@ -7,6 +7,7 @@ use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use super::{ConnectionId, NAMED_MAX, Watcher, Watchers};
+use crate::sparse_map;
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
 pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
@@ -47,6 +48,7 @@ impl Watchers {
                 table.calling.remove(&caller);
             }
         }
+        sparse_map::shrink(&mut watcher.in_flight);
         watcher.in_flight.len()
     }
 

@@ -238,6 +238,12 @@ mod tests {
             "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
         assert_eq!(Calls::failures(&view, &observed(&view, &reports)), [alarm]);
 
+        let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
+        let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
+        let reports = [("web", &canary), ("eve", &forged)];
+        let alarms = Calls::failures(&view, &observed(&view, &reports));
+        assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
+
         let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
         for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
             let (_, forged) =

@@ -1,0 +1,16 @@
+//! Runs work that can take 100 ms, without a delay for other tasks.
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+
+/// If `is_long`, Tokio first moves the other tasks of this thread to another thread.
+pub(super) fn run<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
+    let has_other_threads = || {
+        let runtime = Handle::try_current();
+        runtime.is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
+    };
+    match is_long && has_other_threads() {
+        true => block_in_place(work),
+        false => work(),
+    }
+}
