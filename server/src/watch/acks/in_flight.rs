@@ -66,8 +66,8 @@ impl Watchers {
     }
 
     /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
-    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond [`NAMED_MAX`] entries, each group has one
-    /// entry without an id for all other callers.
+    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond `NAMED_MAX`
+    /// entries, each group has one entry without an id for all other callers.
     pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<CallsInFlight> {
         let mut table = self.lock();
         table.forget_broken(now);
