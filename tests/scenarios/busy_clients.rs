@@ -1,11 +1,15 @@
-//! The requests of clients do not delay Raft messages.
+//! The requests of clients delay neither Raft messages nor other requests.
 
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::time::timeout;
+use trimtab_proto::v1::AcksRequest;
+use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::PATIENCE;
 
 /// Longer than an election. Without heartbeats, the leader steps down after 0.5 s, and the other replicas elect another
 /// leader within 1 s.
@@ -38,4 +42,22 @@ async fn leader_stays_while_the_requests_of_clients_take_all_threads() {
     thread::sleep(BUSY_FOR);
     ends.wait();
     assert_eq!(leader_and_term(&cluster).await, before);
+}
+
+/// A collection of acks has permits, a lock and requests to other replicas. It must end although its client reads nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
+    let cluster = Cluster::start_secure(3).await;
+    let request = AcksRequest {
+        services: (0..32).map(|number| format!("s{number}")).collect(),
+        revision: u64::MAX,
+    };
+    let mut stalled = RoutingClient::new(cluster.stalled_channel_as(1, "service/cart"));
+    let _unread = stalled.acks(request.clone()).await.expect("a stream");
+    let mut reading = RoutingClient::new(cluster.channel_as(1, "service/cart"));
+    let mut acks = reading.acks(request).await.expect("a stream").into_inner();
+    for _ in 0..3 {
+        let answer = timeout(PATIENCE, acks.message()).await.expect("in time");
+        assert!(!answer.expect("no error").expect("an answer").complete);
+    }
 }

@@ -321,14 +321,24 @@ impl Cluster {
     /// # Panics
     /// When the cluster has no TLS.
     pub fn channel_as(&self, id: u64, role: &str) -> Channel {
+        self.endpoint(id)
+            .connect_with_connector_lazy(self.connector(id, role))
+    }
+
+    /// Like [`Cluster::channel_as`], but the HTTP/2 window of its streams is 0: the replica can send no message.
+    pub fn stalled_channel_as(&self, id: u64, role: &str) -> Channel {
+        let endpoint = self.endpoint(id).initial_stream_window_size(0);
+        endpoint.connect_with_connector_lazy(self.connector(id, role))
+    }
+
+    fn connector(&self, id: u64, role: &str) -> Connector {
         let credentials = self.certificates().credentials(role);
         let roles = RoleMapping::new(credentials.current().identity(), &[]);
         let expected = Expected::Replica {
             roles: roles.expect("no mappings"),
             id: Some(id),
         };
-        let connector = Connector::new(credentials, expected, false);
-        self.endpoint(id).connect_with_connector_lazy(connector)
+        Connector::new(credentials, expected, false)
     }
 
     /// A plain gRPC client for the discovery API of one replica.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::{Stream, stream};
 use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use trimtab_proto::v1::{AcksResponse, Laggard};
 use trimtab_registry::name::ServiceName;
@@ -42,9 +43,11 @@ pub(super) fn follow(
         ended: false,
         _subscriptions: subscriptions,
     };
+    // A task of its own, because a stream is not polled while its client reads nothing. Its requests to other replicas would
+    // then stay unread, and block the connections to them.
     stream::unfold(following, |mut following| async move {
-        let answer = following.next().await?;
-        Some((answer, following))
+        let next = tokio::spawn(async move { Some((following.next().await?, following)) });
+        AbortOnDropHandle::new(next).await.ok()?
     })
 }
 
