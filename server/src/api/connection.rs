@@ -224,8 +224,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
             ready!(Pin::new(&mut self.socket).poll_read(context, into))?;
         }
         if let Some(frames) = &mut self.data_frames {
-            let received = frames.receive(&into.filled()[before..]);
-            self.client.memory.add(received);
+            let (count, bytes) = frames.receive(&into.filled()[before..]);
+            self.client.memory.add_frames(count, bytes);
         }
         Poll::Ready(Ok(()))
     }

@@ -2,6 +2,7 @@
 
 pub(crate) mod connection;
 pub mod connection_limit;
+mod decoded_size;
 pub mod dns;
 pub mod grpc;
 pub(crate) mod listener;

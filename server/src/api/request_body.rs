@@ -128,7 +128,7 @@ impl<B: Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Unpin> Body 
         if let Poll::Ready(Some(Ok(frame))) = &polled
             && let Some(data) = frame.data_ref()
         {
-            this.client.remove(frame_memory(data.len()));
+            this.client.remove_frame(frame_memory(data.len()));
             let before = this.message.received;
             this.largest = this.largest.max(this.message.receive(data));
             if this.message.received < before + data.len() {
@@ -160,7 +160,7 @@ impl<B: Body<Data = Bytes> + Unpin> Drop for LimitedBody<B> {
                 return;
             };
             let length = frame.data_ref().map_or(0, Bytes::len);
-            self.client.remove(frame_memory(length));
+            self.client.remove_frame(frame_memory(length));
         }
     }
 }
@@ -179,7 +179,10 @@ mod tests {
         parts: &[&[u8]],
     ) -> LimitedBody<impl Body<Data = Bytes, Error = Status> + Unpin + use<>> {
         // As the connection does.
-        client.add(parts.iter().map(|part| frame_memory(part.len())).sum());
+        client.add_frames(
+            parts.len(),
+            parts.iter().map(|part| frame_memory(part.len())).sum(),
+        );
         let frames = parts
             .iter()
             .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part))));

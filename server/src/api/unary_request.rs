@@ -8,18 +8,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::Body;
 use http_body_util::BodyExt as _;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::StdError;
 
+use crate::api::decoded_size::{self, Shape};
 use crate::convert::FRAME_HEAD_BYTES;
 
 /// Time in which a request must arrive completely.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of fields of a message, without those of nested messages. A valid one has at most 1,000.
-const FIELDS_MAX: usize = 10_000;
+/// Allows 8,192 fields. The largest valid request has 1,000.
+static REQUEST: Shape = Shape {
+    field_bytes: 1_024,
+    nested: &[],
+};
 
 /// Returns the message of a request, in its gRPC frame.
 pub(super) async fn read<B>(mut body: B, bytes_max: usize) -> Result<Bytes, Status>
@@ -45,7 +48,10 @@ where
             "the request did not end within {seconds} s; try again"
         ))
     })??;
-    check_fields(received.get(FRAME_HEAD_BYTES..).unwrap_or_default())?;
+    decoded_size::check(
+        received.get(FRAME_HEAD_BYTES..).unwrap_or_default(),
+        &REQUEST,
+    )?;
     Ok(received.into())
 }
 
@@ -56,21 +62,6 @@ fn check_one_message(received: &[u8]) -> Result<(), Status> {
         ),
         _ => Ok(()),
     }
-}
-
-fn check_fields(mut message: &[u8]) -> Result<(), Status> {
-    for _ in 0..=FIELDS_MAX {
-        let skipped = decode_key(&mut message).and_then(|(number, wire_type)| {
-            skip_field(wire_type, number, &mut message, DecodeContext::default())
-        });
-        // This is the end of the message, or an error that the decoder reports.
-        if skipped.is_err() {
-            return Ok(());
-        }
-    }
-    Err(Status::invalid_argument(format!(
-        "the request has more than {FIELDS_MAX} fields"
-    )))
 }
 
 #[cfg(test)]
@@ -106,8 +97,8 @@ mod tests {
 
     #[tokio::test]
     async fn request_with_too_many_fields_is_refused_before_it_is_decoded() {
-        assert_eq!(code(frame(FIELDS_MAX), true, 1 << 20).await, Code::Ok);
-        let refused = code(frame(FIELDS_MAX + 1), true, 1 << 20).await;
-        assert_eq!(refused, Code::InvalidArgument);
+        assert_eq!(code(frame(1_000), true, 1 << 20).await, Code::Ok);
+        let refused = code(frame(10_000), true, 1 << 20).await;
+        assert_eq!(refused, Code::ResourceExhausted);
     }
 }

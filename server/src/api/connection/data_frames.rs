@@ -40,9 +40,9 @@ impl Default for DataFrames {
 }
 
 impl DataFrames {
-    /// Adds received bytes. Returns the memory of the DATA frames and trailers that begin in them.
-    pub(super) fn receive(&mut self, mut bytes: &[u8]) -> usize {
-        let mut memory = 0;
+    /// Adds received bytes. Returns the number of DATA frames that begin in them, and their memory with that of trailers.
+    pub(super) fn receive(&mut self, mut bytes: &[u8]) -> (usize, usize) {
+        let (mut count, mut memory) = (0, 0);
         while !bytes.is_empty() {
             let skipped = self.skipped.min(bytes.len());
             self.skipped -= skipped;
@@ -59,14 +59,17 @@ impl DataFrames {
                 let stream = u32::from_be_bytes(stream) & (u32::MAX >> 1);
                 self.skipped = u32::from_be_bytes([0, high, middle, low]) as usize;
                 match kind {
-                    DATA => memory += frame_memory(self.skipped),
+                    DATA => {
+                        count += usize::from(self.skipped > 0);
+                        memory += frame_memory(self.skipped);
+                    }
                     HEADERS if stream <= self.stream => memory += TRAILERS_BYTES,
                     HEADERS => self.stream = stream,
                     _ => {}
                 }
             }
         }
-        memory
+        (count, memory)
     }
 }
 
@@ -101,7 +104,7 @@ mod tests {
         .concat();
         for size in [1, 2, 10, 100, sent.len()] {
             let mut frames = DataFrames::default();
-            let memory: usize = sent.chunks(size).map(|part| frames.receive(part)).sum();
+            let memory: usize = sent.chunks(size).map(|part| frames.receive(part).1).sum();
             assert_eq!(memory, 1_000 + FRAME_BYTES_MIN + TRAILERS_BYTES, "{size}");
         }
     }

@@ -7,23 +7,35 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::BufferSettings;
 use tonic::{Status, Streaming};
-use tonic_prost::ProstDecoder;
+use trimtab_proto::v1::WatchRequest;
+
+use crate::api::decoded_size::{CheckedDecoder, Shape};
 
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 const OK: HeaderValue = HeaderValue::from_static("0");
 
-/// Initial size of the buffer for requests, in bytes. Each watcher has one, and most requests are acks.
-const REQUEST_BUFFER_BYTES: usize = 128;
+static FLAT: Shape = Shape {
+    field_bytes: 32,
+    nested: &[],
+};
 
-/// The messages of a request. Each has at most `bytes_max`.
-pub(super) fn requests<T: Message + Default + 'static>(
-    body: Body,
-    bytes_max: usize,
-) -> Streaming<T> {
-    let buffer = BufferSettings::new(REQUEST_BUFFER_BYTES, REQUEST_BUFFER_BYTES);
-    Streaming::new_request(ProstDecoder::new(buffer), body, None, Some(bytes_max))
+/// Field 5 has the load reports.
+static WATCH_REQUEST: Shape = Shape {
+    field_bytes: 32,
+    nested: &[(
+        5,
+        &Shape {
+            field_bytes: 1_024,
+            nested: &[],
+        },
+    )],
+};
+
+/// The messages of a watch stream. Each has at most `bytes_max`.
+pub(super) fn watch_requests(body: Body, bytes_max: usize) -> Streaming<WatchRequest> {
+    let decoder = CheckedDecoder::new(&WATCH_REQUEST);
+    Streaming::new_request(decoder, body, None, Some(bytes_max))
 }
 
 /// The message of a unary call.
@@ -31,7 +43,9 @@ pub(super) async fn read_request<T: Message + Default + 'static>(
     body: Body,
     bytes_max: usize,
 ) -> Result<T, Status> {
-    let message = requests(body, bytes_max).message().await?;
+    let mut messages =
+        Streaming::new_request(CheckedDecoder::new(&FLAT), body, None, Some(bytes_max));
+    let message = messages.message().await?;
     message.ok_or_else(|| Status::internal("the request has no message"))
 }
 

@@ -18,6 +18,7 @@ use super::lease_limit::{LeaseLimit, RENEWED_MAX};
 use super::revocation::RevokedUpdates;
 use crate::api::grpc::lease_cache::LeaseCache;
 use crate::auth::client_connection::ClientConnection;
+use crate::auth::client_memory::HeldMemory;
 use crate::convert;
 use crate::lease::keepalive::{NoLeader, StreamId};
 
@@ -35,6 +36,8 @@ pub(super) struct Session {
     requests: Streaming<KeepaliveRequest>,
     /// Answers that wait to be sent, one for each request.
     answers: VecDeque<Result<KeepaliveResponse, Status>>,
+    /// The requests that are being renewed, and their answers.
+    memory: HeldMemory,
     id: StreamId,
     leases: LeaseCache,
     /// The number of `leases` that the leader has confirmed. The others come after them.
@@ -48,6 +51,14 @@ pub(super) struct Session {
     routes: watch::Receiver<u64>,
     revoked: RevokedUpdates,
     ended: bool,
+}
+
+/// The memory of a request while its leases are renewed, in bytes.
+fn memory_of(request: &KeepaliveRequest) -> usize {
+    let names = request.leases.iter();
+    let names = names.map(|it| it.service.capacity() + it.instance_id.capacity());
+    let each = size_of::<LeaseRef>() + size_of::<LeaseKey>();
+    size_of::<KeepaliveResponse>() + request.leases.capacity() * each + names.sum::<usize>()
 }
 
 impl Drop for Session {
@@ -78,6 +89,7 @@ impl Session {
             sent_routes: BTreeMap::new(),
             has_new_routes: false,
             revoked: RevokedUpdates::new(&context),
+            memory: client.memory.hold(0),
             context,
             client,
             limit,
@@ -98,6 +110,7 @@ impl Session {
                 self.ended = answer.is_err();
                 return Some(answer);
             }
+            self.memory.set(0);
             if self.ended {
                 return None;
             }
@@ -153,6 +166,7 @@ impl Session {
     /// ends.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
         let count = requests.iter().map(|it| it.leases.len()).sum();
+        self.memory.set(requests.iter().map(memory_of).sum());
         // Counted before their names are read, which takes milliseconds.
         if let Some(limit) = &mut self.limit
             && let Err(status) = limit.hold(self.leases.len().max(count))
@@ -244,7 +258,7 @@ impl Session {
             )));
         }
         if let Some(limit) = &mut self.limit {
-            limit.hold(self.leases.len())?;
+            limit.hold(self.leases.len().max(keys.len()))?;
         }
         if !are_held {
             let moves = keepalives.hold(self.id, keys.iter().skip(begin));

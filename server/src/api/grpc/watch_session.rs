@@ -16,7 +16,7 @@ use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
 use super::context::Context;
 use super::revocation::RevokedUpdates;
-use crate::api::grpc::encoded_messages::{requests, trailers};
+use crate::api::grpc::encoded_messages::{trailers, watch_requests};
 use crate::api::grpc::server_state::Subscription;
 use crate::api::grpc::watch_stream::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
@@ -89,7 +89,7 @@ impl Session {
             sent_cut_off: context.server_state.has_no_leader(),
             context,
             has_sent: false,
-            requests: requests(body, bytes_max),
+            requests: watch_requests(body, bytes_max),
             answers: VecDeque::new(),
             ending: None,
             ended: false,
@@ -102,8 +102,12 @@ impl Session {
             let request = match Pin::new(&mut self.requests).poll_next(wakes) {
                 Poll::Pending => return false,
                 Poll::Ready(Some(Ok(request))) => request,
+                Poll::Ready(Some(Err(status))) => {
+                    self.ending = Some(Err(status));
+                    return false;
+                }
                 // The caller has disconnected.
-                Poll::Ready(None | Some(Err(_))) => {
+                Poll::Ready(None) => {
                     self.ending = Some(Ok(()));
                     return false;
                 }

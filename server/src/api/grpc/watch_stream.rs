@@ -1,6 +1,7 @@
 //! The protocol of one watch stream, without socket or clock.
 
 use std::collections::HashMap;
+use std::mem;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -228,8 +229,13 @@ impl WatchStream {
         }))
     }
 
-    fn subscribe(&mut self, connection: ConnectionId, request: Subscribe) -> Result<(), Status> {
-        let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
+    fn subscribe(
+        &mut self,
+        connection: ConnectionId,
+        mut request: Subscribe,
+    ) -> Result<(), Status> {
+        // The request is stored. A field that was sent twice keeps the memory of its first value.
+        let service = ServiceName::parse(&mem::take(&mut request.service)).map_err(from_invalid)?;
         if !self.services.contains_key(&service) && self.services.len() >= SUBSCRIPTIONS_MAX {
             return Err(Status::resource_exhausted(format!(
                 "a watch stream has at most {SUBSCRIPTIONS_MAX} services; open another stream"

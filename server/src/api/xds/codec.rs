@@ -1,45 +1,48 @@
 //! Decodes the requests and encodes the responses of xDS streams.
 //!
-//! The generated services are not used. They decode any node, and each stream keeps a buffer as large as its largest
-//! response.
+//! The generated services are not used. They decode any number of fields, and each stream keeps a buffer as large as its
+//! largest response.
 
-use std::marker::PhantomData;
-
-use bytes::{Buf, Bytes};
 use futures_util::{Stream, StreamExt, stream};
 use http::Response;
 use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
-use prost::encoding::{DecodeContext, decode_key, skip_field};
 use tonic::body::Body;
-use tonic::codec::{DecodeBuf, Decoder};
 use tonic::{Status, Streaming};
+use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
+use trimtab_proto::xds::load_stats::v3::LoadStatsRequest;
 
+use crate::api::decoded_size::{CheckedDecoder, Shape};
 use crate::api::grpc::encoded_messages::{response, trailers};
 use crate::auth::access::REQUEST_BYTES_MAX;
 use crate::convert;
 
-/// Maximum size of the node in a request, in bytes. Its metadata takes up to 250 times as much memory. An Envoy that names
-/// 1,024 services sends about half of it.
-const NODE_BYTES_MAX: usize = 256 << 10;
-
-struct RequestDecoder<T> {
-    /// The number of the field `node` in `T`.
-    node_field: u32,
-    message: PhantomData<T>,
+const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> Shape {
+    Shape {
+        field_bytes,
+        nested,
+    }
 }
 
-/// The requests of a stream. `node_field` is the number of the field `node` in `T`.
-pub(super) fn requests<T: Message + Default + 'static>(
-    body: Body,
-    node_field: u32,
-) -> Streaming<T> {
-    let message = PhantomData;
-    let decoder = RequestDecoder {
-        node_field,
-        message,
-    };
+static DISCOVERY_REQUEST: Shape = shape(32, &[(2, &NODE)]);
+static LOAD_STATS_REQUEST: Shape = shape(48, &[(1, &NODE), (2, &CLUSTER_STATS)]);
+static CLUSTER_STATS: Shape = shape(48, &[]);
+static NODE: Shape = shape(32, &[(3, &STRUCT)]);
+
+// The messages of `google.protobuf.Struct`. Each map takes about a kilobyte.
+static STRUCT: Shape = shape(1_024, &[(1, &ENTRY)]);
+static ENTRY: Shape = shape(512, &[(2, &VALUE)]);
+static VALUE: Shape = shape(512, &[(5, &STRUCT), (6, &LIST)]);
+static LIST: Shape = shape(512, &[(1, &VALUE)]);
+
+pub(super) fn discovery_requests(body: Body) -> Streaming<DiscoveryRequest> {
+    let decoder = CheckedDecoder::new(&DISCOVERY_REQUEST);
+    Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
+}
+
+pub(super) fn load_reports(body: Body) -> Streaming<LoadStatsRequest> {
+    let decoder = CheckedDecoder::new(&LOAD_STATS_REQUEST);
     Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
 }
 
@@ -58,55 +61,51 @@ pub(super) fn responses<T: Message + 'static>(
     response(StreamBody::new(frames.map(Ok)))
 }
 
-impl<T: Message + Default> Decoder for RequestDecoder<T> {
-    type Item = T;
-    type Error = Status;
-
-    fn decode(&mut self, received: &mut DecodeBuf<'_>) -> Result<Option<T>, Status> {
-        let message = received.copy_to_bytes(received.remaining());
-        decode(message, self.node_field).map(Some)
-    }
-}
-
-fn decode<T: Message + Default>(message: Bytes, node_field: u32) -> Result<T, Status> {
-    let invalid = |error: prost::DecodeError| Status::invalid_argument(error.to_string());
-    let (mut rest, mut node_bytes) = (&message[..], 0);
-    while !rest.is_empty() {
-        let before = rest.len();
-        let (number, wire_type) = decode_key(&mut rest).map_err(invalid)?;
-        skip_field(wire_type, number, &mut rest, DecodeContext::default()).map_err(invalid)?;
-        if number == node_field {
-            node_bytes += before - rest.len();
-        }
-    }
-    if node_bytes > NODE_BYTES_MAX {
-        return Err(Status::resource_exhausted(format!(
-            "the node has {node_bytes} bytes, and may have {NODE_BYTES_MAX}; remove metadata from the bootstrap"
-        )));
-    }
-    T::decode(message).map_err(invalid)
-}
-
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, Node};
+    use http_body_util::Full;
+    use prost_types::value::Kind;
+    use prost_types::{ListValue, Struct, Value};
+    use tonic::Code;
+    use trimtab_proto::xds::discovery::v3::Node;
 
     use super::*;
+    use crate::api::xds::stream::SERVICES_MAX;
 
-    #[test]
-    fn large_node_is_refused_also_in_several_parts() {
-        let request = DiscoveryRequest {
-            node: Some(Node {
-                id: "x".repeat(NODE_BYTES_MAX / 2),
-                ..Node::default()
-            }),
-            resource_names: vec!["x".repeat(NODE_BYTES_MAX)],
+    fn with_key(kind: Kind) -> Struct {
+        let fields = [("k".to_owned(), Value { kind: Some(kind) })].into();
+        Struct { fields }
+    }
+
+    /// Whether both types of requests accept a node whose metadata has this list.
+    async fn codes(kind: Kind, count: usize) -> [Option<Code>; 2] {
+        let values = vec![Value { kind: Some(kind) }; count];
+        let node = Some(Node {
+            metadata: Some(with_key(Kind::ListValue(ListValue { values }))),
+            ..Node::default()
+        });
+        let discovery = convert::frame(&DiscoveryRequest {
+            node: node.clone(),
             ..DiscoveryRequest::default()
-        };
-        let times =
-            |count| decode::<DiscoveryRequest>(request.encode_to_vec().repeat(count).into(), 2);
-        assert_eq!(times(1).expect("small"), request);
-        let refused = times(2).expect_err("too large");
-        assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
+        });
+        let cluster_stats = Vec::new();
+        let report = convert::frame(&LoadStatsRequest {
+            node,
+            cluster_stats,
+        });
+        let body = |frame| Body::new(Full::new(frame));
+        let errors = [
+            discovery_requests(body(discovery)).message().await.err(),
+            load_reports(body(report)).message().await.err(),
+        ];
+        errors.map(|error| Some(error?.code()))
+    }
+
+    #[tokio::test]
+    async fn node_may_name_all_its_services_but_not_have_thousands_of_maps() {
+        let name = Kind::StringValue("x".repeat(63));
+        assert_eq!(codes(name.clone(), SERVICES_MAX).await, [None; 2]);
+        let maps = codes(Kind::StructValue(with_key(name)), 5_000).await;
+        assert_eq!(maps, [Some(Code::ResourceExhausted); 2]);
     }
 }

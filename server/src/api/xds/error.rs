@@ -14,6 +14,9 @@ pub enum XdsError {
     },
     #[error("{0}")]
     Connection(String),
+    /// A request could not be read.
+    #[error("{1}")]
+    Request(tonic::Code, String),
 }
 
 impl XdsError {

@@ -69,7 +69,7 @@ impl Stream for LoadReports {
     type Item = Result<LoadStatsResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Some(Ok(report)) = ready!(Pin::new(&mut self.requests).poll_next(context)) else {
+        let Some(report) = ready!(Pin::new(&mut self.requests).poll_next(context)?) else {
             return Poll::Ready(None);
         };
         let now = self.shared.started.elapsed();

@@ -198,11 +198,11 @@ impl Service {
         let (head, body) = request.into_parts();
         match head.uri.path().rsplit('/').next() {
             Some("StreamAggregatedResources") => {
-                let session = Session::new(shared, client, codec::requests(body, 2));
+                let session = Session::new(shared, client, codec::discovery_requests(body));
                 Ok(codec::responses(session.responses().take_until(until)))
             }
             Some("StreamLoadStats") => {
-                let reports = LoadReports::new(shared, client, codec::requests(body, 1));
+                let reports = LoadReports::new(shared, client, codec::load_reports(body));
                 Ok(codec::responses(reports.take_until(until)))
             }
             _ => Err(Status::unimplemented("this port serves only xDS")),

@@ -156,7 +156,13 @@ impl Session {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
                 Poll::Pending => return Ok(Some(false)),
                 Poll::Ready(Some(Ok(request))) => request,
-                Poll::Ready(None | Some(Err(_))) => return Ok(None),
+                Poll::Ready(Some(Err(status))) => {
+                    return Err(XdsError::Request(
+                        status.code(),
+                        status.message().to_owned(),
+                    ));
+                }
+                Poll::Ready(None) => return Ok(None),
             };
             self.stream
                 .handle_request(self.shared.started.elapsed(), request)?;
@@ -320,6 +326,7 @@ impl Session {
                 self.release();
                 debug!(%error, "an xDS stream was ended");
                 let status = match &error {
+                    XdsError::Request(code, message) => Status::new(*code, message),
                     XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),
                     XdsError::TooMany { .. } | XdsError::Connection(_) => {
                         Status::resource_exhausted(error.to_string())
