@@ -204,7 +204,10 @@ impl<C: Connection> EndpointSet<C> {
             let endpoint = endpoints.get(&instance.id);
             let state = endpoint.map(|endpoint| endpoint.connection.state());
             match (instance.status, state) {
-                (InstanceStatus::Ready, Some(ConnectionState::Disconnected))
+                (
+                    InstanceStatus::Ready | InstanceStatus::Suspect | InstanceStatus::Retained,
+                    Some(ConnectionState::Disconnected),
+                )
                 | (InstanceStatus::Draining, None) => Health::NotConnected,
                 (InstanceStatus::Ready, _) => Health::Alive,
                 (InstanceStatus::Suspect | InstanceStatus::Retained, _) => Health::LastResort,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
-use crate::balance::endpoint_stats::ConnectionState::Connected;
+use crate::balance::endpoint_stats::ConnectionState::{Connected, Disconnected};
 use crate::balance::picker::Picker;
 use crate::balance::picker_state::PickerState;
 use crate::balance::test_support::{
@@ -128,6 +128,26 @@ fn service_with_thousands_of_instances_does_not_use_up_the_files_of_its_callers(
     endpoints.apply_view(Arc::new(view), Some(1), now, FakeConnection::connected);
     // The other group has one.
     assert_eq!(endpoints.endpoints().count(), CONNECTIONS_MAX + 1);
+}
+
+#[test]
+fn suspect_instances_that_cannot_be_reached_are_replaced_in_the_subset() {
+    let mut view = Arc::unwrap_or_clone(view(1, 10_000));
+    let instance = view.groups[0].instances[0].clone();
+    view.groups[0].instances = (0..3 * CONNECTIONS_MAX)
+        .map(|number| Instance {
+            id: format!("v1-{number}").into(),
+            status: InstanceStatus::Suspect,
+            ..instance.clone()
+        })
+        .collect();
+    let (view, now) = (Arc::new(view), Instant::now());
+    let mut endpoints = endpoint_set("", now);
+    let refused = |address: &_, _: Option<&_>| FakeConnection::new(address, Disconnected);
+    endpoints.apply_view(Arc::clone(&view), Some(1), now, refused);
+    let before = endpoints.endpoints().count();
+    endpoints.apply_view(view, Some(1), now, FakeConnection::connected);
+    assert!(endpoints.endpoints().count() >= before + CONNECTIONS_MAX);
 }
 
 /// `v1` has this weight. `v2` is new and has the rest.

@@ -19,7 +19,7 @@ pub(crate) struct SubsetSelector {
 pub(crate) enum Health {
     /// READY, and not known as disconnected.
     Alive,
-    /// It needs no connection: it is READY and cannot be reached, or DRAINING and was not connected.
+    /// It needs no connection: it cannot be reached, or it is DRAINING and was not connected.
     NotConnected,
     /// SUSPECT or retained.
     LastResort,
