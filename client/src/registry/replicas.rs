@@ -30,6 +30,9 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
 
+/// The maximum number of requests that wait for a replica. After a much larger burst, the replica may close the connection.
+const REQUESTS_MAX: usize = 512;
+
 /// The maximum time to open a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -418,6 +421,7 @@ impl Replica {
         let settings = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|_| invalid("is not host:port"))?
             .connect_timeout(CONNECT_TIMEOUT)
+            .concurrency_limit(REQUESTS_MAX)
             .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
