@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use futures_util::{FutureExt as _, Stream, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -65,14 +65,25 @@ struct Following {
 impl Following {
     /// Collects the acks from all replicas. Returns when all callers have confirmed the revision, or after a short time.
     async fn collect(&self) -> Acks {
-        let _permit = match &self.client.limits {
-            Some(limits) => limits.collect_acks(self.services.len()).await,
-            None => None,
-        };
         let (context, services, revision) = (&self.context, &self.services, self.revision);
+        let permit = async || {
+            let limits = self.client.limits.as_ref()?;
+            limits.collect_acks(services.len()).await
+        };
+        let (_permit, waits_for) = match permit().now_or_never() {
+            Some(permit) => (permit, revision),
+            // Hundreds of instances of a service drain at once. They must not wait for slow callers one after another.
+            None => {
+                context.ack_collector.confirmed(services, revision).await;
+                (permit().await, 0)
+            }
+        };
         // A replica that has applied the change knows all members.
         let is_behind = context.handle.status().borrow().applied < revision;
-        let observation = context.ack_collector.collect_when(services, revision).await;
+        let observation = context
+            .ack_collector
+            .collect_when(services, waits_for)
+            .await;
         Acks {
             is_behind,
             ..observation.acks(services, revision)
