@@ -48,10 +48,10 @@ where
             "the request did not end within {seconds} s; try again"
         ))
     })??;
-    decoded_size::check(
-        received.get(FRAME_HEAD_BYTES..).unwrap_or_default(),
-        &REQUEST,
-    )?;
+    // The first byte marks a compressed message, which tonic refuses.
+    if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+        decoded_size::check(message, &REQUEST)?;
+    }
     Ok(received.into())
 }
 
