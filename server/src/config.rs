@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +29,8 @@ pub const DEFAULT_LISTEN: &str = "127.0.0.1:7070";
 pub const REPLICAS_MAX: usize = VOTERS_MAX;
 
 const DEFAULT_SNAPSHOT_EVERY: u64 = 10_000;
+/// Valid values of `--memory-limit`. A larger number is probably in bytes.
+const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
 /// Maximum delay of removals. A network failure is repaired well within it, and dead instances should not stay longer.
 const HOLD_MAX: Duration = Duration::from_secs(3_600);
 
@@ -50,7 +53,7 @@ pub enum InitialCluster {
 #[derive(Args, Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServeArgs {
-    /// A TOML file with the same settings (id, listen, xds, dns, metrics, advertise, peers, join, data_dir, snapshot_every, mass_expiry_hold, mass_expiry_share, mass_expiry_min, tls, role_mapping, expired_grace, revoked, audit, allow_anonymous, allow_plain_text, insecure)
+    /// A TOML file with the same settings (id, listen, xds, dns, metrics, advertise, peers, join, data_dir, snapshot_every, memory_limit, mass_expiry_hold, mass_expiry_share, mass_expiry_min, tls, role_mapping, expired_grace, revoked, audit, allow_anonymous, allow_plain_text, insecure)
     #[arg(long, env = "TRIMTAB_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
@@ -96,6 +99,10 @@ pub struct ServeArgs {
     /// Take a snapshot and shorten the log after this many entries [default: 10000]
     #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
     pub snapshot_every: Option<u64>,
+    /// The memory that this replica may use. At 85% it closes TLS connections of the identity that uses most. Linux only
+    /// [default: the limit of its container, else the memory of the machine]
+    #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
+    pub memory_limit: Option<usize>,
     /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no delay [default:
     /// 60s]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
@@ -169,6 +176,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Entries applied between two snapshots.
     pub snapshot_every: u64,
+    /// In bytes. `None`: the limit of the container or machine.
+    pub memory_limit: Option<usize>,
     pub leases: LeaseSettings,
     /// `None`: connections have no TLS, and every client may do everything.
     pub tls: Option<Arc<TlsSettings>>,
@@ -204,6 +213,7 @@ impl ServeArgs {
             join: self.join.or(file.join),
             data_dir: self.data_dir.or(file.data_dir),
             snapshot_every: self.snapshot_every.or(file.snapshot_every),
+            memory_limit: self.memory_limit.or(file.memory_limit),
             mass_expiry_hold: self.mass_expiry_hold.or(file.mass_expiry_hold),
             mass_expiry_share: self.mass_expiry_share.or(file.mass_expiry_share),
             mass_expiry_min: self.mass_expiry_min.or(file.mass_expiry_min),
@@ -265,6 +275,10 @@ impl ServeArgs {
         if snapshot_every == 0 {
             return Err(invalid("--snapshot-every", "0", "at least 1 entry"));
         }
+        if let Some(mib) = self.memory_limit.filter(|it| !MEMORY_MIB.contains(it)) {
+            let rule = "must be 64 to 1048576; the unit is MiB";
+            return Err(invalid("--memory-limit", mib.to_string(), rule));
+        }
         let default_dir = || PathBuf::from(format!("trimtab-{id}.data"));
         Ok(Config {
             id,
@@ -274,6 +288,7 @@ impl ServeArgs {
             join,
             data_dir: self.data_dir.unwrap_or_else(default_dir),
             snapshot_every,
+            memory_limit: self.memory_limit.map(|mib| mib.saturating_mul(1 << 20)),
             leases,
             tls,
             audit: self.audit,
@@ -426,6 +441,7 @@ impl Config {
             join: Vec::new(),
             data_dir,
             snapshot_every: DEFAULT_SNAPSHOT_EVERY,
+            memory_limit: None,
             leases: LeaseSettings::default(),
             tls: None,
             audit: None,

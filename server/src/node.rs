@@ -30,6 +30,7 @@ use crate::api::grpc::registration::RegistrationService;
 use crate::api::grpc::routing::RoutingService;
 use crate::api::listener;
 use crate::api::metrics;
+use crate::api::overload;
 use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
 use crate::auth::access::REQUEST_BYTES_MAX;
@@ -276,7 +277,8 @@ impl Node {
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
         let memory = context.connection_limit.memory().clone();
-        let background: [BoxFuture<'static, ()>; 16] = [
+        let clients = context.connection_limit.clients().clone();
+        let background: [BoxFuture<'static, ()>; 17] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
@@ -288,6 +290,7 @@ impl Node {
             Box::pin(reserve_for_replicas(context.clone())),
             Box::pin(end_old_connections(context.clone())),
             Box::pin(memory.close_connections()),
+            Box::pin(overload::close_connections(clients, config.memory_limit)),
             Box::pin(log_certificate_alarms(context.clone())),
             Box::pin(removed_member::find_out(context.clone())),
             Box::pin(detect_no_leader(handle.status(), no_leader_sender)),

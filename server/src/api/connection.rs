@@ -14,6 +14,7 @@ use std::io::{self, IoSlice};
 use std::iter;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -225,7 +226,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         }
         if let Some(frames) = &mut self.data_frames {
             let (count, bytes) = frames.receive(&into.filled()[before..]);
-            self.client.memory.add_frames(count, bytes);
+            let requests = frames.requests();
+            let memory = &self.client.memory;
+            memory.add_frames(count, bytes);
+            memory.requests.store(requests, Ordering::Relaxed);
         }
         Poll::Ready(Ok(()))
     }

@@ -307,6 +307,9 @@ impl ConnectionLimit {
     /// Whether the new connection of this client may stay. The last places are for operators and replicas.
     fn admit(&self, client: &ClientConnection) -> bool {
         let inner = &self.inner;
+        if inner.open.is_refused(client) {
+            return false;
+        }
         let reserved = PRIORITY_PERMITS.min(inner.max / 4);
         let is_admitted = inner.open.admit(client, inner.max - reserved);
         if !is_admitted {

@@ -8,6 +8,7 @@ pub mod grpc;
 pub(crate) mod listener;
 pub(crate) mod memory_limit;
 pub mod metrics;
+pub(crate) mod overload;
 mod request_body;
 mod unary_request;
 pub mod xds;

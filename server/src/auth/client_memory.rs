@@ -3,12 +3,17 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The number of unread HTTP/2 frames of a connection that count with their size only. Some are never read: their streams
-/// have ended.
-const FRAMES_FREE: usize = 64;
-
-/// The size of the read buffer that each further frame can keep in memory.
+/// The size of the read buffer that an unread frame or an HPACK entry can keep in memory.
 const READ_BUFFER_BYTES: usize = 8 << 10;
+
+/// Maximum number of unread frames that fit into the HTTP/2 window of a connection.
+const FRAMES_MAX: usize = 4_096;
+
+/// Maximum number of entries in the HPACK table of a connection. Each request can add an entry that keeps a read buffer.
+const HPACK_ENTRIES_MAX: usize = 128;
+
+/// Memory of an idle connection with TLS, in bytes.
+const CONNECTION_BYTES: usize = 40 << 10;
 
 /// Memory that a connection uses: requests, responses, streams and subscriptions.
 #[derive(Debug, Default)]
@@ -17,8 +22,10 @@ pub(crate) struct ClientMemory {
     held: AtomicUsize,
     /// Size of its unread responses, in bytes. Many connections can wait for the same response.
     pub unread: AtomicUsize,
-    /// The number of HTTP/2 frames with request data that wait to be read.
+    /// The number of HTTP/2 frames with request data that were not read. Those of ended streams are never read.
     frames: AtomicUsize,
+    /// The number of requests since the connection was opened, or more.
+    pub requests: AtomicUsize,
     /// The sum of `held` of all connections.
     all: Arc<AtomicUsize>,
 }
@@ -36,12 +43,20 @@ impl ClientMemory {
             held: AtomicUsize::new(0),
             unread: AtomicUsize::new(0),
             frames: AtomicUsize::new(0),
+            requests: AtomicUsize::new(0),
             all,
         })
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.held.load(Ordering::Relaxed) + self.unread.load(Ordering::Relaxed)
+    }
+
+    /// [`Self::bytes`], and the buffers that HTTP/2 and TLS may keep.
+    pub(crate) fn estimate(&self) -> usize {
+        let buffers = self.requests.load(Ordering::Relaxed).min(HPACK_ENTRIES_MAX)
+            + self.frames.load(Ordering::Relaxed).min(FRAMES_MAX);
+        self.bytes() + CONNECTION_BYTES + buffers * READ_BUFFER_BYTES
     }
 
     pub(crate) fn add(&self, bytes: usize) {
@@ -58,9 +73,8 @@ impl ClientMemory {
 
     /// Counts frames with request data that have arrived. They have `bytes` together.
     pub(crate) fn add_frames(&self, count: usize, bytes: usize) {
-        let before = self.frames.fetch_add(count, Ordering::Relaxed);
-        let buffers = (before + count).saturating_sub(FRAMES_FREE.max(before));
-        self.add(bytes + buffers * READ_BUFFER_BYTES);
+        self.frames.fetch_add(count, Ordering::Relaxed);
+        self.add(bytes);
     }
 
     /// Subtracts a frame that was read. A frame without `bytes` was not counted.
@@ -69,9 +83,8 @@ impl ClientMemory {
             return;
         }
         let one_less = |frames: usize| frames.checked_sub(1);
-        let before = (self.frames).fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
-        let had_buffer = before.is_ok_and(|frames| frames > FRAMES_FREE);
-        self.remove(bytes + usize::from(had_buffer) * READ_BUFFER_BYTES);
+        let _ = (self.frames).fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
+        self.remove(bytes);
     }
 
     pub(crate) fn hold(self: &Arc<Self>, bytes: usize) -> HeldMemory {
@@ -111,13 +124,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_unread_frames_count_with_their_buffers() {
+    fn buffers_of_unread_frames_count_only_for_the_estimate() {
         let memory = ClientMemory::default();
-        memory.add_frames(FRAMES_FREE - 1, FRAMES_FREE - 1);
-        assert_eq!(memory.bytes(), FRAMES_FREE - 1);
         memory.add_frames(3, 3);
-        assert_eq!(memory.bytes(), FRAMES_FREE + 2 + 2 * READ_BUFFER_BYTES);
-        (0..FRAMES_FREE + 2).for_each(|_| memory.remove_frame(1));
-        assert_eq!(memory.bytes(), 0);
+        memory.remove_frame(1);
+        assert_eq!(memory.bytes(), 2);
+        assert_eq!(
+            memory.estimate(),
+            CONNECTION_BYTES + 2 + 2 * READ_BUFFER_BYTES
+        );
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 use trimtab_tls::{Identity, credentials};
@@ -22,6 +23,13 @@ const PAST_FOR: u64 = 86_400;
 
 const PAST_MAX: usize = 1_000;
 
+/// How long an identity gets no new connection after it used too much memory. The allocator returns the memory to the system
+/// in this time.
+const REFUSED_FOR: Duration = Duration::from_secs(5);
+
+/// The streams of closed connections can still take memory for this time. Other identities must not lose connections for it.
+const CLOSED_WITHIN: Duration = Duration::from_secs(1);
+
 /// The address of a client, and what used its connection.
 pub type PastClient = (IpAddr, Vec<String>);
 
@@ -38,6 +46,8 @@ struct Inner {
     /// Memory of all clients in bytes, without unread responses.
     memory: Arc<AtomicUsize>,
     limits: LimitsByIdentity,
+    /// Identities that lost connections for lack of memory, and when.
+    refused: Mutex<HashMap<Option<Identity>, Instant>>,
     /// Clients without TLS that have disconnected, and when, in seconds since 1970.
     past: Mutex<HashMap<PastClient, u64>>,
 }
@@ -165,15 +175,55 @@ impl OpenConnections {
             connections.sort_unstable_by(|one, other| other.cmp(one));
             connections
         });
-        let (mut freed, mut closed) = (0, Vec::new());
-        for (used, number) in connections {
-            if freed >= bytes {
-                break;
-            }
-            freed += used;
-            closed.extend(open.remove(&number).map(|it| it.client));
+        remove_first(&mut open, connections, bytes)
+    }
+
+    /// Closes connections of the identity that uses most memory by estimate, if that is at least `min` bytes. Returns their
+    /// clients. Replicas and clients without TLS lose none.
+    ///
+    /// It begins with the largest, and stops after `max` bytes. The identity is then refused for [`REFUSED_FOR`]. If it is
+    /// chosen again in that time, it loses all connections.
+    pub(crate) fn shed_largest_identity(
+        &self,
+        min: usize,
+        max: usize,
+    ) -> Vec<Arc<ClientConnection>> {
+        let mut open = self.lock();
+        let mut identities: HashMap<Option<&Identity>, Vec<(usize, u64)>> = HashMap::new();
+        for (number, it) in open.iter().filter(|(_, it)| it.client.limits.is_some()) {
+            let connections = identities.entry(it.client.identity()).or_default();
+            connections.push((it.client.memory.estimate(), *number));
         }
-        closed
+        let mut refused = self.refused();
+        let closing = refused
+            .iter()
+            .find(|(_, since)| since.elapsed() < CLOSED_WITHIN);
+        if let Some((closing, _)) = closing {
+            identities.retain(|identity, _| *identity == closing.as_ref());
+        }
+        let sum = |connections: &[(usize, u64)]| connections.iter().map(|it| it.0).sum();
+        let largest = identities.into_iter().max_by_key(|(_, it)| sum(it));
+        let Some((identity, mut connections)) = largest.filter(|(_, it)| min <= sum(it)) else {
+            return Vec::new();
+        };
+        connections.sort_unstable_by(|one, other| other.cmp(one));
+        let before = refused.insert(identity.cloned(), Instant::now());
+        remove_first(&mut open, connections, before.map_or(max, |_| usize::MAX))
+    }
+
+    /// Whether the identity of this client has just used too much memory. Operators and replicas are never refused.
+    pub(crate) fn is_refused(&self, new: &ClientConnection) -> bool {
+        !new.has_priority() && self.refused().contains_key(&new.identity().cloned())
+    }
+
+    fn refused(&self) -> MutexGuard<'_, HashMap<Option<Identity>, Instant>> {
+        let mut refused = self
+            .inner
+            .refused
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        refused.retain(|_, since| since.elapsed() < REFUSED_FOR);
+        refused
     }
 
     /// Closes the connections for which `matches` returns true.
@@ -208,6 +258,23 @@ impl OpenConnections {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Closes the first of `connections`, until they had this many bytes. Each is given by its memory and number.
+fn remove_first(
+    open: &mut HashMap<u64, Open>,
+    connections: impl IntoIterator<Item = (usize, u64)>,
+    bytes: usize,
+) -> Vec<Arc<ClientConnection>> {
+    let (mut freed, mut closed) = (0, Vec::new());
+    for (used, number) in connections {
+        if freed >= bytes {
+            break;
+        }
+        freed += used;
+        closed.extend(open.remove(&number).map(|it| it.client));
+    }
+    closed
 }
 
 impl Drop for Entry {

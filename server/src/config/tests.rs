@@ -166,6 +166,15 @@ fn public_or_duplicate_listen_address_is_refused() {
 }
 
 #[test]
+fn memory_limit_in_bytes_is_refused() {
+    let refused = refusal(ServeArgs {
+        memory_limit: Some(1 << 30),
+        ..args()
+    });
+    assert!(refused.contains("the unit is MiB"), "{refused}");
+}
+
+#[test]
 fn invalid_mass_expiry_setting_is_refused_with_its_value() {
     let refusal = |hold: &str, share, min| {
         refusal(ServeArgs {

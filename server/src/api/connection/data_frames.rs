@@ -71,6 +71,11 @@ impl DataFrames {
         }
         (count, memory)
     }
+
+    /// The number of requests so far. It is higher if the client skips stream ids.
+    pub(super) fn requests(&self) -> usize {
+        self.stream.div_ceil(2) as usize
+    }
 }
 
 /// The memory of a DATA frame with this length.
