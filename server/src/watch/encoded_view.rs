@@ -22,8 +22,8 @@ const STEPS_PART_OF_VIEW: usize = 2;
 /// The steps may always name this number of instances, also in a small view.
 const STEP_INSTANCES_MIN: usize = 16;
 
-/// Maximum number of encoded deltas that are kept. Others are encoded again for each watcher.
-const DELTAS_KEPT_MAX: usize = STEPS_MAX;
+/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other watchers get the whole view.
+const DELTAS_BYTES_MAX: usize = 8 << 20;
 
 /// The number of instances from which a view takes milliseconds to encode.
 const LARGE_VIEW: usize = 1_000;
@@ -55,6 +55,7 @@ pub struct PublishedView {
     pub view: ServiceView,
     watchers: usize,
     encoded: OnceLock<Encoded>,
+    encoder: Arc<Encoder>,
     digest: OnceLock<u64>,
     /// Consecutive differences; the last one leads to this view.
     steps: VecDeque<Arc<Step>>,
@@ -62,6 +63,13 @@ pub struct PublishedView {
     deltas: Mutex<BTreeMap<u64, Bytes>>,
     /// The views of groups that were read.
     groups: Mutex<BTreeMap<GroupName, Arc<Published>>>,
+}
+
+/// The locks that all views of a service share. To encode a large view takes up to 100 MB, so only one is encoded at a time.
+#[derive(Debug, Default)]
+struct Encoder {
+    running: Mutex<()>,
+    lookups: tokio::sync::Mutex<()>,
 }
 
 impl PublishedView {
@@ -76,6 +84,7 @@ impl PublishedView {
             view,
             watchers,
             encoded: OnceLock::new(),
+            encoder: Arc::default(),
             digest: OnceLock::new(),
             steps: VecDeque::new(),
             deltas: Mutex::default(),
@@ -85,6 +94,13 @@ impl PublishedView {
             published.follow(before);
         }
         published
+    }
+
+    /// `other` is a view of the same service, or of one of its groups.
+    pub(crate) fn share_encoder(&mut self, other: Option<&PublishedView>) {
+        if let Some(other) = other {
+            self.encoder = Arc::clone(&other.encoder);
+        }
     }
 
     fn follow(&mut self, before: &PublishedView) {
@@ -109,7 +125,23 @@ impl PublishedView {
     }
 
     pub fn encoded(&self) -> &Encoded {
-        self.compute_once(&self.encoded, || encode::encode_view(&self.view))
+        self.compute_once(&self.encoded, || {
+            let _running = self.is_large().then(|| self.encoder.running.lock());
+            encode::encode_view(&self.view)
+        })
+    }
+
+    /// Waits for earlier lookups if the view is large and not encoded yet. Then the lookup reads the newest view again, so
+    /// all lookups that waited share one encoding.
+    pub(crate) async fn wait_for_lookups(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        match self.encoded.get() {
+            None if self.is_large() => Some(self.encoder.lookups.lock().await),
+            _ => None,
+        }
+    }
+
+    fn is_large(&self) -> bool {
+        self.view.instances.len() >= LARGE_VIEW
     }
 
     /// The digest, by which a watcher checks the result of a delta.
@@ -125,7 +157,7 @@ impl PublishedView {
     /// Computes a value that all watchers share. For a large view this takes some 100 ms, and other threads wait for the
     /// result.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
-        let is_large = self.view.instances.len() >= LARGE_VIEW;
+        let is_large = self.is_large();
         (value.get()).unwrap_or_else(|| long_work::run(is_large, || value.get_or_init(compute)))
     }
 
@@ -137,14 +169,15 @@ impl PublishedView {
         if let Some(known) = deltas.get(&revision) {
             return Some(known.clone());
         }
+        if deltas.values().map(Bytes::len).sum::<usize>() >= DELTAS_BYTES_MAX {
+            return None;
+        }
         let mut steps = self.steps.iter().skip(first);
         let mut step = Step::clone(steps.next()?);
         steps.for_each(|next| step.extend(next));
         let ack_after = ack_after(self.watchers);
         let bytes = encode::encode_delta(&step, &self.view, self.digest(), ack_after);
-        if deltas.len() < DELTAS_KEPT_MAX {
-            deltas.insert(revision, bytes.clone());
-        }
+        deltas.insert(revision, bytes.clone());
         Some(bytes)
     }
 
@@ -155,7 +188,8 @@ impl PublishedView {
         if let Some(known) = groups.get(group) {
             return Some(Arc::clone(known));
         }
-        let view = PublishedView::after(None, self.view.of_group(group)?, 0);
+        let mut view = PublishedView::after(None, self.view.of_group(group)?, 0);
+        view.share_encoder(Some(self));
         let published = Arc::new(Published::Present(Box::new(view)));
         groups.insert(group.clone(), Arc::clone(&published));
         Some(published)
@@ -207,6 +241,8 @@ impl Published {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
     use crate::watch::fallback::testing::Catalog;
 
@@ -218,5 +254,37 @@ mod tests {
         let (first, second) = (group("v1").expect("known"), group("v1").expect("known"));
         assert!(Arc::ptr_eq(&first, &second));
         assert_eq!(group("v3").map(|it| it.revision()), None);
+    }
+
+    #[tokio::test]
+    async fn lookups_of_a_large_service_wait_for_each_other_until_its_view_is_encoded() {
+        let view = Catalog::with(&[("v1", LARGE_VIEW as _)]).view();
+        let old = PublishedView::after(None, view.clone(), 0);
+        let mut new = PublishedView::after(None, view, 0);
+        new.share_encoder(Some(&old));
+        let _first = old.wait_for_lookups().await;
+        assert!(new.wait_for_lookups().now_or_never().is_none());
+        new.encoded();
+        assert!(new.wait_for_lookups().now_or_never().is_some());
+    }
+
+    #[test]
+    fn watcher_gets_the_whole_view_when_the_kept_deltas_are_large() {
+        let mut view = Catalog::with(&[("v1", 1)]).view();
+        let first = view.revision.0;
+        let mut published = PublishedView::after(None, view.clone(), 0);
+        for _ in 0..3 {
+            view.revision.0 += 1;
+            published = PublishedView::after(Some(&published), view.clone(), 0);
+        }
+        assert!(published.delta_since(first).is_some());
+        let large = Bytes::from(vec![0; DELTAS_BYTES_MAX]);
+        published
+            .deltas
+            .lock()
+            .expect("a lock")
+            .insert(first + 1, large);
+        assert!(published.delta_since(first).is_some());
+        assert_eq!(published.delta_since(first + 2), None);
     }
 }

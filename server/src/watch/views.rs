@@ -168,7 +168,8 @@ impl Views {
         let revision = self.revision();
         match self.group(name).as_ref().and_then(|it| it.present()) {
             Some(group) => {
-                let view = PublishedView::after(before, group.view.clone(), watchers);
+                let mut view = PublishedView::after(before, group.view.clone(), watchers);
+                view.share_encoder(Some(group));
                 Published::Present(Box::new(view))
             }
             None => Published::Absent(revision),
@@ -284,15 +285,13 @@ impl Views {
     fn put(&self, service: &ServiceName, view: ServiceView) {
         // Only this thread publishes, so what is read here is still the latest
         // when the entry is locked.
-        let followed = self.services.get(service).and_then(|watched| {
-            let watchers = watched.listeners().all.len();
-            (watchers > 0).then(|| (watched.latest(), watchers))
-        });
-        let before = followed
-            .as_ref()
-            .and_then(|(published, _)| published.present());
-        let watchers = followed.as_ref().map_or(0, |(_, watchers)| *watchers);
-        let published = PublishedView::after(before, view, watchers);
+        let (latest, watchers) = match self.services.get(service) {
+            Some(watched) => (Some(watched.latest()), watched.listeners().all.len()),
+            None => (None, 0),
+        };
+        let before = latest.as_ref().and_then(|published| published.present());
+        let mut published = PublishedView::after(before.filter(|_| watchers > 0), view, watchers);
+        published.share_encoder(before);
         self.set(service, Published::Present(Box::new(published)));
     }
 

@@ -64,8 +64,15 @@ impl DiscoveryService {
         if request.linearizable {
             self.context.handle.read_barrier().await?;
         }
+        let first = self.context.views.latest(&service);
+        let is_known = request.known_revision == first.revision();
+        let turn = match first.present() {
+            Some(present) if !is_known => present.wait_for_lookups().await,
+            _ => None,
+        };
+        let newest = turn.is_some().then(|| self.context.views.latest(&service));
+        let published = newest.as_ref().unwrap_or(&first);
         let possibly_stale = self.context.possibly_stale();
-        let published = self.context.views.latest(&service);
         let Some(present) = published.present() else {
             return Err(from_rejection(Rejection::NotFound(Missing::Service(
                 service,
