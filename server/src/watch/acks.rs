@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use trimtab_proto::internal::v1::WatcherState;
 use trimtab_registry::name::ServiceName;
+use trimtab_tls::Identity;
 
 use self::callers::{Caller, CallerLog, hash};
 use self::in_flight::CallsByGroup;
@@ -32,8 +33,8 @@ pub const DNS: &str = "DNS";
 /// can have 100,000.
 const NAMED_MAX: usize = 1_000;
 
-/// Maximum number of watchers that count after their stream broke. One client cannot open and break so many streams within
-/// [`BACK_WITHIN`], to hide a caller that changes its replica.
+/// Maximum number of subscriptions and groups with calls that count after their streams broke, for each identity. So one
+/// client can neither fill the memory, nor hide a caller of another identity that changes its replica.
 const BROKEN_MAX: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -70,8 +71,10 @@ struct Table {
     reporters: HashMap<ConnectionId, Watcher>,
     /// Watchers whose streams broke.
     broken: HashMap<ConnectionId, Watcher>,
-    /// When they broke, the earliest first.
-    broke_at: VecDeque<(Duration, ConnectionId)>,
+    /// When they broke, the earliest first, with the identity of their client.
+    broke_at: VecDeque<(Duration, ConnectionId, Option<Identity>)>,
+    /// The sum of [`Watcher::entries`] in `broken`, by identity.
+    broken_entries: HashMap<Option<Identity>, usize>,
     /// The acknowledged revisions of `watchers` and `broken`.
     acked: AckedRevisions,
     /// The watchers with calls in flight to each service.
@@ -94,11 +97,16 @@ impl Table {
     }
 
     fn forget_broken(&mut self, now: Duration) {
-        while let Some((since, connection)) = self.broke_at.front().copied()
-            && now.saturating_sub(since) >= BACK_WITHIN
+        while let Some((since, ..)) = self.broke_at.front()
+            && now.saturating_sub(*since) >= BACK_WITHIN
+            && let Some((_, connection, identity)) = self.broke_at.pop_front()
         {
-            self.broke_at.pop_front();
             if let Some(watcher) = self.broken.remove(&connection) {
+                let entries = self.broken_entries.remove(&identity).unwrap_or_default();
+                if entries > watcher.entries() {
+                    self.broken_entries
+                        .insert(identity, entries - watcher.entries());
+                }
                 self.uncount(connection, &watcher);
                 if watcher.caller.is_listed_when_broken() {
                     self.unlist(&watcher);
@@ -149,6 +157,10 @@ impl Watcher {
             refusals: HashMap::new(),
             in_flight: CallsByGroup::new(),
         }
+    }
+
+    fn entries(&self) -> usize {
+        self.confirmed.len() + self.in_flight.len()
     }
 }
 
@@ -226,19 +238,26 @@ impl Watchers {
     }
 
     /// A stream broke. Its watcher counts for [`BACK_WITHIN`] longer.
-    pub fn broke(&self, now: Duration, connection: ConnectionId) {
+    pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
         let mut table = self.lock();
         table.forget_broken(now);
         let watcher = table.watchers.remove(&connection);
         let watcher = watcher.or_else(|| table.reporters.remove(&connection));
-        let watcher = watcher.filter(|it| !it.confirmed.is_empty() || !it.in_flight.is_empty());
-        match watcher {
-            Some(watcher) if table.broken.len() < BROKEN_MAX => {
+        let identity = identity.cloned();
+        let entries = table
+            .broken_entries
+            .get(&identity)
+            .copied()
+            .unwrap_or_default();
+        match watcher.filter(|it| it.entries() > 0) {
+            Some(watcher) if entries < BROKEN_MAX => {
+                let entries = entries + watcher.entries();
+                table.broken_entries.insert(identity.clone(), entries);
                 if !watcher.caller.is_listed_when_broken() {
                     table.unlist(&watcher);
                 }
                 table.broken.insert(connection, watcher);
-                table.broke_at.push_back((now, connection));
+                table.broke_at.push_back((now, connection, identity));
             }
             Some(forgotten) => {
                 table.uncount(connection, &forgotten);

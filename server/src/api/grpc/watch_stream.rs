@@ -126,7 +126,7 @@ impl WatchStream {
 
     pub fn stream_broke(&mut self, now: Duration) {
         if let Some(connection) = self.connection.take() {
-            self.watchers.broke(now, connection);
+            self.watchers.broke(now, connection, self.client.identity());
         }
     }
 

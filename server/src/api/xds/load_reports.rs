@@ -44,7 +44,9 @@ impl Drop for LoadReports {
     fn drop(&mut self) {
         if let Some(connection) = self.connection {
             let now = self.shared.started.elapsed();
-            self.shared.watchers.broke(now, connection);
+            self.shared
+                .watchers
+                .broke(now, connection, self.client.identity());
         }
     }
 }

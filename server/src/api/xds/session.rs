@@ -73,7 +73,9 @@ impl Drop for Session {
         if let Some(connection) = self.connection {
             // The client keeps its last routes and reconnects.
             let now = self.shared.started.elapsed();
-            self.shared.watchers.broke(now, connection);
+            self.shared
+                .watchers
+                .broke(now, connection, self.client.identity());
         }
         self.release();
     }

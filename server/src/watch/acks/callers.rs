@@ -296,9 +296,9 @@ mod tests {
         assert_eq!(copy.update(now, &watchers), Some(2));
 
         // A caller with the client crate stays in the list until it must be back.
-        watchers.broke(now, client);
+        watchers.broke(now, client, None);
         assert_eq!(copy.update(now, &watchers), Some(0));
-        watchers.broke(now, stock);
+        watchers.broke(now, stock, None);
         assert_eq!(copy.update(now, &watchers), Some(100));
         assert_eq!(copy.update(now + BACK_WITHIN, &watchers), Some(100));
         assert!(!copy.list.contains_key("s200"));

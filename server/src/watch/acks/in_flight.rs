@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(calls(Duration::ZERO), [(text("w1"), 3)]);
 
         let broke = Duration::from_secs(10);
-        watchers.broke(broke, client);
+        watchers.broke(broke, client, None);
         assert_eq!(calls(broke), [(text("w1"), 3)]);
         assert_eq!(calls(broke + BACK_WITHIN), []);
     }

@@ -45,7 +45,7 @@ fn watcher_with_broken_stream_counts_for_three_seconds() {
         watchers.subscribe(connection, catalog.clone());
         watchers.confirm(connection, &catalog, confirmed);
         match id {
-            "w1" => watchers.broke(at(10), connection),
+            "w1" => watchers.broke(at(10), connection, None),
             _ => watchers.disconnect(connection),
         }
     }
@@ -118,4 +118,25 @@ fn ack_without_subscription_is_ignored() {
     let connection = watchers.connect("w1".to_owned(), "web".to_owned(), String::new());
     watchers.confirm(connection, &service("cart"), 7);
     assert!(watchers.confirmations(at(0), &service("cart")).is_empty());
+}
+
+#[test]
+fn identity_with_too_many_broken_streams_hides_only_its_own_callers() {
+    let watchers = Watchers::default();
+    let open_and_break = |now, identity: &str, services: Vec<String>| {
+        let connection = watchers.connect_client(identity.to_owned(), 1, String::new());
+        for name in services {
+            watchers.subscribe(connection, service(&name));
+        }
+        watchers.broke(now, connection, Some(&identity.into()));
+    };
+    let callers = |now| watchers.count_of(now, &service("catalog"), 0).callers;
+    let many = (0..BROKEN_MAX).map(|number| format!("s{number}"));
+    open_and_break(at(0), "eve", many.collect());
+    for identity in ["eve", "web"] {
+        open_and_break(at(1), identity, vec!["catalog".to_owned()]);
+    }
+    assert_eq!(callers(at(1)), 1);
+    open_and_break(at(3), "eve", vec!["catalog".to_owned()]);
+    assert_eq!(callers(at(3)), 2);
 }
