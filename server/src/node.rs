@@ -278,6 +278,7 @@ impl Node {
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
         let memory = context.connection_limit.memory().clone();
         let clients = context.connection_limit.clients().clone();
+        let memory_limit = (config.memory_limit).or_else(|| overload::system_limit("/".as_ref()));
         let background: [BoxFuture<'static, ()>; 17] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
@@ -289,8 +290,8 @@ impl Node {
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
             Box::pin(reserve_for_replicas(context.clone())),
             Box::pin(end_old_connections(context.clone())),
-            Box::pin(memory.close_connections()),
-            Box::pin(overload::close_connections(clients, config.memory_limit)),
+            Box::pin(memory.close_connections(memory_limit)),
+            Box::pin(overload::close_connections(clients, memory_limit)),
             Box::pin(log_certificate_alarms(context.clone())),
             Box::pin(removed_member::find_out(context.clone())),
             Box::pin(detect_no_leader(handle.status(), no_leader_sender)),

@@ -226,10 +226,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         }
         if let Some(frames) = &mut self.data_frames {
             let (count, bytes) = frames.receive(&into.filled()[before..]);
-            let requests = frames.requests();
+            let hpack = frames.hpack_bytes();
             let memory = &self.client.memory;
             memory.add_frames(count, bytes);
-            memory.requests.store(requests, Ordering::Relaxed);
+            memory.hpack.store(hpack, Ordering::Relaxed);
         }
         Poll::Ready(Ok(()))
     }

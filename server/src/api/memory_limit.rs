@@ -36,7 +36,7 @@ const OWN_UNREAD_BYTES_MAX: usize = 1 << 20;
 const PROGRESS_BYTES_MIN: usize = UNREAD_BYTES_MAX / 10;
 const PROGRESS_TIME: Duration = Duration::from_secs(1);
 
-/// How often the memory of all clients is compared with its maximum. Closed connections free their memory in this time.
+/// How often the memory of all clients is compared with its maximum.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a waiting response looks whether clients have read others.
@@ -120,17 +120,24 @@ impl MemoryLimit {
         })
     }
 
-    /// Closes the largest connections when clients use too much memory. Never returns.
-    pub(crate) async fn close_connections(self) {
-        tokio::join!(self.limit_all(), self.limit_unread());
+    /// Closes the largest connections when clients use too much memory. `of_process` is the memory limit of the replica, in
+    /// bytes. Never returns.
+    pub(crate) async fn close_connections(self, of_process: Option<usize>) {
+        // Streams and subscriptions can take three times the memory that is counted for them.
+        let held_max = of_process.unwrap_or(usize::MAX) / 4;
+        tokio::join!(self.limit_all(held_max), self.limit_unread());
     }
 
-    async fn limit_all(&self) {
+    async fn limit_all(&self, held_max: usize) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let unread = self.0.unread.load(Ordering::Relaxed);
-            if self.0.open.memory() + unread > CLIENTS_BYTES_MAX {
-                self.close_largest(CLIENTS_BYTES_MAX / 2);
+            let (held, unread) = (self.0.open.memory(), self.0.unread.load(Ordering::Relaxed));
+            if held + unread > CLIENTS_BYTES_MAX || held > held_max {
+                // Closed connections count until their tasks end. Other clients must not lose connections for them.
+                let clients = self.0.open.clients();
+                let of_open: usize = clients.iter().map(|it| it.memory.bytes()).sum();
+                let half = CLIENTS_BYTES_MAX.min(held_max) / 2;
+                self.close_largest(half.min(of_open.saturating_sub(half)));
             }
         }
     }
@@ -320,7 +327,7 @@ mod tests {
         let open = OpenConnections::default();
         let limit = MemoryLimit::new(open.clone());
         let (mut small, mut large) = (Client::connect(&open, 1), Client::connect(&open, 2));
-        let _closing = tokio::spawn(limit.clone().close_connections());
+        let _closing = tokio::spawn(limit.clone().close_connections(None));
         // Many streams of one connection send the same view.
         let view = || Bytes::from(vec![0; UNREAD_BYTES_MAX / 4]);
         let shared = view();
@@ -356,7 +363,7 @@ mod tests {
     async fn largest_connection_is_closed_when_all_clients_use_too_much() {
         let open = OpenConnections::default();
         let (mut small, mut large) = (Client::connect(&open, 1), Client::connect(&open, 2));
-        let _closing = tokio::spawn(MemoryLimit::new(open.clone()).close_connections());
+        let _closing = tokio::spawn(MemoryLimit::new(open.clone()).close_connections(None));
         let _streams = small.memory.hold(CLIENTS_BYTES_MAX / 4);
         let mut streams = large.memory.hold(CLIENTS_BYTES_MAX / 4 * 3);
         sleep(CHECK_INTERVAL * 2).await;
@@ -364,5 +371,18 @@ mod tests {
         streams.set(CLIENTS_BYTES_MAX);
         sleep(CHECK_INTERVAL).await;
         assert!(small.is_open() && !large.is_open());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_get_a_quarter_of_a_small_container() {
+        let open = OpenConnections::default();
+        let (mut client, mut other) = (Client::connect(&open, 1), Client::connect(&open, 2));
+        let _closing = tokio::spawn(MemoryLimit::new(open.clone()).close_connections(Some(400)));
+        let (mut streams, _few) = (client.memory.hold(90), other.memory.hold(10));
+        sleep(CHECK_INTERVAL * 2).await;
+        assert!(client.is_open());
+        streams.set(91);
+        sleep(CHECK_INTERVAL * 5).await;
+        assert!(!client.is_open() && other.is_open());
     }
 }

@@ -23,14 +23,9 @@ struct Overload {
 }
 
 impl Overload {
-    /// The growth that makes another overload. A client with less memory is not the cause.
-    fn step(&self) -> usize {
-        self.limit / 100
-    }
-
     /// Memory that is high but constant is no overload. The registry may be large, or the allocator may keep freed memory.
     fn update(&mut self, resident: usize) -> bool {
-        let is_overloaded = resident > (self.limit / 100 * 85).max(self.lowest + self.step());
+        let is_overloaded = resident > (self.limit / 100 * 85).max(self.lowest + self.limit / 100);
         if is_overloaded || resident < self.lowest {
             self.lowest = resident;
         }
@@ -38,24 +33,22 @@ impl Overload {
     }
 }
 
-/// Closes connections when the process grows beyond 85% of `limit`, in bytes. `None`: the limit of the system. Returns at
-/// once on systems other than Linux.
+/// Closes connections when the process grows beyond 85% of `limit`, in bytes. Returns at once without a limit, and on systems
+/// other than Linux.
 pub(crate) async fn close_connections(open: OpenConnections, limit: Option<usize>) {
-    let Some(limit) = limit.or_else(|| system_limit(Path::new("/"))) else {
+    let status = Path::new("/proc/self/status");
+    let Some(limit) = limit.filter(|_| status.exists()) else {
         return;
     };
     let mut overload = Overload { limit, lowest: 0 };
-    let status = Path::new("/proc/self/status");
-    if !status.exists() {
-        return;
-    }
     loop {
         sleep(CHECK_INTERVAL).await;
         let resident = size_in(status, "VmRSS:");
         if !resident.is_some_and(|resident| overload.update(resident)) {
             continue;
         }
-        let closed = open.shed_largest_identity(overload.step(), limit / 4);
+        // An identity with less than 5% is not the cause.
+        let closed = open.shed_largest_identity(limit / 20, limit / 4);
         let (limit_mib, connections) = (limit >> 20, closed.len());
         match closed.first() {
             Some(client) => warn!(
@@ -72,7 +65,7 @@ pub(crate) async fn close_connections(open: OpenConnections, limit: Option<usize
 /// The memory of the machine in bytes, or the lowest limit of the cgroups of this process.
 ///
 /// The crate `sysinfo` reads these files only from Rust 1.95.
-fn system_limit(root: &Path) -> Option<usize> {
+pub(crate) fn system_limit(root: &Path) -> Option<usize> {
     let mut lowest = size_in(&root.join("proc/meminfo"), "MemTotal:")?;
     let cgroups = read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
     for line in cgroups.lines() {
@@ -139,8 +132,8 @@ mod tests {
         let [(web, ..), (cart, ..), ..] = &["web", "cart", "cart", "cart"].map(connect);
         let each = cart.memory.estimate();
         assert!(open.shed_largest_identity(4 * each, each).is_empty());
-        let closed = [(); 3].map(|()| open.shed_largest_identity(each, each).len());
-        assert_eq!(closed, [1, 2, 0]);
+        let closed = [(); 3].map(|()| open.shed_largest_identity(each, 2 * each).len());
+        assert_eq!(closed, [2, 1, 0]);
         assert!(open.is_refused(cart) && !open.is_refused(web));
     }
 

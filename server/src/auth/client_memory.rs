@@ -4,13 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The size of the read buffer that an unread frame or an HPACK entry can keep in memory.
-const READ_BUFFER_BYTES: usize = 8 << 10;
+pub(crate) const READ_BUFFER_BYTES: usize = 8 << 10;
 
 /// Maximum number of unread frames that fit into the HTTP/2 window of a connection.
 const FRAMES_MAX: usize = 4_096;
-
-/// Maximum number of entries in the HPACK table of a connection. Each request can add an entry that keeps a read buffer.
-const HPACK_ENTRIES_MAX: usize = 128;
 
 /// Memory of an idle connection with TLS, in bytes.
 const CONNECTION_BYTES: usize = 40 << 10;
@@ -24,8 +21,8 @@ pub(crate) struct ClientMemory {
     pub unread: AtomicUsize,
     /// The number of HTTP/2 frames with request data that were not read. Those of ended streams are never read.
     frames: AtomicUsize,
-    /// The number of requests since the connection was opened, or more.
-    pub requests: AtomicUsize,
+    /// The most that its HPACK table can keep, in bytes.
+    pub hpack: AtomicUsize,
     /// The sum of `held` of all connections.
     all: Arc<AtomicUsize>,
 }
@@ -43,7 +40,7 @@ impl ClientMemory {
             held: AtomicUsize::new(0),
             unread: AtomicUsize::new(0),
             frames: AtomicUsize::new(0),
-            requests: AtomicUsize::new(0),
+            hpack: AtomicUsize::new(0),
             all,
         })
     }
@@ -54,9 +51,9 @@ impl ClientMemory {
 
     /// [`Self::bytes`], and the buffers that HTTP/2 and TLS may keep.
     pub(crate) fn estimate(&self) -> usize {
-        let buffers = self.requests.load(Ordering::Relaxed).min(HPACK_ENTRIES_MAX)
-            + self.frames.load(Ordering::Relaxed).min(FRAMES_MAX);
-        self.bytes() + CONNECTION_BYTES + buffers * READ_BUFFER_BYTES
+        let frames = self.frames.load(Ordering::Relaxed).min(FRAMES_MAX);
+        let buffers = self.hpack.load(Ordering::Relaxed) + frames * READ_BUFFER_BYTES;
+        self.bytes() + CONNECTION_BYTES + buffers
     }
 
     pub(crate) fn add(&self, bytes: usize) {

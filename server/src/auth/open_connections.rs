@@ -27,9 +27,6 @@ const PAST_MAX: usize = 1_000;
 /// in this time.
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 
-/// The streams of closed connections can still take memory for this time. Other identities must not lose connections for it.
-const CLOSED_WITHIN: Duration = Duration::from_secs(1);
-
 /// The address of a client, and what used its connection.
 pub type PastClient = (IpAddr, Vec<String>);
 
@@ -195,15 +192,15 @@ impl OpenConnections {
             connections.push((it.client.memory.estimate(), *number));
         }
         let mut refused = self.refused();
-        let closing = refused
-            .iter()
-            .find(|(_, since)| since.elapsed() < CLOSED_WITHIN);
-        if let Some((closing, _)) = closing {
-            identities.retain(|identity, _| *identity == closing.as_ref());
-        }
-        let sum = |connections: &[(usize, u64)]| connections.iter().map(|it| it.0).sum();
-        let largest = identities.into_iter().max_by_key(|(_, it)| sum(it));
-        let Some((identity, mut connections)) = largest.filter(|(_, it)| min <= sum(it)) else {
+        let sum = |connections: &[(usize, u64)]| connections.iter().map(|it| it.0).sum::<usize>();
+        identities.retain(|identity, connections| {
+            // The streams of closed connections still take memory for a moment. Small identities are not its cause.
+            let is_spared = !refused.is_empty() && !refused.contains_key(&identity.cloned());
+            sum(connections) >= if is_spared { max } else { min }
+        });
+        let Some((identity, mut connections)) =
+            identities.into_iter().max_by_key(|(_, it)| sum(it))
+        else {
             return Vec::new();
         };
         connections.sort_unstable_by(|one, other| other.cmp(one));

@@ -2,6 +2,8 @@
 //!
 //! The HTTP/2 library keeps up to 1 MB until the requests read it. It does not tell how much it keeps.
 
+use crate::auth::client_memory::READ_BUFFER_BYTES;
+
 const PREFACE_BYTES: usize = 24;
 const HEAD_BYTES: usize = 9;
 
@@ -13,6 +15,9 @@ const HEADERS: u8 = 1;
 
 /// Memory of the trailers of a request, in bytes. It counts until the connection ends, because gRPC clients send none.
 const TRAILERS_BYTES: usize = 64 << 10;
+
+/// Maximum number of entries in the HPACK table of a connection.
+const HPACK_ENTRIES_MAX: usize = 128;
 
 /// Minimum memory of a frame, in bytes.
 const FRAME_BYTES_MIN: usize = 256;
@@ -26,6 +31,8 @@ pub(super) struct DataFrames {
     received: usize,
     /// The id of the newest stream. Later streams have higher ids.
     stream: u32,
+    /// All received bytes.
+    total: usize,
 }
 
 impl Default for DataFrames {
@@ -35,6 +42,7 @@ impl Default for DataFrames {
             head: [0; HEAD_BYTES],
             received: 0,
             stream: 0,
+            total: 0,
         }
     }
 }
@@ -43,6 +51,7 @@ impl DataFrames {
     /// Adds received bytes. Returns the number of DATA frames that begin in them, and their memory with that of trailers.
     pub(super) fn receive(&mut self, mut bytes: &[u8]) -> (usize, usize) {
         let (mut count, mut memory) = (0, 0);
+        self.total = self.total.saturating_add(bytes.len());
         while !bytes.is_empty() {
             let skipped = self.skipped.min(bytes.len());
             self.skipped -= skipped;
@@ -72,9 +81,10 @@ impl DataFrames {
         (count, memory)
     }
 
-    /// The number of requests so far. It is higher if the client skips stream ids.
-    pub(super) fn requests(&self) -> usize {
-        self.stream.div_ceil(2) as usize
+    /// The most memory that the HPACK table can keep. Each request can add an entry that keeps a read buffer.
+    pub(super) fn hpack_bytes(&self) -> usize {
+        let requests = self.stream.div_ceil(2) as usize;
+        (requests.min(HPACK_ENTRIES_MAX) * READ_BUFFER_BYTES).min(self.total)
     }
 }
 
@@ -111,6 +121,7 @@ mod tests {
             let mut frames = DataFrames::default();
             let memory: usize = sent.chunks(size).map(|part| frames.receive(part).1).sum();
             assert_eq!(memory, 1_000 + FRAME_BYTES_MIN + TRAILERS_BYTES, "{size}");
+            assert_eq!(frames.hpack_bytes(), sent.len(), "no more than was sent");
         }
     }
 }
