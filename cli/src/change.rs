@@ -124,14 +124,21 @@ pub(crate) async fn routes(
     made.follow(context, args, services, check).await
 }
 
-/// Like [`routes`], for new weights.
+/// Like [`routes`], for new weights. `retry` allows weight for groups that were rolled back.
 pub(crate) async fn shift(
     context: &Context,
     args: &ChangeArgs,
+    retry: bool,
     shifts: &[ServiceShift],
 ) -> Result<(), CliError> {
     let services: Vec<String> = shifts.iter().map(|it| it.service.clone()).collect();
-    let send = async |options: &ChangeOptions| context.admin.shift(shifts, options).await;
+    let send = async |options: &ChangeOptions| {
+        let options = ChangeOptions {
+            retry,
+            ..options.clone()
+        };
+        context.admin.shift(shifts, &options).await
+    };
     routes(context, args, &services, send).await
 }
 

@@ -10,11 +10,12 @@ use rand::rngs::SmallRng;
 use trimtab_proto::v1::WatchResponse;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_registry::command::{
-    Change, Command, ExpireLeases, Register, ServiceShift, SetStatus, Shift, Target, Teardown,
+    Change, Command, ExpireLeases, Register, Rollback, RollbackTarget, ServiceShift, SetStatus,
+    Shift, Target, Teardown, Undo,
 };
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Status, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
-use trimtab_registry::policy::RoutePolicy;
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::revision::Position;
 use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::state::Registry;
@@ -39,6 +40,7 @@ struct Release {
     /// The weight, relative to the other groups.
     weight: u32,
     had_weight: bool,
+    is_rolled_back: bool,
     is_torn_down: bool,
     instances: Vec<(Status, u32)>,
 }
@@ -51,10 +53,11 @@ fn release() -> impl Strategy<Value = Release> {
         Status::Draining,
     ];
     let instance = (prop::sample::select(statuses.to_vec()), 1_u32..40);
-    (0_u32..3, any::<bool>(), any::<bool>(), vec(instance, 1..5)).prop_map(
-        |(weight, had_weight, is_torn_down, instances)| Release {
+    (0_u32..3, any::<[bool; 3]>(), vec(instance, 1..5)).prop_map(
+        |(weight, [had_weight, is_rolled_back, is_torn_down], instances)| Release {
             weight,
             had_weight,
+            is_rolled_back,
             is_torn_down,
             instances,
         },
@@ -145,7 +148,7 @@ fn change() -> Change {
 }
 
 /// The view of a service with these groups. If no group has weight, the first group gets all weight.
-fn view(releases: &[Release], fall_back_to_dark: bool) -> ServiceView {
+fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
     let mut world = World::default();
     let name = |at: usize| GroupName::parse(&format!("v{at}")).expect("a name");
     let mut number = 0..;
@@ -175,11 +178,20 @@ fn view(releases: &[Release], fall_back_to_dark: bool) -> ServiceView {
     }
     let weights = Weights::new(weights).expect("a sum of 10,000");
     let policy = RoutePolicy {
-        fall_back_to_dark,
+        fallback,
         ..RoutePolicy::default()
     };
     world.shift(Target::Weights(weights.clone()), Some(policy));
     for (at, release) in releases.iter().enumerate() {
+        if release.is_rolled_back && weights.get(&name(at)) == 0 {
+            let targets = vec![RollbackTarget {
+                service: service(),
+                undo: Undo::Group(Some(name(at))),
+                expected: None,
+            }];
+            let change = change();
+            world.apply(&Command::Rollback(Rollback { targets, change }));
+        }
         if release.is_torn_down && weights.get(&name(at)) == 0 {
             world.apply(&Command::Teardown(Teardown {
                 service: service(),
@@ -266,9 +278,9 @@ proptest! {
     #[test]
     fn registry_and_client_crate_give_each_group_the_same_share(
         releases in vec(release(), 1..5),
-        fall_back_to_dark in any::<bool>(),
+        fallback in prop::sample::select(&[FallbackPolicy::None, FallbackPolicy::Standby, FallbackPolicy::Dark]),
     ) {
-        let view = view(&releases, fall_back_to_dark);
+        let view = view(&releases, fallback);
         let told = shares_by_registry(&view);
         let (dead, alive) = (shares_by_client(&view, false), shares_by_client(&view, true));
         let (_, ready) = count(&view, &alive, Status::Ready);

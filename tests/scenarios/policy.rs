@@ -8,7 +8,7 @@ use trimtab_admin::change::{
     CanaryShare, ChangeKind, ChangeOptions, RollbackTarget, Route, ServiceShift, ShiftOutcome,
     ShiftTarget, Undo,
 };
-use trimtab_client::policy::{Balancing, OutlierPolicy, Policy};
+use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, EndpointPicker, Error};
 use trimtab_proto::v1::watch_response::Kind as Answer;
@@ -21,7 +21,7 @@ use trimtab_tests::watch_stream::Watch;
 /// A policy in which no field has its default value.
 fn every_policy() -> Policy {
     Policy {
-        fall_back_to_dark: false,
+        fallback: FallbackPolicy::None,
         balancing: Balancing::ConsistentHash,
         prefer_zone: true,
         subset_size: NonZeroU32::new(50),
@@ -99,7 +99,7 @@ async fn policy_and_salt_reach_watchers_at_every_replica() {
         let weights: Vec<u32> = route.weights.iter().map(|it| it.basis_points).collect();
         assert_eq!(weights, [9_900, 100]);
         let policy = route.policy.expect("a policy");
-        assert_eq!(policy.fall_back_to_dark, Some(false));
+        assert_eq!(policy.fallback(), trimtab_proto::v1::FallbackPolicy::None);
         assert!(policy.prefer_zone);
         assert_eq!(policy.balancing(), v1::Balancing::ConsistentHash);
         assert_eq!(policy.subset_size, 50);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
-use trimtab_registry::policy::RoutePolicy;
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::view::ServiceView;
 use trimtab_tests::simulated_caller::ConnectionState;
 
@@ -84,11 +84,14 @@ pub(crate) fn expect(
         GroupState::Active | GroupState::Standby => 1,
         GroupState::Dark => 2,
         GroupState::Retiring => 3,
+        GroupState::RolledBack => 4,
     };
-    for level in [0, 1, 2, 3] {
-        if level == 2 && !policy.fall_back_to_dark {
-            continue;
-        }
+    let levels = match policy.fallback {
+        FallbackPolicy::None => vec![0],
+        FallbackPolicy::Standby => vec![0, 1, 3],
+        FallbackPolicy::Dark => vec![0, 1, 2, 3],
+    };
+    for level in levels {
         for (name, state) in &groups {
             if level_of(name, *state) != level {
                 continue;

@@ -15,6 +15,7 @@ mod callers;
 mod calls;
 mod chance;
 mod counts;
+mod decisions;
 #[path = "../../server/src/raft/storage/testing.rs"]
 mod disk;
 mod expected;

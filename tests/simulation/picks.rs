@@ -285,7 +285,7 @@ impl World {
         };
         let policy = view.route.as_mut().and_then(|it| it.policy.as_mut());
         if let Some(policy) = policy {
-            policy.fall_back_to_dark = Some(false);
+            policy.set_fallback(trimtab_proto::v1::FallbackPolicy::Standby);
         }
         update.view = view.encode_to_vec().into();
         update.checksum = trimtab_proto::checksum(&update.view);

@@ -3,7 +3,9 @@
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Capacity;
 use trimtab_registry::name::GroupName;
-use trimtab_registry::policy::{Balancing, Count, OutlierPolicy, RoutePolicy, Span};
+use trimtab_registry::policy::{
+    Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span,
+};
 use trimtab_registry::route::{WHOLE, Weights};
 
 use crate::chance::Chance;
@@ -41,6 +43,12 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
         Balancing::RoundRobin,
         Balancing::ConsistentHash,
     ];
+    let fallbacks = [
+        FallbackPolicy::None,
+        FallbackPolicy::Standby,
+        FallbackPolicy::Dark,
+        FallbackPolicy::Dark,
+    ];
     let subset = match chance.per_mille(350) {
         true => chance.between(1, 4) as u32,
         false => 0,
@@ -50,7 +58,7 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
         false => 0,
     };
     RoutePolicy {
-        fall_back_to_dark: chance.per_mille(500),
+        fallback: fallbacks[chance.index(fallbacks.len())],
         balancing: balancings[chance.index(balancings.len())],
         prefer_zone: chance.per_mille(500),
         subset_size: Count::new("subset", subset).expect("in range"),

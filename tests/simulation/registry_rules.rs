@@ -8,6 +8,8 @@ use trimtab_registry::route::{Route, WHOLE};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
+use crate::decisions;
+
 /// Compares the registry before and after a command.
 pub(crate) fn check_step(
     (before, now): (&Registry, &Registry),
@@ -18,6 +20,9 @@ pub(crate) fn check_step(
     let wrong = |what: &str| Err(format!("at {}: {what}: {command:?}", at.index));
     if applied.outcome.is_err() && !is_same(before, now) {
         return wrong("a refused command changed something");
+    }
+    if let Err(what) = decisions::check(before, now, at, command) {
+        return wrong(what);
     }
     if keeps_a_reused_address(now) {
         return wrong("a SUSPECT instance has the address of a newer one");
@@ -110,7 +115,7 @@ fn rolled_back_exactly(service: &Service) -> bool {
     let is_there = |name| {
         service
             .group(name)
-            .is_some_and(|it| it.had_weight && !it.retiring)
+            .is_some_and(|it| it.had_weight && !it.retiring && it.rolled_back_by.is_none())
     };
     let mut groups = origin.after.weights.iter();
     changes.any(|it| it.origin() == origin.revision && it.after.weights == newest.after.weights)

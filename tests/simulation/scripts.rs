@@ -281,6 +281,7 @@ impl Script {
             at_ms: now,
             request_id: RequestId::parse(&id).expect("short"),
             force: chance.per_mille(700),
+            retry: chance.per_mille(600),
             started: Some(Revision(self.newest)),
         }
     }
@@ -364,7 +365,9 @@ impl Script {
         chance: &mut Chance,
     ) -> (Option<Ask>, Command) {
         let read = &self.known[at];
-        let idle = |(_, state): &&(GroupName, GroupState)| *state == GroupState::Standby;
+        let idle = |(_, state): &&(GroupName, GroupState)| {
+            matches!(state, GroupState::Standby | GroupState::RolledBack)
+        };
         let idle: Vec<_> = read.groups.iter().filter(idle).collect();
         let group = match idle.is_empty() {
             true => GroupName::parse("none").expect("a name"),

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::policy::FallbackPolicy;
 use trimtab_registry::view::ServiceView;
 use trimtab_tests::simulated_caller::ConnectionState;
 
@@ -25,12 +26,21 @@ pub(crate) struct Holding {
     until: u64,
 }
 
-/// Whether the service is gone, or still has the group and does not tear it down.
+/// Whether the service is gone, or still has the group and has neither torn it down nor rolled it back.
 fn is_in_use(view: Option<&ServiceView>, group: &GroupName) -> bool {
     view.is_none_or(|view| {
         let mut groups = view.groups.iter();
-        groups.any(|(name, state)| name == group && *state != GroupState::Retiring)
+        groups.any(|(name, state)| {
+            name == group && !matches!(state, GroupState::Retiring | GroupState::RolledBack)
+        })
     })
+}
+
+/// Whether the view lets the group get calls, at least as a fallback.
+fn may_get_calls(view: &ServiceView, group: &GroupName) -> bool {
+    let is_rolled_back = (view.groups).contains(&(group.clone(), GroupState::RolledBack));
+    let has_fallback = view.route.policy.fallback != FallbackPolicy::None;
+    !is_rolled_back && (has_fallback || view.route.weights.get(group) > 0)
 }
 
 fn instances(view: Option<&ServiceView>) -> impl Iterator<Item = &Instance> {
@@ -77,7 +87,9 @@ impl World {
         if next.is_some_and(|next| next.address_reuse.0 > used) {
             return None;
         }
-        let dropped = instances(self.ledger.view_at(&name, used))
+        let current = self.ledger.view_at(&name, used);
+        let dropped = instances(current)
+            .filter(|it| current.is_some_and(|view| may_get_calls(view, it.group())))
             .filter(|it| it.status() == Status::Ready && !has(next, it.id().as_ref()))
             .filter(|it| is_in_use(next, it.group()))
             .filter(|it| is_verified(caller, service, it.address().as_str()));

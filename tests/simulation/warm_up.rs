@@ -59,7 +59,7 @@ impl Ramp {
         let weights = route().map(|(name, state, weight)| {
             let between = (before(&name) * (10 - step) + weight * step) / 10;
             let now = match state {
-                GroupState::Retiring => weight,
+                GroupState::Retiring | GroupState::RolledBack => weight,
                 _ => between.max(weight.min(1)),
             };
             (name, now)

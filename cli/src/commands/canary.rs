@@ -37,6 +37,10 @@ pub(crate) struct CanaryArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
+    /// Give calls to a group that was rolled back. --force does not
+    #[arg(long)]
+    retry: bool,
+
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -51,7 +55,7 @@ pub(crate) async fn run(args: &CanaryArgs, context: &Context) -> Result<(), CliE
         min_ready: args.min_ready,
         ..ServiceShift::new(&args.service, target)
     };
-    change::shift(context, &args.change, &[shift]).await
+    change::shift(context, &args.change, args.retry, &[shift]).await
 }
 
 fn share(text: &str) -> Result<CanaryShare, String> {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use trimtab_admin::change::{ChangeOptions, CurrentRoute, ServiceShift, ShiftOutcome, ShiftTarget};
 use trimtab_client::Error;
-use trimtab_client::policy::{Balancing, OutlierPolicy, Policy};
+use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
 
 use crate::args::{self, ChangeArgs};
 use crate::change;
@@ -81,9 +81,17 @@ struct Settings {
     #[arg(long, value_name = "DURATION", value_parser = args::positive_duration)]
     ejection: Option<Duration>,
 
-    /// Whether dark groups get calls when no other group has a ready instance
-    #[arg(long, value_name = "WHEN")]
-    fall_back_to_dark: Option<OnOff>,
+    /// Which groups without weight get calls when no group with weight has a ready instance: none, standby groups, or
+    /// standby and then dark groups. A group that was rolled back never does
+    #[arg(long, value_name = "GROUPS")]
+    fallback: Option<FallbackGroups>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum FallbackGroups {
+    None,
+    Standby,
+    Dark,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -186,7 +194,7 @@ impl Settings {
             || self.eject_after.is_some()
             || self.max_ejected.is_some()
             || self.ejection.is_some()
-            || self.fall_back_to_dark.is_some()
+            || self.fallback.is_some()
     }
 
     fn applied_to(&self, current: Policy) -> Policy {
@@ -199,7 +207,7 @@ impl Settings {
         let outliers = now.outliers;
         let failures = |EjectAfter(failures)| failures.map(NonZeroU32::get);
         Policy {
-            fall_back_to_dark: on(self.fall_back_to_dark, now.fall_back_to_dark),
+            fallback: self.fallback.map_or(now.fallback, FallbackPolicy::from),
             balancing: self.balancing.map_or(now.balancing, Balancing::from),
             prefer_zone: on(self.prefer_zone, now.prefer_zone),
             subset_size: self.subset.map_or(now.subset_size, |Subset(size)| size),
@@ -213,6 +221,16 @@ impl Settings {
                     .map_or(outliers.max_ejected_percent, |percent| percent.0),
                 base_ejection: self.ejection.unwrap_or(outliers.base_ejection),
             },
+        }
+    }
+}
+
+impl From<FallbackGroups> for FallbackPolicy {
+    fn from(groups: FallbackGroups) -> Self {
+        match groups {
+            FallbackGroups::None => Self::None,
+            FallbackGroups::Standby => Self::Standby,
+            FallbackGroups::Dark => Self::Dark,
         }
     }
 }
@@ -290,7 +308,7 @@ mod tests {
     #[test]
     fn every_setting_reads_back_as_it_is_shown() {
         let policy = Policy {
-            fall_back_to_dark: false,
+            fallback: FallbackPolicy::None,
             balancing: Balancing::ConsistentHash,
             prefer_zone: true,
             subset_size: NonZeroU32::new(50),

@@ -57,7 +57,7 @@ struct Rerouted {
     service: String,
     /// The weight of each group before the change, in basis points.
     weights: BTreeMap<String, u32>,
-    /// The number of ready instances of each group, without groups that are being torn down.
+    /// The number of ready instances of each group, without groups that were rolled back or torn down.
     ready: BTreeMap<String, u32>,
     #[serde(flatten)]
     result: Outcome,
@@ -162,7 +162,9 @@ fn plan(status: &ServiceStatus) -> Option<Rerouted> {
     if lost.is_empty() || status.gone_for().is_some() {
         return None;
     }
-    let able = |group: &&GroupStatus| group.ready > 0 && group.state != GroupState::Retiring;
+    let able = |group: &&GroupStatus| {
+        group.ready > 0 && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
+    };
     let able = status.groups.iter().filter(able);
     let ready: BTreeMap<String, u32> = able.map(|it| (it.name.clone(), it.ready)).collect();
     let mut names = ready.keys();

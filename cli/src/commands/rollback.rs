@@ -11,9 +11,13 @@ use crate::error::{CliError, ExitCode};
 use crate::output::route::route_line;
 
 pub(crate) const EXAMPLES: &str = "\
-Takes all calls from one group, and gives all groups the weights that they had before. The policy
-stays. Without GROUP, the command takes back the group that the last canary, shift or switch raised
-from 0%. It is safe to repeat: if the group has no weight, nothing changes.
+Takes all calls from one group, and gives all groups the weights that they had before. If other
+groups were changed since, they keep their proportions instead. The policy stays. Without GROUP, the
+command takes back the group that the last canary, shift or switch raised from 0%. It is safe to
+repeat.
+
+The group is then rolled back: it gets no fallback calls, and canary, shift and switch refuse it
+without --retry. --step and --to mark no group. --to also undoes a rollback that was a mistake.
 
 If it is not clear which group is meant, nothing changes. The command prints the commands to choose
 from, and ends with exit code 5. If no instance of the earlier groups is ready, nothing changes, and

@@ -33,6 +33,10 @@ pub(crate) struct ShiftArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
+    /// Give calls to a group that was rolled back. --force does not
+    #[arg(long)]
+    retry: bool,
+
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -50,7 +54,7 @@ pub(crate) async fn run(args: &ShiftArgs, context: &Context) -> Result<(), CliEr
         min_ready: args.min_ready,
         ..ServiceShift::new(&args.service, ShiftTarget::Weights(weights(&args.weights)?))
     };
-    change::shift(context, &args.change, &[shift]).await
+    change::shift(context, &args.change, args.retry, &[shift]).await
 }
 
 /// Converts shares to weights. Each group must have one share, and the sum must be 100 %.

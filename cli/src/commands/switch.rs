@@ -30,6 +30,10 @@ pub(crate) struct SwitchArgs {
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 
+    /// Give calls to a group that was rolled back. --force does not
+    #[arg(long)]
+    retry: bool,
+
     #[command(flatten)]
     change: ChangeArgs,
 }
@@ -47,5 +51,5 @@ pub(crate) async fn run(args: &SwitchArgs, context: &Context) -> Result<(), CliE
             ..ServiceShift::new(*service, ShiftTarget::SwitchTo((*group).to_owned()))
         })
         .collect();
-    change::shift(context, &args.change, &shifts).await
+    change::shift(context, &args.change, args.retry, &shifts).await
 }

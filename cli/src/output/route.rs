@@ -24,7 +24,7 @@ pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
         ("eject-after", eject_after),
         ("max-ejected", format!("{}%", outliers.max_ejected_percent)),
         ("ejection", exact_duration(outliers.base_ejection)),
-        ("fall-back-to-dark", on_off(policy.fall_back_to_dark)),
+        ("fallback", policy.fallback.to_string()),
     ]
 }
 

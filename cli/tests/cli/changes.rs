@@ -82,7 +82,7 @@ fn policy_change_is_printed_and_in_history_and_status() {
     assert!(
         shown
             .stdout
-            .contains("balancing          least-loaded  least-loaded\n")
+            .contains("balancing    least-loaded  least-loaded\n")
     );
     let revision = registry.json(&["policy", "catalog"])["route_revision"].clone();
 
@@ -260,7 +260,15 @@ fn caller_without_ack_is_named() {
     assert_eq!(laggard["replica_id"], 1);
 
     // The command prints its result before the wait ends. Then another change replaces it.
-    let waits = ["switch", "catalog", "v42", "--wait", "--timeout", "3s"];
+    let waits = [
+        "switch",
+        "catalog",
+        "v42",
+        "--retry",
+        "--wait",
+        "--timeout",
+        "3s",
+    ];
     let mut waits = registry.start_command(&waits);
     assert!(waits.line().contains("AFTER"));
     registry.json(&["rollback", "catalog"]);
@@ -366,12 +374,12 @@ fn release_is_taken_back_whole_and_once() {
     assert!(back.stderr.contains(said), "{}", back.stderr);
     let refused = registry.run(&["rollback", "catalog", "v41"]);
     assert_eq!(refused.code, Some(5));
-    let choice = "`trimtab switch catalog v42`";
+    let choice = "`trimtab switch catalog v42 --retry`";
     assert!(refused.stderr.contains(choice), "{}", refused.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
     assert_eq!(usage.code, Some(2));
 
-    ask(&["switch", "catalog", "v42"]);
+    ask(&["switch", "catalog", "v42", "--retry"]);
     assert_eq!(held.remove(0).terminate(), Some(0));
     let unready = registry.run(&["rollback", "catalog"]);
     assert_eq!(unready.code, Some(12), "{}", unready.stderr);

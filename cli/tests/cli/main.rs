@@ -28,6 +28,7 @@ mod members;
 mod other_protocols;
 mod process;
 mod read_commands;
+mod rollback;
 mod security;
 mod serve;
 mod snapshot;

@@ -23,6 +23,8 @@ pub struct ChangeOptions {
     pub dry_run: bool,
     /// Overrule the safety checks that can be overruled.
     pub force: bool,
+    /// Let a shift give weight to groups that were rolled back. `force` does not.
+    pub retry: bool,
     /// An id of at most 64 bytes. A change that is sent again with the same id is made once. The change is refused if
     /// another change had the same id. Default: a random id for each call.
     pub request_id: Option<String>,
@@ -112,8 +114,8 @@ pub enum Undo {
     /// Like [`Group`](Undo::Group), for the group that a canary, shift or switch last raised from 0. Refused if that
     /// group had traffic before.
     LastGroup,
-    /// Restores the weights of the last route in which this group had no weight. The policy does not change. Nothing
-    /// changes if the group has no weight now.
+    /// Restores the weights of the last route in which this group had no weight, but keeps later changes of other
+    /// groups. The policy does not change. The group is then rolled back, unless it is a standby group.
     Group(String),
     /// Undoes the last change of weights or policy. If it is repeated, it undoes the change before that.
     LastChange,

@@ -33,6 +33,7 @@ pub(crate) fn options_to_wire(options: &ChangeOptions, started: u64) -> wire::Ch
         reason: options.reason.clone(),
         dry_run: options.dry_run,
         force: options.force,
+        retry: options.retry,
         request_id: options.request_id.clone().unwrap_or_else(random_id),
         started_at_revision: Some(started),
     }
@@ -277,6 +278,7 @@ fn group_state(wire: wire::GroupState) -> GroupState {
         wire::GroupState::Dark => GroupState::Dark,
         wire::GroupState::Active => GroupState::Active,
         wire::GroupState::Standby => GroupState::Standby,
+        wire::GroupState::RolledBack => GroupState::RolledBack,
         wire::GroupState::Retiring => GroupState::Retiring,
         wire::GroupState::Unspecified => GroupState::Unknown,
     }

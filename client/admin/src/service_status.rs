@@ -66,12 +66,14 @@ pub struct ViewGroup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GroupState {
-    /// Never carried traffic.
+    /// Never carried traffic, or the change that gave it traffic was undone.
     Dark,
     /// Has weight.
     Active,
     /// Carried traffic before and has no weight now.
     Standby,
+    /// A rollback took it back. It gets no calls until a shift with `retry` gives it weight.
+    RolledBack,
     /// It is being torn down.
     Retiring,
     /// A state that this client does not know.
@@ -84,6 +86,7 @@ impl fmt::Display for GroupState {
             Self::Dark => "dark",
             Self::Active => "active",
             Self::Standby => "standby",
+            Self::RolledBack => "rolled-back",
             Self::Retiring => "retiring",
             Self::Unknown => "unknown",
         })

@@ -20,11 +20,11 @@ pub const CONSECUTIVE_FAILURES_MAX: u32 = 1_000;
 pub const BASE_EJECTION_MAX: Duration = Duration::from_secs(3_600);
 
 /// The settings of a route beyond its weights.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Policy {
-    /// Whether calls may go to dark groups, which never had weight, when no group with weight and no standby group has
-    /// a ready instance. Default: true.
-    pub fall_back_to_dark: bool,
+    /// The groups without weight that get calls if no group with weight can be reached. Default:
+    /// [`FallbackPolicy::Dark`].
+    pub fallback: FallbackPolicy,
     /// How a caller picks an endpoint within a group. Default: [`Balancing::LeastLoaded`].
     pub balancing: Balancing,
     /// Whether callers prefer instances of their own zone, as far as these have capacity. Default: false.
@@ -39,16 +39,27 @@ pub struct Policy {
     pub outliers: OutlierPolicy,
 }
 
-impl Default for Policy {
-    fn default() -> Self {
-        Self {
-            fall_back_to_dark: true,
-            balancing: Balancing::default(),
-            prefer_zone: false,
-            subset_size: None,
-            warm_up: Duration::ZERO,
-            outliers: OutlierPolicy::default(),
-        }
+/// The groups without weight that get calls if no group with weight can be reached. A group that was rolled back never
+/// does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FallbackPolicy {
+    /// No group: the calls fail.
+    None,
+    /// Standby groups, then groups that are being torn down.
+    Standby,
+    /// Standby groups, then dark groups, then groups that are being torn down.
+    #[default]
+    Dark,
+}
+
+impl fmt::Display for FallbackPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::None => "none",
+            Self::Standby => "standby",
+            Self::Dark => "dark",
+        })
     }
 }
 

@@ -37,6 +37,8 @@ pub(crate) enum GroupState {
     Active,
     /// Carried traffic before.
     Standby,
+    /// A rollback took it back. It gets no calls.
+    RolledBack,
     /// Being torn down.
     Retiring,
 }

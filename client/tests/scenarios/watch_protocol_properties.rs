@@ -63,7 +63,7 @@ prop_compose! {
         times in (duration(), duration()),
     ) -> wire::RoutePolicy {
         wire::RoutePolicy {
-            fall_back_to_dark: Some(flags.0),
+            fallback: i32::from(flags.0),
             balancing,
             prefer_zone: flags.1,
             subset_size: numbers.0,

@@ -81,8 +81,8 @@ pub struct OutlierPolicy {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RoutePolicy {
-    #[prost(bool, optional, tag = "1")]
-    pub fall_back_to_dark: ::core::option::Option<bool>,
+    #[prost(enumeration = "FallbackPolicy", tag = "1")]
+    pub fallback: i32,
     #[prost(enumeration = "Balancing", tag = "2")]
     pub balancing: i32,
     #[prost(bool, tag = "3")]
@@ -131,6 +131,38 @@ impl Balancing {
             "BALANCING_LEAST_LOADED" => Some(Self::LeastLoaded),
             "BALANCING_ROUND_ROBIN" => Some(Self::RoundRobin),
             "BALANCING_CONSISTENT_HASH" => Some(Self::ConsistentHash),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FallbackPolicy {
+    Unspecified = 0,
+    None = 1,
+    Standby = 2,
+    Dark = 3,
+}
+impl FallbackPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FALLBACK_POLICY_UNSPECIFIED",
+            Self::None => "FALLBACK_POLICY_NONE",
+            Self::Standby => "FALLBACK_POLICY_STANDBY",
+            Self::Dark => "FALLBACK_POLICY_DARK",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FALLBACK_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "FALLBACK_POLICY_NONE" => Some(Self::None),
+            "FALLBACK_POLICY_STANDBY" => Some(Self::Standby),
+            "FALLBACK_POLICY_DARK" => Some(Self::Dark),
             _ => None,
         }
     }
@@ -243,6 +275,7 @@ pub enum GroupState {
     Active = 2,
     Standby = 3,
     Retiring = 4,
+    RolledBack = 5,
 }
 impl GroupState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -256,6 +289,7 @@ impl GroupState {
             Self::Active => "GROUP_STATE_ACTIVE",
             Self::Standby => "GROUP_STATE_STANDBY",
             Self::Retiring => "GROUP_STATE_RETIRING",
+            Self::RolledBack => "GROUP_STATE_ROLLED_BACK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -266,6 +300,7 @@ impl GroupState {
             "GROUP_STATE_ACTIVE" => Some(Self::Active),
             "GROUP_STATE_STANDBY" => Some(Self::Standby),
             "GROUP_STATE_RETIRING" => Some(Self::Retiring),
+            "GROUP_STATE_ROLLED_BACK" => Some(Self::RolledBack),
             _ => None,
         }
     }
@@ -1719,6 +1754,8 @@ pub struct ChangeOptions {
     pub request_id: ::prost::alloc::string::String,
     #[prost(uint64, optional, tag = "6")]
     pub started_at_revision: ::core::option::Option<u64>,
+    #[prost(bool, tag = "7")]
+    pub retry: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Weights {

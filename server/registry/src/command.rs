@@ -191,6 +191,8 @@ pub struct Change {
     pub request_id: RequestId,
     /// Whether to override the guards that can be overridden.
     pub force: bool,
+    /// Whether a shift may give weight to groups that were rolled back. `force` does not allow this.
+    pub retry: bool,
     /// The registry's revision when the command started, before its first
     /// attempt. The change is refused if another request about the same route
     /// or instance was answered since. `None`: not checked.
@@ -277,8 +279,9 @@ pub struct RollbackTarget {
 /// What a rollback undoes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undo {
-    /// All changes that gave a group traffic. Restores the weights of the last route in which the group had no weight.
-    /// The policy stays. `None`: the group that a canary, shift or switch last raised from 0.
+    /// All changes that gave a group traffic. Restores the weights of the last route in which the group had no weight,
+    /// but keeps later decisions about other groups. The group is then rolled back. The policy stays.
+    /// `None`: the group that a canary, shift or switch last raised from 0.
     Group(Option<GroupName>),
     /// The last change of the route, even if it only changed the policy. The
     /// next rollback of this kind undoes the change before that.

@@ -7,16 +7,19 @@ use crate::history::RouteChange;
 use crate::instance::{Instance, Status};
 use crate::name::GroupName;
 use crate::revision::Revision;
+use crate::route::Weights;
 
 /// The state of a group, derived from its weight and its history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum GroupState {
-    /// Never had traffic, or lost it to a rollback.
+    /// Never had traffic, or the change that gave it traffic was undone.
     Dark,
     /// Has weight.
     Active,
     /// Had traffic before. A rollback can return to it.
     Standby,
+    /// A rollback took it back. It gets no calls, also not as a fallback, until an operator retries it.
+    RolledBack,
     /// Being torn down.
     Retiring,
 }
@@ -27,6 +30,7 @@ impl fmt::Display for GroupState {
             GroupState::Dark => "DARK",
             GroupState::Active => "ACTIVE",
             GroupState::Standby => "STANDBY",
+            GroupState::RolledBack => "ROLLED_BACK",
             GroupState::Retiring => "RETIRING",
         })
     }
@@ -45,12 +49,16 @@ pub struct Group {
     /// Whether the group lost its traffic to a rollback, or to another change
     /// that undid the last raise. Such a group counts as new when it gets
     /// traffic again.
-    pub(crate) taken_back: bool,
-    /// Whether the group ever lost its traffic to another release without being
-    /// taken back.
+    pub(crate) was_undone: bool,
+    /// Whether the group ever lost its traffic to a newer release.
     pub(crate) was_replaced: bool,
     /// The canary, shift or switch that last raised its weight from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
+    /// The weights of the other groups, scaled to the whole, after the last change of their proportions since `raise`.
+    /// `None` if there was no such change.
+    pub(crate) other_weights: Option<Weights>,
+    /// The rollback that took the group back. `None` again when the group gets weight.
+    pub rolled_back_by: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
     /// How long its instances may stay to finish calls in flight during a teardown, in milliseconds.
@@ -69,14 +77,22 @@ impl Group {
             name,
             created,
             had_weight: false,
-            taken_back: false,
+            was_undone: false,
             was_replaced: false,
             raise: None,
+            other_weights: None,
+            rolled_back_by: None,
             retiring: false,
             end_streams_after_ms: 0,
             instances: 0,
             left_at_ms: 0,
         }
+    }
+
+    /// Whether the rollback of another group may give traffic to this group.
+    pub(crate) fn can_be_restored(&self) -> bool {
+        // A new group may have the name of a group that was torn down. The new group had no traffic yet.
+        self.had_weight && !self.retiring && self.rolled_back_by.is_none()
     }
 }
 

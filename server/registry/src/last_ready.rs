@@ -17,14 +17,17 @@ pub(crate) fn rank(
     tally: &BTreeMap<GroupName, Tally>,
     name: &GroupName,
 ) -> Option<u8> {
-    let uses_dark = (service.route()).is_some_and(|route| route.policy.fall_back_to_dark);
-    match service.group_state(name) {
-        _ if tally.get(name).is_none_or(|tally| tally.ready == 0) => None,
-        Some(GroupState::Active) => Some(0),
-        Some(GroupState::Standby) => Some(1),
-        Some(GroupState::Dark) => uses_dark.then_some(2),
-        Some(GroupState::Retiring) => Some(RETIRING),
-        None => None,
+    let state = service.state_for_callers(service.group(name)?);
+    let is_ready = tally.get(name).is_some_and(|tally| tally.ready > 0);
+    if !is_ready || !service.route()?.policy.fallback.allows(state) {
+        return None;
+    }
+    match state {
+        GroupState::Active => Some(0),
+        GroupState::Standby => Some(1),
+        GroupState::Dark => Some(2),
+        GroupState::Retiring => Some(RETIRING),
+        GroupState::RolledBack => None,
     }
 }
 

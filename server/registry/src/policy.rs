@@ -1,5 +1,6 @@
 //! The policy of a route: how callers balance and fall back.
 
+use crate::group::GroupState;
 use crate::validation_error::Invalid;
 
 const SECOND_MS: u32 = 1_000;
@@ -18,11 +19,10 @@ pub type EjectedPercent = Count<1, 100>;
 pub type BaseEjection = Span<1, HOUR_MS>;
 
 /// How callers balance, and when they fall back.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoutePolicy {
-    /// Whether calls go to dark groups if no group with weight and no standby
-    /// group has a ready instance.
-    pub fall_back_to_dark: bool,
+    /// The groups without weight that get calls if no group with weight has a ready instance.
+    pub fallback: FallbackPolicy,
     /// How a caller chooses an instance within a group.
     pub balancing: Balancing,
     /// Whether callers prefer instances in their own zone.
@@ -35,15 +35,26 @@ pub struct RoutePolicy {
     pub outliers: OutlierPolicy,
 }
 
-impl Default for RoutePolicy {
-    fn default() -> Self {
-        Self {
-            fall_back_to_dark: true,
-            balancing: Balancing::default(),
-            prefer_zone: false,
-            subset_size: SubsetSize::default(),
-            warm_up: WarmUp::default(),
-            outliers: OutlierPolicy::default(),
+/// The groups without weight that get calls if no group with weight has a ready instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FallbackPolicy {
+    /// No group: the calls fail.
+    None,
+    /// Standby groups, then groups that are being torn down.
+    Standby,
+    /// Standby groups, then dark groups, then groups that are being torn down.
+    #[default]
+    Dark,
+}
+
+impl FallbackPolicy {
+    /// Whether a group in this state can get calls.
+    pub fn allows(self, state: GroupState) -> bool {
+        match state {
+            GroupState::Active => true,
+            GroupState::Standby | GroupState::Retiring => self != Self::None,
+            GroupState::Dark => self == Self::Dark,
+            GroupState::RolledBack => false,
         }
     }
 }

@@ -68,6 +68,20 @@ pub enum Rejection {
         group: GroupName,
     },
 
+    /// The group was rolled back, and the change is not a retry.
+    #[error(
+        "group {group} of service {service} was taken back by {by}. Nothing was changed. \
+         To give it calls again, repeat the command with --retry"
+    )]
+    RolledBack {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+        /// A description of the rollback, with its author and reason.
+        by: String,
+    },
+
     /// The group cannot be torn down while it has weight.
     #[error(
         "group {group} of service {service} still gets {}% of the calls: {}",
@@ -268,6 +282,7 @@ impl Rejection {
             } => RefusalKind::NotReady,
             Self::NothingToShareWith { .. }
             | Self::GroupRetiring { .. }
+            | Self::RolledBack { .. }
             | Self::GroupHasWeight { .. }
             | Self::LastReady { .. }
             | Self::NoWayBack { .. }
@@ -319,9 +334,9 @@ pub enum NoWayBack {
         /// A description of the change.
         change: String,
     },
-    /// All groups of the earlier route are gone.
+    /// All groups of the earlier route are gone or rolled back, and no standby group runs.
     #[error(
-        "the earlier route of service {service} used {}, which was torn down since. To use a release again, \
+        "the earlier route of service {service} used {}, which was rolled back or torn down since. To use a release again, \
          start its instances, then: trimtab switch {service} GROUP",
         list(.groups)
     )]

@@ -8,7 +8,7 @@
 //! several routes from first registrations, the earliest one is used.
 //!
 //! Reports count only for a short time after the first registration. Later, the route of a service changes only by
-//! operators.
+//! operators. Reports also end with the first decision of an operator, even if it asks for the current weights.
 //!
 //! A reported route does not replace a route that was restored from a snapshot. While a group of the restored route has
 //! no READY instance, callers follow the newest reported route.
@@ -43,7 +43,7 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
         return false;
     }
     let replaces = match only.map(|change| (change.kind, change.at_ms)) {
-        _ if service.known_route.is_some() => false,
+        _ if service.is_confirmed || service.known_route.is_some() => false,
         None => service.history.is_empty(),
         Some((ChangeKind::Created, at_ms)) => known.told_at_ms <= at_ms,
         Some((
@@ -62,7 +62,14 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
         Some(_) => false,
     };
     let weighted = || known.weights.iter().map(|(name, _)| name);
-    let is_retiring = |name| service.group(name).is_some_and(|group| group.retiring);
+    // The group itself is removed with its last instance.
+    let was_torn_down = |name: &GroupName| {
+        service.other_changes().any(|change| {
+            change.kind == ChangeKind::Teardown && change.subject.as_deref() == Some(name.as_str())
+        })
+    };
+    let is_retiring =
+        |name| service.group(name).is_some_and(|group| group.retiring) || was_torn_down(name);
     let groups: BTreeSet<_> = service.groups.keys().chain(weighted()).collect();
     replaces && groups.len() <= GROUPS_MAX && !weighted().any(is_retiring)
 }
@@ -101,6 +108,16 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
 }
 
 impl Service {
+    /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported routes end.
+    pub(crate) fn confirm(&mut self, route: &Route) -> bool {
+        let is_followed = self.route.as_deref() == Some(route) && self.fallback_route().is_none();
+        if is_followed {
+            self.is_confirmed = true;
+            self.known_route = None;
+        }
+        is_followed
+    }
+
     /// Marks the route as restored from a snapshot. Until an operator changes
     /// the route, instances may report newer ones.
     pub(crate) fn expect_reports(&mut self) {
@@ -132,8 +149,9 @@ impl Service {
         }
         let tallies = self.tally();
         let is_ready = |name: &GroupName| {
-            let is_retiring = self.group(name).is_some_and(|group| group.retiring);
-            !is_retiring && tallies.get(name).is_some_and(|tally| tally.ready > 0)
+            let is_excluded = |group: &Group| group.retiring || group.rolled_back_by.is_some();
+            !self.group(name).is_some_and(is_excluded)
+                && tallies.get(name).is_some_and(|tally| tally.ready > 0)
         };
         if route.weights.iter().all(|(name, _)| is_ready(name)) {
             return None;

@@ -6,30 +6,31 @@ use std::sync::Arc;
 use crate::answered_requests::shares;
 use crate::capacity_guard::CapacityGuard;
 use crate::command::{RollbackTarget, Undo};
-use crate::group::{Group, Tally};
+use crate::group::{Group, GroupState, Tally};
 use crate::history::{ChangeKind, RouteChange};
 use crate::name::GroupName;
 use crate::raise::LastRaise;
 use crate::rejection::{Gone, NoWayBack, Rejection, percent};
 use crate::revision::Revision;
-use crate::route::Route;
+use crate::route::{Route, Weights};
 use crate::service::{NewRoute, Service};
 use crate::shift::{Planned, unknown_group};
 
 /// The maximum number of commands that a refusal lists.
 const CHOICES_MAX: usize = 10;
 
-/// A route to restore.
+/// The route after a rollback.
 struct Earlier {
     route: Arc<Route>,
-    /// The change that first created the route.
-    origin: Revision,
+    /// The change that first created the route. `None` if the weights are new.
+    origin: Option<Revision>,
     /// Warnings for the operator.
     warnings: Vec<String>,
 }
 
-/// Plans a rollback of a service.
+/// Plans a rollback of a service at `at`.
 pub(crate) fn plan(
+    at: Revision,
     service: &Service,
     current: &Route,
     asked: &RollbackTarget,
@@ -44,28 +45,26 @@ pub(crate) fn plan(
         let told = shortages.map(|shortage| shortage.to_string());
         told.collect::<Vec<_>>()
     };
-    let unchanged = |mut warnings: Vec<String>| {
-        warnings.extend(shortages(current, Some(1)));
-        Planned {
-            new: None,
-            warnings,
+    let mut rolled_back = Vec::new();
+    let mut earlier = match &asked.undo {
+        Undo::Group(group) => {
+            rolled_back = to_take_back(service, group.as_ref());
+            match already_undone(service, current, group.as_ref()) {
+                None => without_group(at, service, current, group.as_ref())?,
+                Some(told) if rolled_back.is_empty() => {
+                    return Ok(Planned {
+                        new: None,
+                        rolled_back,
+                        warnings: [vec![told], shortages(current, Some(1))].concat(),
+                    });
+                }
+                Some(_) => same_weights(service, current, &rolled_back),
+            }
         }
-    };
-    let Earlier {
-        route,
-        origin,
-        mut warnings,
-    } = match &asked.undo {
-        Undo::Group(group) => match already_undone(service, current, group.as_ref()) {
-            Some(told) => return Ok(unchanged(vec![told])),
-            None => without_group(service, current, group.as_ref())?,
-        },
         Undo::LastChange => before_last_change(service, current)?,
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
-    if *route == *current {
-        return Ok(unchanged(warnings));
-    }
+    let route = earlier.route;
     if !force && route.weights != current.weights && !has_ready(&route, &tallies) {
         let why = NoWayBack::NoneReady {
             service: service.name().clone(),
@@ -73,19 +72,49 @@ pub(crate) fn plan(
         };
         return Err(no_way_back(service, current, why));
     }
-    warnings.extend(shortages(&route, None));
-    let new = NewRoute {
-        route,
-        kind: ChangeKind::Rollback,
-        restored: Some(origin),
-    };
+    let min_ready = (*route == *current).then_some(1);
+    earlier.warnings.extend(shortages(&route, min_ready));
     Ok(Planned {
-        new: Some(new),
-        warnings,
+        new: Some(NewRoute {
+            route,
+            kind: ChangeKind::Rollback,
+            restored: earlier.origin,
+        }),
+        rolled_back,
+        warnings: earlier.warnings,
     })
 }
 
 // === one group ===
+
+/// The groups that the rollback of `group` marks as rolled back.
+///
+/// A dark group is marked although it has no weight: a deploy script may be about to raise it. A standby group is not.
+/// An operator may name it by mistake as the release to return to, and it must stay available for that.
+fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
+    let last = service.last_raise.as_ref();
+    let last = last.filter(|last| group.is_none() && !last.is_return);
+    let raised = last.into_iter().flat_map(|last| last.change.raised());
+    let can_be_marked = |name: &&GroupName| {
+        let state = service.group_state(name);
+        matches!(state, Some(GroupState::Active | GroupState::Dark))
+    };
+    let meant = group.into_iter().chain(raised);
+    meant.filter(can_be_marked).cloned().collect()
+}
+
+/// The current route, for the rollback of groups that have no weight.
+fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Earlier {
+    let warning = format!(
+        "{} had no weight, so the weights stay. It is rolled back now, and gets no calls without --retry",
+        list(groups.iter())
+    );
+    Earlier {
+        route: Arc::new(current.clone()),
+        origin: service.origin(),
+        warnings: vec![warning],
+    }
+}
 
 /// The warning that the group to take back has no traffic, and since when.
 fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<String> {
@@ -99,7 +128,9 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         Some(group) => {
             let is_last = |last: &&LastRaise| last.change.raised().any(|it| it == group);
             let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|it| it == group);
-            let by = last.filter(is_last).and_then(|it| it.undone_by.as_ref());
+            let by = (service.group(group))
+                .and_then(|group| group.rolled_back_by.as_ref())
+                .or_else(|| last.filter(is_last)?.undone_by.as_ref());
             let by = by.or_else(|| service.history().find(emptied));
             if by.is_none() {
                 service.group(group)?;
@@ -110,30 +141,35 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     let since = by.map_or_else(String::new, |by| format!(" since {by}"));
     let name = service.name();
     let others = rollbacks(service, current);
+    let stays = match group.and_then(|group| service.group_state(group)) {
+        Some(GroupState::Standby) => ", and it stays a standby group",
+        _ => "",
+    };
     let others = match others.is_empty() {
         true => format!("`trimtab history {name}` lists the earlier routes"),
         false => format!("to take back another group: {}", others.join(", ")),
     };
     Some(format!(
-        "nothing to change: no calls of {name} go to {groups}{since}. The route is {}; {others}",
+        "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}; {others}",
         shares(&current.weights)
     ))
 }
 
-/// The route with the weights from before a group got its traffic.
+/// The route in which a group, or the groups of the last raise, have no weight.
 fn without_group(
+    at: Revision,
     service: &Service,
     current: &Route,
     group: Option<&GroupName>,
 ) -> Result<Earlier, Rejection> {
     let refuse = |why| Err(no_way_back(service, current, why));
     let name = || service.name().clone();
-    let raise = match (group, &service.last_raise) {
+    let (raise, taken): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
         (Some(group), _) => {
             let known = service.group(group);
             let known = known.ok_or_else(|| unknown_group(service, group))?;
             match &known.raise {
-                Some(raise) => raise,
+                Some(raise) => (raise, vec![group]),
                 None => {
                     return refuse(NoWayBack::FirstGroup {
                         service: name(),
@@ -150,37 +186,96 @@ fn without_group(
                 change: last.change.to_string(),
             });
         }
-        (None, Some(last)) => &last.change,
+        (None, Some(last)) => (&last.change, last.change.raised().collect()),
     };
-    let before = raise.before.as_deref();
-    match before_raise(service, current, raise) {
+    match without(at, service, current, raise, &taken) {
         Some(earlier) => Ok(earlier),
         None => refuse(NoWayBack::GroupsGone {
             service: name(),
-            groups: before.map(groups).unwrap_or_default(),
+            groups: raise.before.as_deref().map(groups).unwrap_or_default(),
         }),
     }
 }
 
-/// The route with the weights from before `raise` and the current policy. The
-/// shares of groups that are gone go to the other groups. `None` if all groups
-/// are gone.
+/// The route without the groups `taken`, which `raise` gave weight. It has the current policy. `None` if no other
+/// group can take the calls.
+///
+/// The weights from before `raise` return, unless an operator has changed the other groups since.
+fn without(
+    at: Revision,
+    service: &Service,
+    current: &Route,
+    raise: &RouteChange,
+    taken: &[&GroupName],
+) -> Option<Earlier> {
+    let weighted = taken.iter().find(|name| current.weights.get(name) > 0);
+    let changed = weighted.and_then(|name| service.group(name)?.other_weights.as_ref());
+    if changed.is_none()
+        && let Some(earlier) = before_raise(service, current, raise)
+    {
+        return Some(earlier);
+    }
+    let is_other = |name: &GroupName| !taken.contains(&name);
+    let is_standby =
+        |name: &GroupName| is_other(name) && service.group_state(name) == Some(GroupState::Standby);
+    let can_be_restored =
+        |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    // A canary that was tried beside the group alone, and then ended, is not the release before it.
+    let is_ended_canary = |name: &GroupName| {
+        let raise = service.group(name).and_then(|group| group.raise.as_ref());
+        let alone = raise.and_then(|raise| raise.before.as_ref()?.weights.only());
+        alone.is_some_and(|alone| taken.contains(&alone))
+    };
+    let before = &raise.before.as_ref()?.weights;
+    let weights = (current.weights.keep(is_other))
+        .or_else(|| changed?.keep(is_standby))
+        .or_else(|| changed?.keep(|name| can_be_restored(name) && !is_ended_canary(name)))
+        .or_else(|| before.keep(can_be_restored))
+        .or_else(|| last_with_calls(service, is_standby).map(Weights::whole))?;
+    let is_exact = weights == *before;
+    let warning = format!(
+        "other groups were changed since {raise}, so the weights from before it do not return"
+    );
+    Some(Earlier {
+        route: Arc::new(current.next(at, weights, current.policy)),
+        origin: raise.before_origin.filter(|_| is_exact),
+        warnings: (!is_exact).then_some(warning).into_iter().collect(),
+    })
+}
+
+/// Of the groups with instances that `accepts` selects, the one that lost its weight last.
+fn last_with_calls(service: &Service, accepts: impl Fn(&GroupName) -> bool) -> Option<GroupName> {
+    let emptied_at = |group: &Group| {
+        let mut changes = service.history();
+        let change = changes.find(|change| change.emptied().any(|name| *name == group.name));
+        change.map(|change| change.revision)
+    };
+    let running = service.groups().filter(|group| group.instances > 0);
+    running
+        .filter(|group| accepts(&group.name))
+        .max_by_key(|group| (emptied_at(group), group.created))
+        .map(|group| group.name.clone())
+}
+
+/// The route with the weights from before `raise` and the current policy. The shares of groups that are gone or rolled
+/// back go to the other groups. `None` if no group is left.
 fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
     let before = raise.before.as_ref()?;
-    // A new group may have the name of a group that was torn down. The new
-    // group had no traffic yet.
-    let stays = |group: &Group| group.had_weight && !group.retiring;
-    let is_there = |name: &GroupName| service.group(name).is_some_and(stays);
-    let weights = before.weights.keep(is_there)?;
-    let gone = before.weights.iter().filter(|(name, _)| !is_there(name));
-    let gone = gone.map(|(name, weight)| {
+    let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    let weights = before.weights.keep(stays)?;
+    let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
+    let warnings = left_out.map(|(name, weight)| {
         let had = percent(weight);
-        format!("group {name} had {had}% and is gone: the other groups get its share")
+        let now = match service.group_state(name) {
+            Some(GroupState::RolledBack) => "rolled back",
+            _ => "gone",
+        };
+        format!("group {name} had {had}% and is {now}: the other groups get its share")
     });
     Some(Earlier {
-        warnings: gone.collect(),
+        warnings: warnings.collect(),
         route: Arc::new(before.restored(weights, current.policy)),
-        origin: raise.before_origin?,
+        origin: raise.before_origin,
     })
 }
 
@@ -234,10 +329,16 @@ fn exactly(service: &Service, route: Arc<Route>, origin: Revision) -> Result<Ear
             how,
         });
     }
+    let warnings = route.weights.iter().filter_map(|(name, _)| {
+        let rollback = service.group(name)?.rolled_back_by.as_ref()?;
+        Some(format!(
+            "group {name} gets calls again. It was taken back by {rollback}"
+        ))
+    });
     Ok(Earlier {
+        warnings: warnings.collect(),
         route,
-        origin,
-        warnings: Vec::new(),
+        origin: Some(origin),
     })
 }
 
@@ -251,8 +352,13 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
         let others = service.groups().filter(|group| !group.retiring);
         let others = others.filter(|group| current.weights.only() != Some(&group.name));
         let switch = |group: &Group| {
-            let note = note_taken_back(group.taken_back);
-            format!("`trimtab switch {} {}`{note}", service.name(), group.name)
+            let retry = group.rolled_back_by.as_ref().map_or("", |_| " --retry");
+            let note = note_taken_back(group.was_undone);
+            format!(
+                "`trimtab switch {} {}{retry}`{note}",
+                service.name(),
+                group.name
+            )
         };
         choices.extend(others.filter(is_ready).map(switch).take(CHOICES_MAX));
     }
@@ -272,10 +378,11 @@ fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_ref()?;
-        let route = before_raise(service, current, raise)?.route;
+        // The revision only selects the salt, which is not shown.
+        let route = without(service.revision(), service, current, raise, &[name])?.route;
         let weights = shares(&route.weights);
         let mut groups = route.weights.iter().filter_map(|it| service.group(it.0));
-        let note = note_taken_back(groups.any(|group| group.taken_back));
+        let note = note_taken_back(groups.any(|group| group.was_undone));
         let command = format!(
             "`trimtab rollback {} {name}` ({weights}{note})",
             service.name()

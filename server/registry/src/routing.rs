@@ -35,7 +35,7 @@ impl Registry {
             let mut plans = Vec::with_capacity(names.len());
             for asked in &asked.shifts {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
-                let plan = shift::plan(at.revision(), service, current, asked, change.force)?;
+                let plan = shift::plan(at.revision(), service, current, asked, change)?;
                 plans.push(plan);
             }
             let done = registry.commit(at, &names, plans, change);
@@ -59,7 +59,8 @@ impl Registry {
             let mut plans = Vec::with_capacity(names.len());
             for asked in &asked.targets {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
-                plans.push(rollback::plan(service, current, asked, change.force)?);
+                let plan = rollback::plan(at.revision(), service, current, asked, change.force)?;
+                plans.push(plan);
             }
             let done = registry.commit(at, &names, plans, change);
             Ok(done.map(Outcome::RolledBack))
@@ -116,10 +117,20 @@ impl Registry {
         let mut events = Vec::new();
         for (name, plan) in names.iter().zip(plans) {
             warnings.extend(plan.warnings);
-            if let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) {
-                changes.push(service.set_route(at.revision(), new, change));
-                events.push(Event::ServiceChanged((*name).clone()));
+            let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) else {
+                continue;
+            };
+            if plan.rolled_back.is_empty() && service.confirm(&new.route) {
+                continue;
             }
+            let made = service.set_route(at.revision(), new, change);
+            for group in &plan.rolled_back {
+                if let Some(group) = service.groups.get_mut(group) {
+                    group.rolled_back_by = Some(Arc::clone(&made));
+                }
+            }
+            changes.push(made);
+            events.push(Event::ServiceChanged((*name).clone()));
         }
         let routed = Routed {
             revision: self.newest_route(names.iter().copied()),

@@ -29,6 +29,8 @@ pub struct Service {
     /// The newest known route of the lost cluster. Set only while the current
     /// route was restored from a snapshot.
     pub(crate) known_route: Option<Arc<KnownRoute>>,
+    /// Whether an operator asked for the route that the service had already. A reported route then cannot replace it.
+    pub(crate) is_confirmed: bool,
     /// The ready capacity of the last single group, at the time when a second
     /// group got weight.
     pub(crate) baseline: Option<u64>,
@@ -97,13 +99,24 @@ impl Service {
         let group = self.groups.get(name)?;
         Some(if group.retiring {
             GroupState::Retiring
-        } else if self.weight(name) > 0 {
+        } else {
+            self.state_for_callers(group)
+        })
+    }
+
+    /// The state of a group in views. A group stays rolled back during its teardown, so that it gets no fallback calls.
+    pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
+        if group.rolled_back_by.is_some() {
+            GroupState::RolledBack
+        } else if group.retiring {
+            GroupState::Retiring
+        } else if self.weight(&group.name) > 0 {
             GroupState::Active
-        } else if group.had_weight && !group.taken_back {
+        } else if group.had_weight && !group.was_undone {
             GroupState::Standby
         } else {
             GroupState::Dark
-        })
+        }
     }
 
     /// A group's share in parts per 10,000.
@@ -157,7 +170,6 @@ impl Service {
     /// The view for callers. `None` if the service has ended.
     pub fn view(&self) -> Option<ServiceView> {
         let route = Arc::clone(self.route.as_ref()?);
-        let state = |name| self.group_state(name).unwrap_or(GroupState::Dark);
         Some(ServiceView {
             service: self.name.clone(),
             group_of: None,
@@ -166,8 +178,8 @@ impl Service {
             fallback_route: self.fallback_route(),
             route_revision: self.route_revision,
             first_registration_at_ms: self.first_registration_at_ms(),
-            groups: (self.groups.keys())
-                .map(|name| (name.clone(), state(name)))
+            groups: (self.groups.values())
+                .map(|group| (group.name.clone(), self.state_for_callers(group)))
                 .collect(),
             instances: self.instances.clone(),
             address_reuse: self.address_reuse,
@@ -194,6 +206,7 @@ impl Service {
             route: None,
             route_revision: Revision::default(),
             known_route: None,
+            is_confirmed: false,
             baseline: None,
             groups: BTreeMap::new(),
             instances: Instances::default(),
@@ -242,10 +255,10 @@ impl Service {
         Some(instance)
     }
 
-    /// Removes a group without instances, if it never had weight or is being
-    /// torn down.
+    /// Removes a group without instances, if it is being torn down or no operator has decided about it.
     pub(crate) fn remove_group_if_unused(&mut self, name: &GroupName) {
-        let idle = |group: &Group| group.instances == 0 && (group.retiring || !group.had_weight);
+        let is_new = |group: &Group| !group.had_weight && group.rolled_back_by.is_none();
+        let idle = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
         if self.groups.get(name).is_some_and(idle) {
             self.groups.remove(name);
         }

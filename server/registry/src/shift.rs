@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::capacity_guard::CapacityGuard;
-use crate::command::{ServiceShift, Share, Target};
+use crate::command::{Change, ServiceShift, Share, Target};
 use crate::group::Tally;
 use crate::history::ChangeKind;
 use crate::name::GroupName;
@@ -19,8 +19,10 @@ const GROUPS_LISTED_MAX: usize = 10;
 /// The planned change of one service's route.
 #[derive(Debug)]
 pub(crate) struct Planned {
-    /// The new route. `None` if the route is already as requested.
+    /// The requested route, which may equal the current one. `None` if the request decides nothing.
     pub(crate) new: Option<NewRoute>,
+    /// The groups that the change takes back.
+    pub(crate) rolled_back: Vec<GroupName>,
     /// Warnings for the operator.
     pub(crate) warnings: Vec<String>,
 }
@@ -31,26 +33,28 @@ pub(crate) fn plan(
     service: &Service,
     current: &Route,
     asked: &ServiceShift,
-    force: bool,
+    change: &Change,
 ) -> Result<Planned, Rejection> {
-    check_groups(service, &asked.target)?;
+    check_groups(service, &asked.target, change.retry)?;
     let tallies = service.tally();
     let (weights, kind) = resolve(service, current, &asked.target, &tallies)?;
     let route = current.next(at, weights, asked.policy.unwrap_or(current.policy));
     let mut warnings = lost_by_rounding(current, &route, &asked.target);
-    if route.asks_the_same(current) {
-        let new = None;
-        return Ok(Planned { new, warnings });
+    let is_same = route.asks_the_same(current);
+    if !is_same {
+        let guard = CapacityGuard::new(service, current, &tallies);
+        warnings.extend(guard.check(current, &route, asked, change.force)?);
     }
-    let guard = CapacityGuard::new(service, current, &tallies);
-    warnings.extend(guard.check(current, &route, asked, force)?);
+    // A job that sets the same policy again and again does not decide about the weights.
+    let decides = !is_same || asked.target != Target::Keep;
     let new = NewRoute {
         route: Arc::new(route),
         kind,
         restored: None,
     };
     Ok(Planned {
-        new: Some(new),
+        new: decides.then_some(new),
+        rolled_back: Vec::new(),
         warnings,
     })
 }
@@ -65,15 +69,22 @@ pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
     })
 }
 
-/// Checks that each group that gets weight exists and is not being torn down.
-fn check_groups(service: &Service, target: &Target) -> Result<(), Rejection> {
+/// Checks that each group that gets weight exists, is not being torn down, and is not rolled back.
+fn check_groups(service: &Service, target: &Target, retry: bool) -> Result<(), Rejection> {
     let check = |name: &GroupName| match service.group(name) {
         None => Err(unknown_group(service, name)),
         Some(group) if group.retiring => Err(Rejection::GroupRetiring {
             service: service.name().clone(),
             group: name.clone(),
         }),
-        Some(_) => Ok(()),
+        Some(group) => match &group.rolled_back_by {
+            Some(rollback) if !retry => Err(Rejection::RolledBack {
+                service: service.name().clone(),
+                group: name.clone(),
+                by: rollback.to_string(),
+            }),
+            _ => Ok(()),
+        },
     };
     match target {
         Target::Weights(weights) => weights.iter().try_for_each(|(group, _)| check(group)),

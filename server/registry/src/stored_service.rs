@@ -25,6 +25,7 @@ pub(crate) struct StoredService {
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
     pub(crate) known_route: Option<Arc<KnownRoute>>,
+    pub(crate) is_confirmed: bool,
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: Vec<Group>,
     /// The distinct attributes of all instances. Each instance refers to them
@@ -75,6 +76,7 @@ impl From<&Service> for StoredService {
             route: service.route.clone(),
             route_revision: service.route_revision,
             known_route: service.known_route.clone(),
+            is_confirmed: service.is_confirmed,
             baseline: service.baseline,
             groups: service.groups.values().cloned().collect(),
             history: service.history.clone(),
@@ -150,6 +152,7 @@ impl TryFrom<StoredService> for Service {
         service.route = stored.route;
         service.route_revision = stored.route_revision;
         service.known_route = stored.known_route;
+        service.is_confirmed = stored.is_confirmed;
         service.baseline = stored.baseline;
         service.history = stored.history;
         service.last_raise = stored.last_raise;
@@ -179,7 +182,7 @@ fn check_groups(service: &Service) -> Result<(), String> {
     let weights = service.route.iter().flat_map(|route| route.weights.iter());
     for (name, _) in weights {
         match service.groups.get(name) {
-            Some(group) if group.had_weight && !group.retiring => {}
+            Some(group) if group.can_be_restored() => {}
             Some(_) => return Err(format!("group {name} has weight and cannot carry it")),
             None => return Err(format!("there is no group {name} for its weight")),
         }
@@ -209,10 +212,11 @@ fn check_limits(service: &Service) -> Result<(), String> {
 
 /// All changes of the route that the service stores.
 fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
-    let raises = service.groups.values().flat_map(|group| &group.raise);
+    let groups = service.groups.values();
+    let of_groups = groups.flat_map(|group| group.raise.iter().chain(&group.rolled_back_by));
     let last = service.last_raise.iter();
     (service.history.iter())
-        .chain(raises)
+        .chain(of_groups)
         .chain(last.flat_map(|last| last.undone_by.iter().chain([&last.change])))
 }
 

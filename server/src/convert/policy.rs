@@ -3,8 +3,8 @@
 use prost_types::Duration;
 use trimtab_proto::v1;
 use trimtab_registry::policy::{
-    Balancing, BaseEjection, ConsecutiveFailures, Count, EjectedPercent, OutlierPolicy,
-    RoutePolicy, Span,
+    Balancing, BaseEjection, ConsecutiveFailures, Count, EjectedPercent, FallbackPolicy,
+    OutlierPolicy, RoutePolicy, Span,
 };
 use trimtab_registry::rejection::Invalid;
 
@@ -13,7 +13,7 @@ use crate::convert::duration;
 pub(super) fn policy(policy: &RoutePolicy) -> v1::RoutePolicy {
     let outliers = policy.outliers;
     v1::RoutePolicy {
-        fall_back_to_dark: Some(policy.fall_back_to_dark),
+        fallback: fallback(policy.fallback).into(),
         balancing: balancing(policy.balancing).into(),
         prefer_zone: policy.prefer_zone,
         subset_size: policy.subset_size.get(),
@@ -24,6 +24,14 @@ pub(super) fn policy(policy: &RoutePolicy) -> v1::RoutePolicy {
             max_ejected_percent: outliers.max_ejected_percent.get(),
             base_ejection: Some(span(outliers.base_ejection)),
         }),
+    }
+}
+
+fn fallback(fallback: FallbackPolicy) -> v1::FallbackPolicy {
+    match fallback {
+        FallbackPolicy::None => v1::FallbackPolicy::None,
+        FallbackPolicy::Standby => v1::FallbackPolicy::Standby,
+        FallbackPolicy::Dark => v1::FallbackPolicy::Dark,
     }
 }
 
@@ -41,15 +49,27 @@ fn span<const MIN: u32, const MAX: u32>(span: Span<MIN, MAX>) -> Duration {
 
 /// Converts a requested policy and fills in defaults.
 pub(super) fn parse(policy: v1::RoutePolicy) -> Result<RoutePolicy, Invalid> {
-    let default = RoutePolicy::default();
     Ok(RoutePolicy {
-        fall_back_to_dark: (policy.fall_back_to_dark).unwrap_or(default.fall_back_to_dark),
+        fallback: parse_fallback(policy.fallback)?,
         balancing: parse_balancing(policy.balancing)?,
         prefer_zone: policy.prefer_zone,
         subset_size: Count::new("policy.subset_size", policy.subset_size)?,
         warm_up: Span::from_millis("policy.warm_up", millis("policy.warm_up", policy.warm_up)?)?,
         outliers: parse_outliers(policy.outliers.unwrap_or_default())?,
     })
+}
+
+fn parse_fallback(number: i32) -> Result<FallbackPolicy, Invalid> {
+    match v1::FallbackPolicy::try_from(number) {
+        Ok(v1::FallbackPolicy::None) => Ok(FallbackPolicy::None),
+        Ok(v1::FallbackPolicy::Standby) => Ok(FallbackPolicy::Standby),
+        Ok(v1::FallbackPolicy::Unspecified | v1::FallbackPolicy::Dark) => Ok(FallbackPolicy::Dark),
+        Err(_) => Err(Invalid::new(
+            "policy.fallback",
+            number,
+            "must be NONE, STANDBY or DARK",
+        )),
+    }
 }
 
 fn parse_balancing(number: i32) -> Result<Balancing, Invalid> {
@@ -110,7 +130,7 @@ mod tests {
 
     fn everything() -> v1::RoutePolicy {
         v1::RoutePolicy {
-            fall_back_to_dark: Some(false),
+            fallback: v1::FallbackPolicy::None.into(),
             balancing: v1::Balancing::ConsistentHash.into(),
             prefer_zone: true,
             subset_size: 50,
@@ -132,7 +152,7 @@ mod tests {
     #[test]
     fn omitted_fields_get_the_documented_defaults() {
         let filled = policy(&parse(v1::RoutePolicy::default()).unwrap());
-        assert_eq!(filled.fall_back_to_dark, Some(true));
+        assert_eq!(filled.fallback(), v1::FallbackPolicy::Dark);
         assert_eq!(filled.balancing(), v1::Balancing::LeastLoaded);
         let outliers = filled.outliers.unwrap();
         assert_eq!(outliers.consecutive_failures, 5);

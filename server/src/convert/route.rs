@@ -67,6 +67,7 @@ pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
         GroupState::Dark => v1::GroupState::Dark,
         GroupState::Active => v1::GroupState::Active,
         GroupState::Standby => v1::GroupState::Standby,
+        GroupState::RolledBack => v1::GroupState::RolledBack,
         GroupState::Retiring => v1::GroupState::Retiring,
     }
 }
@@ -159,6 +160,7 @@ fn change_options(
         request_id: RequestId::parse(&options.request_id)
             .map_err(|invalid| invalid.at("options.request_id"))?,
         force: options.force,
+        retry: options.retry,
         started: revision(options.started_at_revision),
     })
 }

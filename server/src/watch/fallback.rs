@@ -6,7 +6,8 @@
 //! and applies it to its own connections.
 //!
 //! Calls go to the first of these levels at which a group has a READY instance:
-//! groups with weight, standby groups, dark groups, retiring groups.
+//! groups with weight, standby groups, dark groups, retiring groups. The policy can forbid the levels without weight.
+//! A group that was rolled back gets no calls.
 //!
 //! SUSPECT instances may be dead, or alive without a connection to the registry. If one or two instances of a level are
 //! SUSPECT, they count as dead. If at least three are SUSPECT, with more than half of the capacity, they count as
@@ -35,7 +36,7 @@ pub enum Level {
     Weighted,
     /// Groups that had weight before.
     Standby,
-    /// Groups that never had weight, unless the route's policy forbids it.
+    /// Groups that never had weight.
     Dark,
     /// Groups being torn down.
     Retiring,
@@ -58,8 +59,9 @@ pub struct Coverage<'a> {
 #[derive(Debug)]
 pub struct CoveredGroup<'a> {
     pub name: &'a GroupName,
-    /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it is dark, and the policy
-    /// forbids calls to dark groups.
+    pub state: GroupState,
+    /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it was rolled back, or the
+    /// policy forbids its level.
     pub level: Level,
     /// Its part of the calls, relative to the other groups. The sum of all is
     /// 0 only at [`Level::Nothing`].
@@ -122,11 +124,13 @@ impl<'a> CoveredGroup<'a> {
     fn new(name: &'a GroupName, state: GroupState, route: &Route) -> CoveredGroup<'a> {
         CoveredGroup {
             name,
+            state,
             level: match state {
                 _ if route.weights.get(name) > 0 => Level::Weighted,
+                _ if !route.policy.fallback.allows(state) => Level::Nothing,
                 GroupState::Standby | GroupState::Active => Level::Standby,
-                GroupState::Dark if route.policy.fall_back_to_dark => Level::Dark,
-                GroupState::Dark => Level::Nothing,
+                GroupState::Dark => Level::Dark,
+                GroupState::RolledBack => Level::Nothing,
                 GroupState::Retiring => Level::Retiring,
             },
             weight: 0,

@@ -222,7 +222,7 @@ fn stock_callers(status: &ServiceStatus) -> String {
 fn state_cell(state: GroupState) -> Cell {
     let style = match state {
         GroupState::Active => GOOD,
-        GroupState::Retiring => NOTICE,
+        GroupState::RolledBack | GroupState::Retiring => NOTICE,
         GroupState::Dark => FAINT,
         GroupState::Standby | GroupState::Unknown => PLAIN,
     };

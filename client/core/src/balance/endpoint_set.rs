@@ -160,7 +160,7 @@ impl<C: Connection> EndpointSet<C> {
         let policy = &self.view.policy;
         let zone = &self.caller.zone;
         let config = PickerConfig {
-            fall_back_to_dark: policy.fall_back_to_dark,
+            fallback: policy.fallback,
             balancing: policy.balancing,
             zone: (policy.prefer_zone && !zone.is_empty()).then_some(zone),
         };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
+use crate::policy::FallbackPolicy;
 use crate::view::GroupState;
 
 /// 100 percent in basis points.
@@ -51,7 +52,8 @@ pub(crate) struct Fallback {
     pub(crate) in_panic: Vec<Arc<str>>,
 }
 
-/// The kind of groups that takes the calls. A level is used if no group of the levels before it can be reached.
+/// The kind of groups that takes the calls. A level is used if no group of the levels before it can be reached,
+/// and the route's policy allows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -60,7 +62,7 @@ pub enum FallbackLevel {
     Weighted,
     /// Groups that had weight before.
     Standby,
-    /// Groups that never had weight, unless the route's policy forbids it.
+    /// Groups that never had weight.
     Dark,
     /// Groups that are being torn down.
     Retiring,
@@ -93,13 +95,13 @@ impl Default for Fallback {
 }
 
 impl Fallback {
-    pub(crate) fn new<T>(groups: &[CandidateGroup<T>], fall_back_to_dark: bool) -> Self {
+    pub(crate) fn new<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Self {
         let names = |is_meant: &dyn Fn(&CandidateGroup<T>) -> bool| -> Vec<Arc<str>> {
             let groups = groups.iter().filter(|group| is_meant(group));
             groups.map(|group| Arc::clone(&group.name)).collect()
         };
         let mut fallback = Self {
-            level: choose_level(groups, fall_back_to_dark),
+            level: choose_level(groups, policy),
             unreachable: names(&|group| group.weight > 0 && !group.is_reachable()),
             in_panic: Vec::new(),
         };
@@ -109,7 +111,7 @@ impl Fallback {
 
     /// Whether the group takes calls.
     pub(crate) fn uses<T>(&self, group: &CandidateGroup<T>) -> bool {
-        group.level() == self.level && group.is_reachable()
+        self.level != FallbackLevel::Nothing && group.level() == self.level && group.is_reachable()
     }
 
     pub(crate) fn is_degraded(&self) -> bool {
@@ -117,21 +119,19 @@ impl Fallback {
     }
 }
 
-fn choose_level<T>(groups: &[CandidateGroup<T>], fall_back_to_dark: bool) -> FallbackLevel {
+fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> FallbackLevel {
+    use FallbackLevel::{Dark, Retiring, Standby, Weighted};
+    let levels: &[FallbackLevel] = match policy {
+        FallbackPolicy::None => &[Weighted],
+        FallbackPolicy::Standby => &[Weighted, Standby, Retiring],
+        FallbackPolicy::Dark => &[Weighted, Standby, Dark, Retiring],
+    };
     let is_reachable = |level: &FallbackLevel| {
         let mut groups = groups.iter();
         groups.any(|group| group.level() == *level && group.is_reachable())
     };
-    [
-        FallbackLevel::Weighted,
-        FallbackLevel::Standby,
-        FallbackLevel::Dark,
-        FallbackLevel::Retiring,
-    ]
-    .into_iter()
-    .filter(|level| *level != FallbackLevel::Dark || fall_back_to_dark)
-    .find(is_reachable)
-    .unwrap_or(FallbackLevel::Nothing)
+    let mut levels = levels.iter().copied();
+    levels.find(is_reachable).unwrap_or(FallbackLevel::Nothing)
 }
 
 // === impl CandidateGroup ===
@@ -149,6 +149,7 @@ impl<T> CandidateGroup<T> {
             _ if self.weight > 0 => FallbackLevel::Weighted,
             GroupState::Retiring => FallbackLevel::Retiring,
             GroupState::Dark => FallbackLevel::Dark,
+            GroupState::RolledBack => FallbackLevel::Nothing,
             GroupState::Standby | GroupState::Active => FallbackLevel::Standby,
         }
     }

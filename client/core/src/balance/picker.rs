@@ -13,7 +13,7 @@ use crate::balance::fallback::{CandidateGroup, Fallback, FallbackLevel, weights_
 use crate::balance::hash_buckets::HashBuckets;
 use crate::balance::picker_state::PickerState;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
-use crate::policy::Balancing;
+use crate::policy::{Balancing, FallbackPolicy};
 use crate::sticky::{Affinity, Bucket, StickyKey};
 use crate::view::View;
 
@@ -42,7 +42,7 @@ pub(crate) struct PickerSource<T> {
 /// The route's policy, as it applies to this caller.
 #[derive(Debug)]
 pub(crate) struct PickerConfig<'a> {
-    pub(crate) fall_back_to_dark: bool,
+    pub(crate) fallback: FallbackPolicy,
     pub(crate) balancing: Balancing,
     /// The caller's zone, if endpoints there are preferred.
     pub(crate) zone: Option<&'a str>,
@@ -68,7 +68,7 @@ impl<T> Picker<T> {
         state: &mut PickerState,
         rng: &mut impl Rng,
     ) -> Self {
-        let fallback = Fallback::new(&groups, config.fall_back_to_dark);
+        let fallback = Fallback::new(&groups, config.fallback);
         let route: Vec<(u32, bool)> = groups
             .iter()
             .filter(|group| group.weight > 0)

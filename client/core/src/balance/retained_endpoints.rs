@@ -6,13 +6,15 @@
 //!
 //! An endpoint is retained if it was READY when the view dropped it, and its connection has not broken since the
 //! registry last listed it. An instance that leaves as planned is DRAINING first, so it is not retained. Endpoints of a
-//! group that is being torn down are not retained. If the view reports that addresses were reused, no endpoint is
+//! group that is being torn down or was rolled back are not retained. Nor are endpoints without weight if the policy
+//! forbids each fallback. If the view reports that addresses were reused, no endpoint is
 //! retained: another process may have the address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::policy::FallbackPolicy;
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
 /// The maximum time for which an endpoint is retained. Instances that were dropped by mistake register again within
@@ -48,7 +50,12 @@ impl RetainedEndpoints {
         let is_lost = |it: &&Instance| {
             it.status == InstanceStatus::Ready && !listed.contains(&*it.id) && is_healthy(it)
         };
-        for group in &current.groups {
+        // If the service vanishes, all retained endpoints count as standby.
+        let may_get_calls = |group: &&Group| {
+            group.state != GroupState::RolledBack
+                && (group.weight > 0 || current.policy.fallback != FallbackPolicy::None)
+        };
+        for group in current.groups.iter().filter(may_get_calls) {
             for instance in group.instances.iter().filter(is_lost) {
                 let retained = Retained {
                     group: Arc::clone(&group.name),
@@ -63,7 +70,10 @@ impl RetainedEndpoints {
         }
         let is_in_use = |name: &Arc<str>| {
             let mut groups = next.groups.iter();
-            groups.any(|group| group.name == *name && group.state != GroupState::Retiring)
+            groups.any(|group| {
+                group.name == *name
+                    && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
+            })
         };
         if !next.groups.is_empty() {
             self.0.retain(|_, it| is_in_use(&it.group));

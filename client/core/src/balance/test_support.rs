@@ -121,7 +121,7 @@ pub(crate) fn rng() -> SmallRng {
 
 pub(crate) fn config(balancing: Balancing) -> PickerConfig<'static> {
     PickerConfig {
-        fall_back_to_dark: false,
+        fallback: crate::policy::FallbackPolicy::Standby,
         balancing,
         zone: None,
     }

@@ -99,7 +99,7 @@ impl Current {
     /// The weight at the current step, between the old and the new weight. A group with weight gets at least 1 basis
     /// point.
     fn weight(&self, group: &Group, now: Instant) -> u32 {
-        if group.state == GroupState::Retiring {
+        if matches!(group.state, GroupState::Retiring | GroupState::RolledBack) {
             return group.weight;
         }
         let before = self.before.iter().find(|(name, _)| *name == group.name);

@@ -8,8 +8,8 @@ use std::time::Duration;
 use trimtab_proto::v1 as wire;
 
 use crate::policy::{
-    BASE_EJECTION_MAX, Balancing, CONSECUTIVE_FAILURES_MAX, OutlierPolicy, Policy, SUBSET_SIZE_MAX,
-    WARM_UP_MAX,
+    BASE_EJECTION_MAX, Balancing, CONSECUTIVE_FAILURES_MAX, FallbackPolicy, OutlierPolicy, Policy,
+    SUBSET_SIZE_MAX, WARM_UP_MAX,
 };
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
@@ -55,9 +55,14 @@ fn group_entry(groups: &mut BTreeMap<Arc<str>, Group>, name: Arc<str>) -> &mut G
 /// Missing fields get their defaults. Values out of range are clamped.
 impl From<&wire::RoutePolicy> for Policy {
     fn from(policy: &wire::RoutePolicy) -> Self {
-        let default = Policy::default();
         Policy {
-            fall_back_to_dark: (policy.fall_back_to_dark).unwrap_or(default.fall_back_to_dark),
+            fallback: match policy.fallback() {
+                wire::FallbackPolicy::None => FallbackPolicy::None,
+                wire::FallbackPolicy::Standby => FallbackPolicy::Standby,
+                wire::FallbackPolicy::Dark | wire::FallbackPolicy::Unspecified => {
+                    FallbackPolicy::Dark
+                }
+            },
             balancing: match policy.balancing() {
                 wire::Balancing::RoundRobin => Balancing::RoundRobin,
                 wire::Balancing::ConsistentHash => Balancing::ConsistentHash,
@@ -107,7 +112,12 @@ impl From<&Policy> for wire::RoutePolicy {
         };
         let outliers = &policy.outliers;
         wire::RoutePolicy {
-            fall_back_to_dark: Some(policy.fall_back_to_dark),
+            fallback: match policy.fallback {
+                FallbackPolicy::None => wire::FallbackPolicy::None,
+                FallbackPolicy::Standby => wire::FallbackPolicy::Standby,
+                FallbackPolicy::Dark => wire::FallbackPolicy::Dark,
+            }
+            .into(),
             balancing: match policy.balancing {
                 Balancing::LeastLoaded => wire::Balancing::LeastLoaded,
                 Balancing::RoundRobin => wire::Balancing::RoundRobin,
@@ -131,6 +141,7 @@ fn state_from_wire(state: wire::GroupState) -> GroupState {
     match state {
         wire::GroupState::Active => GroupState::Active,
         wire::GroupState::Standby => GroupState::Standby,
+        wire::GroupState::RolledBack => GroupState::RolledBack,
         wire::GroupState::Retiring => GroupState::Retiring,
         // A group whose state only a newer registry knows gets no share.
         wire::GroupState::Dark | wire::GroupState::Unspecified => GroupState::Dark,
@@ -198,7 +209,7 @@ mod tests {
     fn view_without_a_policy_has_the_documented_defaults() {
         let view = view_from_wire(&wire::View::default(), std::iter::empty());
         assert_eq!(view.policy, Policy::default());
-        assert!(view.policy.fall_back_to_dark);
+        assert_eq!(view.policy.fallback, FallbackPolicy::Dark);
         let outliers = view.policy.outliers;
         assert!(outliers.enabled);
         assert_eq!(outliers.consecutive_failures, 5);
@@ -209,7 +220,7 @@ mod tests {
     #[test]
     fn policy_survives_the_conversion() {
         let policy = Policy {
-            fall_back_to_dark: false,
+            fallback: FallbackPolicy::None,
             balancing: Balancing::ConsistentHash,
             prefer_zone: true,
             subset_size: NonZeroU32::new(7),

@@ -119,6 +119,7 @@ message!(Change {
     4 request_id: String = [string],
     5 force: bool = [bool],
     6 started: Option<u64> = [uint64, optional],
+    7 retry: bool = [bool],
 });
 
 message!(Shift {

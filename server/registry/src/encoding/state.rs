@@ -17,7 +17,7 @@ use crate::group::Group;
 use crate::history::{ChangeKind, RouteChange};
 use crate::instance::{Capacity, Metadata, Ttl};
 use crate::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
-use crate::policy::{Balancing, Count, OutlierPolicy, RoutePolicy, Span};
+use crate::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
 use crate::raise::LastRaise;
 use crate::rejection::{Refusal, RefusalKind};
 use crate::revision::{Position, Revision};
@@ -80,6 +80,7 @@ message!(StoredService {
     14 requests: Vec<Wire<AnsweredRequest>> = [message, repeated],
     15 requests_since: u64 = [uint64],
     16 address_reuse: u64 = [uint64],
+    17 is_confirmed: bool = [bool],
 });
 
 message!(SharedAttributes {
@@ -111,13 +112,15 @@ message!(Group {
     1 name: String = [string],
     2 created: u64 = [uint64],
     3 had_weight: bool = [bool],
-    4 taken_back: bool = [bool],
+    4 was_undone: bool = [bool],
     5 raise: Option<Wire<RouteChange>> = [message, optional],
     6 retiring: bool = [bool],
     7 end_streams_after_ms: u64 = [uint64],
     8 instances: u32 = [uint32],
     9 left_at_ms: u64 = [uint64],
     10 was_replaced: bool = [bool],
+    11 other_weights: Option<Wire<Weights>> = [message, optional],
+    12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
 });
 
 message!(Route {
@@ -127,12 +130,18 @@ message!(Route {
 });
 
 message!(RoutePolicy {
-    1 fall_back_to_dark: bool = [bool],
+    1 fallback: u32 = [uint32],
     2 balancing: u32 = [uint32],
     3 prefer_zone: bool = [bool],
     4 subset_size: u32 = [uint32],
     5 warm_up: u32 = [uint32],
     6 outliers: Option<Wire<OutlierPolicy>> = [message, optional],
+});
+
+enumeration!(FallbackPolicy {
+    0 Standby,
+    1 Dark,
+    2 None,
 });
 
 enumeration!(Balancing {

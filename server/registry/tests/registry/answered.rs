@@ -236,7 +236,7 @@ fn old_rollback_does_not_take_a_second_try_back() {
     world.shift(canary("v2", 100)).unwrap();
     let lost = rollback_all(&["s"], Undo::Group(None), starting(&world, "a"));
     world.rollback().unwrap();
-    world.shift(canary("v2", 200)).unwrap();
+    world.retry(canary("v2", 200)).unwrap();
     superseded(&world.refused(&lost));
     assert_eq!(world.weights("s"), "v1=9800 v2=200");
 }

@@ -48,6 +48,7 @@ pub(crate) fn check_invariants(registry: &Registry) {
         for (name, weight) in view.route.weights.iter() {
             let group = service.group(name).unwrap();
             assert!(weight > 0 && group.had_weight && !group.retiring);
+            assert_eq!(group.rolled_back_by, None);
         }
         let newest = service.history().next().unwrap();
         assert_eq!(newest.after, view.route);
@@ -55,7 +56,8 @@ pub(crate) fn check_invariants(registry: &Registry) {
         for (name, tally) in service.tally() {
             let group = service.group(&name).unwrap();
             assert_eq!(group.instances, tally.instances);
-            assert!(tally.instances > 0 || (group.had_weight && !group.retiring));
+            let is_decided = group.had_weight || group.rolled_back_by.is_some();
+            assert!(tally.instances > 0 || (is_decided && !group.retiring));
         }
     }
 }

@@ -9,6 +9,7 @@
 mod addresses;
 mod answered;
 mod changes;
+mod decisions;
 mod encoding;
 mod expire_leases;
 mod forget;

@@ -150,8 +150,8 @@ proptest! {
         }
     }
 
-    /// The rollback of a group restores the weights of the last route in which the group had no weight. The policy
-    /// stays the same.
+    /// The rollback of a group restores the weights of the last route in which the group had no weight. If other
+    /// groups were changed since, those with weight keep their proportions. The policy stays the same.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
         moves in vec((targets(), prop::option::of(policies())), 1..40),
@@ -172,8 +172,21 @@ proptest! {
             let rolled_back = world.routed(&rollback("s", Undo::Group(Some(name.clone()))));
             let without = earlier.iter().rev().find(|route| route.weights.get(&name) == 0);
             prop_assert_eq!(rolled_back.is_ok(), without.is_some());
-            let expected = without.unwrap_or(&now);
-            prop_assert_eq!(&route(&world).weights, &expected.weights);
+            let after = route(&world);
+            let since: Vec<_> = earlier.iter().rev().take_while(|route| route.weights.get(&name) > 0).collect();
+            let only_steps = since.windows(2).all(|pair| {
+                let share = BasisPoints::new(pair[0].weights.get(&name)).unwrap();
+                pair[1].weights.with_share(&name, share).as_ref() == Some(&pair[0].weights)
+            });
+            let rest = WHOLE - now.weights.get(&name);
+            if only_steps || without.is_none() {
+                prop_assert_eq!(&after.weights, &without.unwrap_or(&now).weights);
+            } else {
+                prop_assert_eq!(after.weights.get(&name), 0);
+                for (other, weight) in now.weights.iter().filter(|(other, _)| **other != name) {
+                    prop_assert!(after.weights.get(other).abs_diff(weight * WHOLE / rest) <= 1);
+                }
+            }
             prop_assert_eq!(route(&world).policy, now.policy);
         }
         if world.rollback().is_ok() {

@@ -57,8 +57,7 @@ fn all_steps_of_a_release_are_taken_back_at_once() {
         every_policy(),
         "the policy must stay the same"
     );
-    // v2 is DARK, not STANDBY. If v1 fails, other releases must get its calls first.
-    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 
     let said = unchanged(&mut world, Undo::Group(None));
     let since = format!(
@@ -101,11 +100,6 @@ fn return_to_an_older_release_is_not_undone() {
         choices,
         ["`trimtab rollback s v1` (v2 100%, taken back before)"]
     );
-    let said = unchanged(&mut world, group_of("v2"));
-    assert!(
-        said.contains("since a switch by ops at revision 6"),
-        "{said}"
-    );
 
     // While both groups have weight, it is not clear which release is bad.
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
@@ -134,7 +128,7 @@ fn second_try_goes_back_to_the_route_before_it() {
         take_back(&mut world);
         assert_eq!(world.weights("s"), "v1=10000");
         world.shift(switch("v3")).unwrap();
-        world.shift(canary("v2", 1_000)).unwrap();
+        world.retry(canary("v2", 1_000)).unwrap();
         world.rollback().unwrap();
         assert_eq!(world.weights("s"), "v3=10000");
     }
@@ -158,6 +152,11 @@ fn release_that_lost_its_weight_to_a_shift_is_back_already() {
     assert_eq!(world.weights("s"), "v1=10000");
 
     shifted.shift(weights(&[("v1", 10_000)])).unwrap();
+    shifted.rollback().unwrap();
+    assert_eq!(
+        shifted.groups("s"),
+        "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK"
+    );
     let said = unchanged(&mut shifted, Undo::Group(None));
     assert!(said.contains("go to v2, v3 since a shift by ops"), "{said}");
 }
@@ -174,7 +173,7 @@ fn groups_that_are_gone_leave_their_share_to_the_others() {
     let said = "group v1 had 50% and is gone: the other groups get its share";
     assert_eq!(routed.warnings, [said]);
 
-    world.shift(switch("v4")).unwrap();
+    world.retry(switch("v4")).unwrap();
     world.ask(&teardown("s", "v2", change())).unwrap();
     world.ask(&teardown("s", "v3", change())).unwrap();
     let (why, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
@@ -220,7 +219,6 @@ fn first_release_cannot_be_taken_back() {
         unknown.to_string(),
         "service s has no group v9; it has v1, v2"
     );
-    unchanged(&mut world, group_of("v2"));
 }
 
 #[test]
@@ -345,7 +343,7 @@ fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_befo
     world.shift(canary("v1", 1_000)).unwrap();
     world.routed(&rollback("s", group_of("v1"))).unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
-    world.shift(switch("v1")).unwrap();
+    world.retry(switch("v1")).unwrap();
 
     let (why, _) = no_way_back(world.rollback().unwrap_err());
     assert!(matches!(why, NoWayBack::Returned { .. }), "{why:?}");

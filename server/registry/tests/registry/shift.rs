@@ -5,7 +5,7 @@ use trimtab_registry::event::Event;
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::policy::RoutePolicy;
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::rejection::{Missing, Needed, Rejection, TooFewReady};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, Weights};
@@ -137,7 +137,7 @@ fn shift_to_the_present_route_changes_nothing() {
 
     let mut policy = to("s", switch("v1"));
     policy.policy = Some(RoutePolicy {
-        fall_back_to_dark: false,
+        fallback: FallbackPolicy::None,
         ..RoutePolicy::default()
     });
     let routed = world.routed(&shift(vec![policy], change())).unwrap();
@@ -146,7 +146,7 @@ fn shift_to_the_present_route_changes_nothing() {
     world.grow("s", "v2", 1);
     world.shift(switch("v2")).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
-    assert!(!view.route.policy.fall_back_to_dark);
+    assert_eq!(view.route.policy.fallback, FallbackPolicy::None);
 }
 
 #[test]

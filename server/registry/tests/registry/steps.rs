@@ -92,7 +92,11 @@ fn statuses() -> impl Strategy<Value = DeclaredStatus> {
 
 fn changes() -> impl Strategy<Value = Change> {
     let ids = prop_oneof![8 => Just(""), 1 => Just("one"), 1 => Just("two")];
-    (prop::bool::weighted(0.3), ids).prop_map(|(force, id)| Change { force, ..named(id) })
+    (prop::bool::weighted(0.3), any::<bool>(), ids).prop_map(|(force, retry, id)| Change {
+        force,
+        retry,
+        ..named(id)
+    })
 }
 
 pub(crate) fn any_weights() -> impl Strategy<Value = Weights> {

@@ -13,7 +13,9 @@ use trimtab_registry::instance::{
 };
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::outcome::{Applied, Outcome, Routed};
-use trimtab_registry::policy::{Balancing, Count, OutlierPolicy, RoutePolicy, Span};
+use trimtab_registry::policy::{
+    Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span,
+};
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::route::{BasisPoints, Weights};
@@ -118,6 +120,10 @@ impl World {
         self.routed(&shift(vec![to("s", target)], change()))
     }
 
+    pub(crate) fn retry(&mut self, target: Target) -> Result<Routed, Rejection> {
+        self.routed(&shift(vec![to("s", target)], retried()))
+    }
+
     pub(crate) fn rollback(&mut self) -> Result<Routed, Rejection> {
         self.routed(&rollback("s", Undo::Group(None)))
     }
@@ -215,6 +221,13 @@ pub(crate) fn revoke_all(identities: &[&str], restore: bool) -> Command {
 pub(crate) fn forced() -> Change {
     Change {
         force: true,
+        ..change()
+    }
+}
+
+pub(crate) fn retried() -> Change {
+    Change {
+        retry: true,
         ..change()
     }
 }
@@ -347,7 +360,7 @@ pub(crate) fn even(name: &str) -> Target {
 /// A policy in which no field has its default value.
 pub(crate) fn every_policy() -> RoutePolicy {
     RoutePolicy {
-        fall_back_to_dark: false,
+        fallback: FallbackPolicy::Standby,
         balancing: Balancing::ConsistentHash,
         prefer_zone: true,
         subset_size: Count::new("subset_size", 50).unwrap(),

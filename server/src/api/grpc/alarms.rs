@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trimtab_proto::v1::GroupStatus;
+use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::route::WHOLE;
@@ -27,7 +28,7 @@ pub(super) fn of_route(view: &ServiceView) -> Vec<String> {
     let carrying: Vec<&CoveredGroup<'_>> = carrying.collect();
     let mut able = (coverage.groups.iter())
         .filter(is_ready)
-        .filter(|group| group.level != Level::Retiring);
+        .filter(|group| !matches!(group.state, GroupState::Retiring | GroupState::RolledBack));
     let switch = match (able.next(), able.next()) {
         (None, _) => None,
         (Some(only), None) => Some(format!("trimtab switch {service} {}", only.name)),
@@ -52,12 +53,21 @@ pub(super) fn of_route(view: &ServiceView) -> Vec<String> {
         )];
     }
     match (coverage.level, switch) {
-        (Level::Nothing, None) => vec![format!(
-            "all calls to {service} fail: no instance is ready. Start instances of {lost}"
-        )],
+        (Level::Nothing, None) => {
+            let unused: Vec<_> = coverage.groups.iter().filter(is_ready).collect();
+            let cause = match names(&unused).as_str() {
+                "" => "no instance is ready".to_owned(),
+                unused => format!(
+                    "no instance of {lost} is ready, and {unused} was rolled back or torn down"
+                ),
+            };
+            vec![format!(
+                "all calls to {service} fail: {cause}. Start instances of {lost}"
+            )]
+        }
         (Level::Nothing, Some(switch)) => vec![format!(
             "all calls to {service} fail: no instance of {lost} is ready, and the policy forbids \
-             calls to dark groups. Start instances of {lost}, or: {switch}"
+             a fallback to the other groups. Start instances of {lost}, or: {switch}"
         )],
         (_, switch) if !carrying.iter().any(is_ready) => {
             let or_switch =
@@ -142,7 +152,7 @@ fn names(groups: &[&CoveredGroup<'_>]) -> String {
 #[cfg(test)]
 mod tests {
     use trimtab_registry::instance::DeclaredStatus;
-    use trimtab_registry::policy::RoutePolicy;
+    use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 
     use super::*;
     use crate::watch::fallback::testing::Catalog;
@@ -201,14 +211,14 @@ mod tests {
     fn outage_beside_ready_dark_group_names_the_switch() {
         let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
         catalog.set_policy(RoutePolicy {
-            fall_back_to_dark: false,
+            fallback: FallbackPolicy::Standby,
             ..RoutePolicy::default()
         });
         catalog.deregister("v1-0");
         assert_alarm(
             &catalog,
-            "all calls to catalog fail: no instance of v1 is ready, and the policy forbids calls \
-             to dark groups. Start instances of v1, or: trimtab switch catalog v2",
+            "all calls to catalog fail: no instance of v1 is ready, and the policy forbids a fallback \
+             to the other groups. Start instances of v1, or: trimtab switch catalog v2",
         );
     }
 

@@ -43,6 +43,8 @@ pub(super) struct ServiceDetails {
     pub(super) changes: Vec<(u64, Duration)>,
     /// As in [`StoredState`].
     pub(super) gone: BTreeMap<GroupName, Duration>,
+    /// As in [`StoredState`].
+    pub(super) retiring: Vec<GroupName>,
 }
 
 impl ServiceDetails {
@@ -74,6 +76,7 @@ impl ServiceDetails {
             alarms,
             changes: stored.changes,
             gone: stored.gone,
+            retiring: stored.retiring,
         }
     }
 }
@@ -142,7 +145,12 @@ pub(super) fn overview(
     }
     let groups = groups.map(|(group, state)| {
         let tally = tallies.get(group).copied().unwrap_or_default();
-        let status = group_status(view, group, *state, tally, load_of(group), calls_in_all);
+        let state = if details.retiring.contains(group) {
+            GroupState::Retiring
+        } else {
+            *state
+        };
+        let status = group_status(view, group, state, tally, load_of(group), calls_in_all);
         GroupStatus {
             observed_basis_points: status.observed_basis_points.filter(|_| is_settled),
             gone_for: details.gone.get(group).copied().map(convert::duration),

@@ -20,6 +20,8 @@ pub(super) struct StoredState {
     pub(super) changes: Vec<(u64, Duration)>,
     /// Groups without instances, and the time since the last one left.
     pub(super) gone: BTreeMap<GroupName, Duration>,
+    /// Groups that are being torn down. A view does not show this for a group that was rolled back.
+    pub(super) retiring: Vec<GroupName>,
     /// Instances drained by operators.
     pub(super) drained: Vec<DrainedInstance>,
 }
@@ -38,8 +40,10 @@ impl StoredState {
         let changes = changes.map(|change| (change.revision.0, age(change.at_ms)));
         let gone = service.groups().filter(|group| group.left_at_ms > 0);
         let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
+        let retiring = service.groups().filter(|group| group.retiring);
         StoredState {
             alarms,
+            retiring: retiring.map(|group| group.name.clone()).collect(),
             changes: changes.collect(),
             gone: gone.collect(),
             drained: convert::drained(service),

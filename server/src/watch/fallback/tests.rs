@@ -64,7 +64,7 @@ fn standby_groups_come_before_dark_ones_unless_the_policy_forbids_these() {
     }
     assert_eq!(carriers(&catalog.view()), shown(Level::Dark, "v3=100:1"));
     catalog.set_policy(RoutePolicy {
-        fall_back_to_dark: false,
+        fallback: trimtab_registry::policy::FallbackPolicy::Standby,
         ..RoutePolicy::default()
     });
     assert_eq!(carriers(&catalog.view()), shown(Level::Nothing, ""));

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::balance::endpoint_stats::ConnectionState::{Connected, Connecting, Disconnected};
 use crate::balance::test_support::{Fake, calls_by_group, config, group, pick, picker, rng};
-use crate::view::GroupState::{Active, Dark, Retiring, Standby};
+use crate::view::GroupState::{Active, Dark, Retiring, RolledBack, Standby};
 
 #[test]
 fn shares_depend_on_weights_and_not_on_the_number_of_endpoints() {
@@ -52,7 +52,7 @@ fn share_of_an_unreachable_group_goes_to_the_other_weighted_ones() {
 
 #[test]
 fn calls_fall_back_to_standby_then_dark_then_retiring_groups() {
-    let fallback = |standby, dark, fall_back_to_dark| {
+    let fallback = |standby, dark, fallback| {
         let groups = vec![
             group("v1", Retiring, 0, &[Connected]),
             group("v2", Active, 10_000, &[Disconnected]),
@@ -60,7 +60,7 @@ fn calls_fall_back_to_standby_then_dark_then_retiring_groups() {
             group("v4", Standby, 0, &[standby]),
         ];
         let config = PickerConfig {
-            fall_back_to_dark,
+            fallback,
             ..config(Balancing::LeastLoaded)
         };
         let picker = Picker::new(groups, &config, &mut PickerState::default(), &mut rng());
@@ -68,11 +68,23 @@ fn calls_fall_back_to_standby_then_dark_then_retiring_groups() {
         (picker.fallback().level, *calls.keys().next().unwrap())
     };
     use FallbackLevel as Level;
-    assert_eq!(fallback(Connected, Connected, true), (Level::Standby, "v4"));
-    assert_eq!(fallback(Disconnected, Connected, true), (Level::Dark, "v3"));
+    assert_eq!(
+        fallback(Connected, Connected, FallbackPolicy::Dark),
+        (Level::Standby, "v4")
+    );
+    assert_eq!(
+        fallback(Disconnected, Connected, FallbackPolicy::Dark),
+        (Level::Dark, "v3")
+    );
     let retiring = (Level::Retiring, "v1");
-    assert_eq!(fallback(Disconnected, Connected, false), retiring);
-    assert_eq!(fallback(Disconnected, Disconnected, true), retiring);
+    assert_eq!(
+        fallback(Disconnected, Connected, FallbackPolicy::Standby),
+        retiring
+    );
+    assert_eq!(
+        fallback(Disconnected, Disconnected, FallbackPolicy::Dark),
+        retiring
+    );
 }
 
 #[test]
@@ -261,10 +273,10 @@ proptest! {
     #[test]
     fn calls_go_to_connected_endpoints_of_the_right_level(
         shape in proptest::collection::vec(
-            (0_u32..3, 0_usize..4, proptest::collection::vec(0_usize..3, 0..4)),
+            (0_u32..3, 0_usize..5, proptest::collection::vec(0_usize..3, 0..4)),
             1..6,
         ),
-        fall_back_to_dark: bool,
+        fallback in proptest::sample::select(&[FallbackPolicy::None, FallbackPolicy::Standby, FallbackPolicy::Dark]),
     ) {
         const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
         let shape = shape.iter().zip(NAMES);
@@ -272,14 +284,14 @@ proptest! {
             .map(|((weight, state, endpoints), name)| {
                 let states = [Connected, Disconnected, Connecting];
                 let endpoints: Vec<_> = endpoints.iter().map(|it| states[*it]).collect();
-                let state = [Active, Dark, Standby, Retiring][*state];
+                let state = [Active, Dark, Standby, Retiring, RolledBack][*state];
                 group(name, state, weight * 1_000, &endpoints)
             })
             .collect();
-        let expected = Fallback::new(&groups, fall_back_to_dark).level;
+        let expected = Fallback::new(&groups, fallback).level;
         let levels = groups.iter().map(|group| (group.name.to_string(), group.level()));
         let levels: BTreeMap<_, _> = levels.collect();
-        let config = PickerConfig { fall_back_to_dark, ..config(Balancing::LeastLoaded) };
+        let config = PickerConfig { fallback, ..config(Balancing::LeastLoaded) };
         let mut rng = rng();
         let picker = Picker::new(groups, &config, &mut PickerState::default(), &mut rng);
         for _ in 0..50 {

@@ -1,0 +1,94 @@
+//! A rollback holds: against the deploy script of the docs, and when the other release has no instance.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use trimtab_tests::process::Process;
+
+use crate::process::{Registry, TRIMTAB, bare};
+
+fn registry() -> (Registry, Process, Process) {
+    let registry = Registry::start();
+    let old = registry.register("catalog", "v1", "a", "127.0.0.1:9001");
+    let new = registry.register("catalog", "v2", "b", "127.0.0.1:9002");
+    (registry, old, new)
+}
+
+fn weights(registry: &Registry) -> Value {
+    registry.json(&["resolve", "catalog"])["route"]["weights"].clone()
+}
+
+/// The alarms of `catalog`, as one text.
+fn alarms(registry: &Registry) -> String {
+    registry.json(&["status", "catalog"])["alarms"].to_string()
+}
+
+#[test]
+fn deploy_script_stops_at_the_rollback_of_a_person() {
+    let (registry, _old, _new) = registry();
+    let page = include_str!("../../../docs/shipping.md");
+    let script = page.split("```sh\n").nth(1).unwrap();
+    let script = script.split("```").next().unwrap();
+    let programs = Path::new(TRIMTAB).parent().unwrap().display();
+    let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
+    let ship = |check: &str, retry: &str| {
+        let mut ship = bare("sh", &["-c", script, "ship", "catalog", "v1", "v2", "1"]);
+        ship.env("PATH", &path)
+            .env("TRIMTAB_ENDPOINTS", &registry.endpoint)
+            .envs([("BAKE", "0"), ("CHECK", check), ("RETRY", retry)]);
+        ship.output().unwrap()
+    };
+
+    // The check runs between two steps, like the person.
+    let stopped = ship("trimtab rollback catalog v2 --actor ann --reason slow", "");
+    let said = String::from_utf8_lossy(&stopped.stderr);
+    assert_eq!(stopped.status.code(), Some(1), "{said}");
+    for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
+        assert!(said.contains(part), "{said}");
+    }
+    let status = registry.json(&["status", "catalog"]);
+    assert_eq!(status["groups"][1]["state"], "rolled_back");
+    let forced = registry.run(&["switch", "catalog", "v2", "--force"]);
+    assert_eq!(forced.code, Some(5), "{}", forced.stderr);
+    assert_eq!(weights(&registry), json!({"v1": 10_000}));
+
+    // A retry applies to the first step only.
+    let stopped = ship("trimtab rollback catalog v2", "yes");
+    assert_eq!(stopped.status.code(), Some(1));
+    assert_eq!(weights(&registry), json!({"v1": 10_000}));
+    assert_eq!(ship("true", "yes").status.code(), Some(0));
+    assert_eq!(weights(&registry), json!({"v2": 10_000}));
+}
+
+#[test]
+fn release_that_was_rolled_back_is_no_fallback_and_is_not_advised() {
+    let (registry, old, _new) = registry();
+    registry.json(&["canary", "catalog", "v2"]);
+    registry.json(&["rollback", "catalog"]);
+    assert_eq!(old.terminate(), Some(0));
+    let alarms = alarms(&registry);
+    assert!(alarms.contains("all calls to catalog fail"), "{alarms}");
+    assert!(!alarms.contains("trimtab switch"), "{alarms}");
+    assert_eq!(registry.run(&["reroute"]).code, Some(5));
+    assert_eq!(weights(&registry), json!({"v1": 10_000}));
+}
+
+#[test]
+fn policy_can_forbid_the_fallback_to_a_standby_group() {
+    let (registry, _old, new) = registry();
+    registry.json(&["switch", "catalog", "v2"]);
+    assert_eq!(new.terminate(), Some(0));
+    assert!(alarms(&registry).contains("all calls to catalog go to v1"));
+    registry.json(&["policy", "catalog", "--fallback", "none"]);
+    assert!(alarms(&registry).contains("all calls to catalog fail"));
+}
+
+#[test]
+fn rollback_keeps_the_canary_of_another_release() {
+    let (registry, _old, _new) = registry();
+    let _other = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
+    registry.json(&["canary", "catalog", "v2", "--share", "10"]);
+    registry.json(&["canary", "catalog", "v3", "--share", "10"]);
+    registry.json(&["rollback", "catalog", "v2"]);
+    assert_eq!(weights(&registry), json!({"v1": 8_901, "v3": 1_099}));
+}

@@ -1,0 +1,168 @@
+//! Decisions of operators hold: against scripts, against other rollbacks, and against reported routes.
+
+use trimtab_registry::outcome::Effect;
+use trimtab_registry::rejection::Rejection;
+use trimtab_registry::revision::Position;
+
+use crate::properties::reborn;
+use crate::registration::{known, register_knowing};
+use crate::world::*;
+
+fn take_back(world: &mut World, name: &str) {
+    let command = rollback("s", Undo::Group(Some(group(name))));
+    world.routed(&command).unwrap();
+}
+
+fn releases() -> World {
+    World::with(&[("v1", 1), ("v2", 1), ("v3", 1), ("v4", 1)])
+}
+
+#[test]
+fn group_that_was_rolled_back_gets_weight_only_by_a_retry() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    world.shift(canary("v2", 1_000)).unwrap();
+    world.rollback().unwrap();
+    // The mark outlives the instances of the group, and a restart of the replica.
+    let lease = world.lease("s", "v2-0");
+    world.ask(&deregister(lease)).unwrap();
+    world.register("s", "v2", "v2-0");
+    world.registry = reborn(&world.registry);
+    let halves = weights(&[("v1", 5_000), ("v2", 5_000)]);
+    for target in [canary("v2", 5_000), switch("v2"), halves] {
+        let refusal = world.refused(&shift(vec![to("s", target)], forced()));
+        assert!(matches!(refusal, Rejection::RolledBack { .. }), "{refusal}");
+        let by = "a rollback by ops at revision 4 (release)";
+        assert!(refusal.to_string().contains(by), "{refusal}");
+    }
+    world.retry(canary("v2", 100)).unwrap();
+    world.shift(switch("v2")).unwrap();
+    assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
+}
+
+#[test]
+fn rollback_before_the_first_step_holds_too() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    take_back(&mut world, "v2");
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
+    world.refused(&shift(vec![to("s", canary("v2", 100))], change()));
+}
+
+#[test]
+fn standby_group_that_is_named_by_mistake_stays_available() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    world.shift(switch("v2")).unwrap();
+    take_back(&mut world, "v1");
+    take_back(&mut world, "v2");
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
+}
+
+#[test]
+fn undoing_a_rollback_locks_out_no_group() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    let switched = world.shift(switch("v2")).unwrap().revision;
+    world.rollback().unwrap();
+    world.routed(&rollback("s", Undo::Since(switched))).unwrap();
+    assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE");
+    world.step_back().unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
+    world.shift(switch("v2")).unwrap();
+}
+
+#[test]
+fn group_stays_rolled_back_for_callers_during_its_teardown() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    world.shift(switch("v2")).unwrap();
+    world.rollback().unwrap();
+    world.ask(&teardown("s", "v2", change())).unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
+}
+
+#[test]
+fn rollback_keeps_a_later_canary_and_a_later_rollback() {
+    for (first, between, second) in [
+        ("v2", "v1=9000 v3=1000", "v3"),
+        ("v3", "v1=9000 v2=1000", "v2"),
+    ] {
+        let mut world = releases();
+        world.shift(canary("v2", 1_000)).unwrap();
+        let both = [("v1", 8_100), ("v2", 1_000), ("v3", 900)];
+        world.shift(weights(&both)).unwrap();
+        take_back(&mut world, first);
+        assert_eq!(world.weights("s"), between);
+        take_back(&mut world, second);
+        assert_eq!(world.weights("s"), "v1=10000");
+    }
+}
+
+#[test]
+fn rollback_after_a_switch_returns_to_the_groups_that_had_the_calls_last() {
+    let mut world = releases();
+    world.shift(canary("v4", 1_000)).unwrap();
+    let replaced = [("v2", 6_000), ("v3", 2_000), ("v4", 2_000)];
+    world.shift(weights(&replaced)).unwrap();
+    world.shift(switch("v4")).unwrap();
+    take_back(&mut world, "v4");
+    assert_eq!(world.weights("s"), "v2=7500 v3=2500");
+}
+
+#[test]
+fn rollback_does_not_return_to_a_canary_that_was_ended() {
+    let mut world = releases();
+    world.shift(switch("v2")).unwrap();
+    world.shift(canary("v3", 1_000)).unwrap();
+    world.shift(switch("v2")).unwrap();
+    take_back(&mut world, "v2");
+    assert_eq!(world.weights("s"), "v1=10000");
+}
+
+#[test]
+fn rollback_never_returns_to_a_group_that_was_rolled_back() {
+    let mut world = releases();
+    world.shift(switch("v2")).unwrap();
+    world.shift(canary("v3", 1_000)).unwrap();
+    take_back(&mut world, "v2");
+    assert_eq!(world.weights("s"), "v3=10000");
+    take_back(&mut world, "v3");
+    assert_eq!(world.weights("s"), "v1=10000");
+}
+
+#[test]
+fn shift_that_changes_nothing_holds_against_a_reported_route() {
+    let mut world = World::with(&[("v3", 1)]);
+    assert_eq!(world.shift(switch("v3")).unwrap().effect, Effect::Unchanged);
+    world.registry = reborn(&world.registry);
+    let reported = known(7, 900, &[("v2", 10_000)]);
+    world.ask(&register_knowing("v2", "a", reported)).unwrap();
+    assert_eq!(world.weights("s"), "v3=10000");
+}
+
+#[test]
+fn teardown_holds_against_a_reported_route() {
+    let mut world = World::with(&[("v3", 1), ("v2", 1)]);
+    world.ask(&teardown("s", "v2", change())).unwrap();
+    let lease = world.lease("s", "v2-0");
+    world.ask(&deregister(lease)).unwrap();
+    let reported = known(7, 900, &[("v2", 10_000)]);
+    world.ask(&register_knowing("v3", "a", reported)).unwrap();
+    assert_eq!(world.weights("s"), "v3=10000");
+}
+
+#[test]
+fn shift_to_a_restored_route_ends_the_reported_one() {
+    let mut world = World::with(&[("v1", 1)]);
+    let at = Position {
+        index: 1_000,
+        term: TERM,
+    };
+    world.registry.rebase_revisions(at).unwrap();
+    world.registry.suspect_all();
+    let reported = known(7, 900, &[("v2", 10_000)]);
+    world.ask(&register_knowing("v2", "a", reported)).unwrap();
+    let followed = |world: &World| {
+        let view = world.registry.view(&service("s")).unwrap();
+        show(&view.effective_route().weights)
+    };
+    assert_eq!(followed(&world), "v2=10000");
+    assert_eq!(world.shift(switch("v1")).unwrap().effect, Effect::Changed);
+    assert_eq!(followed(&world), "v1=10000");
+}

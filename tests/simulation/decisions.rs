@@ -1,0 +1,101 @@
+//! Checks that no command undoes the decision of an operator by accident.
+
+use std::collections::BTreeSet;
+
+use trimtab_registry::command::{Change, Command, ServiceShift, Shift, Target, Undo};
+use trimtab_registry::name::GroupName;
+use trimtab_registry::revision::Position;
+use trimtab_registry::route::Weights;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+/// Compares the registry before and after a command.
+pub(crate) fn check(
+    before: &Registry,
+    now: &Registry,
+    at: Position,
+    command: &Command,
+) -> Result<(), &'static str> {
+    for new in now.services() {
+        let Some(old) = before.service(new.name()) else {
+            continue;
+        };
+        let undo = match command {
+            Command::Rollback(rollback) if old.route_revision() != new.route_revision() => {
+                let mut targets = rollback.targets.iter();
+                let target = targets.find(|target| target.service == *new.name());
+                target.map(|target| &target.undo)
+            }
+            _ => None,
+        };
+        let may_lift = matches!(command, Command::Shift(shift) if shift.change.retry)
+            || matches!(undo, Some(Undo::LastChange | Undo::Since(_)));
+        for group in new.groups() {
+            let was_marked =
+                (old.group(&group.name)).is_some_and(|old| old.rolled_back_by.is_some());
+            let is_marked = group.rolled_back_by.is_some();
+            if is_marked && new.weight(&group.name) > 0 {
+                return Err("a group that is rolled back has weight");
+            }
+            if was_marked && !is_marked && !may_lift {
+                return Err("a rollback did not hold");
+            }
+            if is_marked && !was_marked && !matches!(undo, Some(Undo::Group(_))) {
+                return Err("a group is rolled back, but no rollback meant it");
+            }
+        }
+        if let Some(Undo::Group(Some(group))) = undo {
+            if new
+                .group(group)
+                .is_some_and(|group| group.rolled_back_by.is_none())
+            {
+                return Err("a rollback did not mark its group");
+            }
+            if !keeps_other_groups(old, new, group) {
+                return Err("a rollback undid a decision about other groups");
+            }
+        }
+        let is_report = matches!(command, Command::Register(_) | Command::RegisterBatch(_));
+        if is_report && old.route() != new.route() && !would_hold(before, old, at, command) {
+            return Err("a reported route would replace one that an operator has asked for");
+        }
+    }
+    Ok(())
+}
+
+/// Whether the other groups keep their weight, if one of them was added since `group` got weight.
+fn keeps_other_groups(old: &Service, new: &Service, group: &GroupName) -> bool {
+    let others = |weights: &Weights| -> BTreeSet<GroupName> {
+        let names = weights.iter().map(|(name, _)| name.clone());
+        names.filter(|name| name != group).collect()
+    };
+    let (Some(old_route), Some(new_route)) = (old.route(), new.route()) else {
+        return true;
+    };
+    let current = others(&old_route.weights);
+    let routes = old.history().map(|change| &change.after.weights);
+    let mut since_raise = routes.take_while(|weights| weights.get(group) > 0);
+    let were_changed = since_raise.any(|weights| !others(weights).is_superset(&current));
+    !were_changed || others(&new_route.weights) == current
+}
+
+/// Whether the route would have stayed, had an operator asked for it just before `registration` arrived. Scripts begin
+/// too late to meet this case by chance.
+fn would_hold(before: &Registry, old: &Service, at: Position, registration: &Command) -> bool {
+    let Some(route) = old.route() else {
+        return true;
+    };
+    let shifts = vec![ServiceShift {
+        service: old.name().clone(),
+        target: Target::Weights(route.weights.clone()),
+        expected: None,
+        min_ready: None,
+        policy: None,
+    }];
+    let change = Change::default();
+    let mut registry = before.clone();
+    let _ = registry.apply(at, &Command::Shift(Shift { shifts, change }));
+    let index = at.index + 1;
+    let _ = registry.apply(Position { index, ..at }, registration);
+    registry.service(old.name()).and_then(Service::route) == Some(route)
+}
