@@ -1,6 +1,6 @@
-//! Writes log lines to stderr.
+//! Writes log lines to stderr, through its queue.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 
 use clap::ValueEnum;
 use tracing_subscriber::filter::Targets;
@@ -9,6 +9,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{Layer, fmt};
 
 use crate::error::{CliError, ExitCode};
+use crate::output::{queue, to_stderr};
 
 /// The DNS library (all names begin with `hickory`) and `h2` log each invalid request, so a client could fill the disk.
 const LIBRARIES: &str = "hickory=off,h2=error";
@@ -22,8 +23,10 @@ pub(crate) enum LogFormat {
 
 /// Starts to write log lines. TRIMTAB_LOG selects them. If it is not set, `default` does.
 ///
+/// It also starts the output queues. So neither log lines nor the other lines of the command wait for their stream.
+///
 /// # Errors
-/// TRIMTAB_LOG is not valid.
+/// TRIMTAB_LOG is not valid, or the system allows no more threads.
 pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
     let given = std::env::var("TRIMTAB_LOG").unwrap_or_default();
     let directives = if given.is_empty() { default } else { &given };
@@ -34,10 +37,9 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
             format!("TRIMTAB_LOG is {directives:?}: {error}"),
         )
     })?;
-    let coloured = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(coloured);
+    queue::start(format == LogFormat::Json)?;
+    let coloured = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(coloured);
     let lines = match format {
         LogFormat::Text => lines.boxed(),
         LogFormat::Json => lines.json().boxed(),
@@ -46,6 +48,20 @@ pub(crate) fn start(default: &str, format: LogFormat) -> Result<(), CliError> {
         .with(lines.with_filter(filter))
         .init();
     Ok(())
+}
+
+/// Passes log lines to stderr. The subscriber writes each line with one call.
+struct LogWriter;
+
+impl Write for LogWriter {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        to_stderr(&String::from_utf8_lossy(line));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use crate::commands::{
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
-use crate::output::Output;
+use crate::output::{Output, queue};
 
 /// A registration takes about a tenth less processor time than with the allocator of the system.
 #[global_allocator]
@@ -140,7 +140,9 @@ fn main() -> process::ExitCode {
     cli.global.color.apply();
     let output = Output::new(cli.global.output);
     let runtime = Builder::new_multi_thread().enable_all().build();
-    conclude(output, runtime, dispatch(&cli, output))
+    let code = conclude(output, runtime, dispatch(&cli, output));
+    queue::flush();
+    code
 }
 
 /// Runs a command, and prints its error.

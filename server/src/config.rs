@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use clap::Args;
@@ -183,6 +184,8 @@ pub struct Config {
     pub tls: Option<Arc<TlsSettings>>,
     /// The audit file.
     pub audit: Option<PathBuf>,
+    /// Counts the log lines that the process has dropped, for the metrics.
+    pub dropped_log_lines: Arc<AtomicU64>,
     /// Tick of the Raft clock. An election starts after 10 to 20 ticks without a leader.
     pub tick_interval: Duration,
 }
@@ -292,6 +295,7 @@ impl ServeArgs {
             leases,
             tls,
             audit: self.audit,
+            dropped_log_lines: Arc::default(),
             tick_interval: DEFAULT_TICK,
         })
     }
@@ -445,6 +449,7 @@ impl Config {
             leases: LeaseSettings::default(),
             tls: None,
             audit: None,
+            dropped_log_lines: Arc::default(),
             tick_interval: DEFAULT_TICK,
         }
     }

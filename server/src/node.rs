@@ -313,7 +313,8 @@ impl Node {
             tasks.spawn(dns.serve(context.clone()));
         }
         if let Some((listener, address)) = metrics {
-            tasks.spawn(metrics::serve(listener, address, context.clone()));
+            let dropped = config.dropped_log_lines;
+            tasks.spawn(metrics::serve(listener, address, context.clone(), dropped));
         }
         tasks.close();
         let server = tokio::spawn(serve(listener, context.clone(), closing.clone()));

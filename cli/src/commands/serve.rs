@@ -13,7 +13,7 @@ use trimtab_server::node::Node;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
 use crate::logging::{self, LogFormat};
-use crate::output::Output;
+use crate::output::{Output, queue};
 use crate::signals::{asked_to_stop, stdin_lines};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -80,7 +80,8 @@ pub(crate) async fn run(
         tls: global.tls_dir().map(Into::into),
         ..command.settings.clone()
     };
-    let config = settings.resolve().map_err(|error| invalid(&error))?;
+    let mut config = settings.resolve().map_err(|error| invalid(&error))?;
+    config.dropped_log_lines = queue::dropped_lines();
     let mut stdin = command.until_stdin_closes.then(stdin_lines);
     let asked = asked_to_stop()?;
     let mut stop = pin!(async {

@@ -4,6 +4,7 @@ pub(crate) mod format;
 pub(crate) mod instance;
 pub(crate) mod live;
 pub(crate) mod percent;
+pub(crate) mod queue;
 pub(crate) mod route;
 pub(crate) mod table;
 
@@ -196,6 +197,10 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
 /// If the reader closed the pipe (`trimtab ... | head`), the command ends without an
 /// error message.
 fn to_stdout(text: &str) -> Result<(), CliError> {
+    if let Some(queue) = queue::STDOUT.get() {
+        queue.push(text.as_bytes());
+        return Ok(());
+    }
     let mut stdout = anstream::stdout().lock();
     let written = stdout
         .write_all(text.as_bytes())
@@ -209,7 +214,10 @@ fn to_stdout(text: &str) -> Result<(), CliError> {
 }
 
 /// Errors are ignored: there is no other place to report them.
-fn to_stderr(text: &str) {
+pub(crate) fn to_stderr(text: &str) {
+    if let Some(queue) = queue::STDERR.get() {
+        return queue.push(text.as_bytes());
+    }
     let mut stderr = anstream::stderr().lock();
     let _ = stderr
         .write_all(text.as_bytes())

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -14,7 +15,7 @@ use axum::response::Response;
 use axum::routing::get;
 use axum::serve::IncomingStream;
 use prometheus_client::encoding::text;
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -40,7 +41,12 @@ const STOP_WITHIN: Duration = Duration::from_secs(2);
 type Label = [(&'static str, &'static str); 1];
 
 /// Serves `/metrics` until the replica stops.
-pub async fn serve(listener: TcpListener, address: SocketAddr, context: Context) {
+pub async fn serve(
+    listener: TcpListener,
+    address: SocketAddr,
+    context: Context,
+    dropped_log_lines: Arc<AtomicU64>,
+) {
     let stop = context.stop.clone();
     let limit = context.connection_limit.separate(CONNECTIONS_MAX);
     let handler = get(move |ConnectInfo(Client(client))| async move {
@@ -48,7 +54,8 @@ pub async fn serve(listener: TcpListener, address: SocketAddr, context: Context)
             let message = format!("{}\n", status.message());
             (StatusCode::FORBIDDEN, message)
         })?;
-        Ok::<_, (StatusCode, String)>(respond(context.clone()).await)
+        let dropped_log_lines = dropped_log_lines.load(Ordering::Relaxed);
+        Ok::<_, (StatusCode, String)>(respond(context.clone(), dropped_log_lines).await)
     });
     info!(%address, "serving metrics");
     let listener = limit.limit(listener, Port::Metrics);
@@ -82,10 +89,19 @@ impl Connected<IncomingStream<'_, LimitedListener>> for Client {
     }
 }
 
-async fn respond(context: Context) -> ([(HeaderName, &'static str); 1], String) {
+async fn respond(
+    context: Context,
+    dropped_log_lines: u64,
+) -> ([(HeaderName, &'static str); 1], String) {
     let status = own_status(&context).await;
     let watcher_counts = context.watchers.watcher_counts();
-    let encoded = exposition(&status, &watcher_counts, &context.dns_responses);
+    let dropped_lines = [("log", dropped_log_lines)];
+    let encoded = exposition(
+        &status,
+        &watcher_counts,
+        &context.dns_responses,
+        &dropped_lines,
+    );
     ([(CONTENT_TYPE, OPEN_METRICS)], encoded)
 }
 
@@ -94,6 +110,7 @@ fn exposition(
     status: &ReplicaStatus,
     watcher_counts: &WatcherCounts,
     dns_responses: &ResponseCounts,
+    dropped_lines: &[(&'static str, u64)],
 ) -> String {
     let mut registry = Registry::with_prefix("trimtab");
     let leads = status.role() == ReplicaRole::Leader;
@@ -204,6 +221,12 @@ fn exposition(
     let help = "Responses that xDS callers rejected";
     registry.register("refusals", help, ConstCounter::new(watcher_counts.refusals));
     registry.register("dns_answers", "Answers by DNS", dns_responses.clone());
+    let dropped = Family::<Label, Counter>::default();
+    for &(output, count) in dropped_lines {
+        dropped.get_or_create(&[("output", output)]).inc_by(count);
+    }
+    let help = "Lines that were not written to the log or the audit file";
+    registry.register("dropped_lines", help, dropped);
     let mut encoded = String::new();
     // Writing to a string does not fail.
     let _ = text::encode(&mut encoded, &registry);
@@ -247,7 +270,7 @@ mod tests {
         };
         let answers = ResponseCounts::default();
         answers.get_or_create(&[("outcome", "answered")]).inc();
-        let encoded = exposition(&status, &watcher_counts, &answers);
+        let encoded = exposition(&status, &watcher_counts, &answers, &[("log", 7)]);
         for line in [
             "trimtab_leads 1",
             "trimtab_caught_up 0",
@@ -258,6 +281,7 @@ mod tests {
             "trimtab_ending_certificates 0",
             "trimtab_refusing_callers 1",
             "trimtab_refusals_total 5",
+            "trimtab_dropped_lines_total{output=\"log\"} 7",
             "trimtab_callers{protocol=\"xds\"} 2",
             "trimtab_dns_answers_total{outcome=\"answered\"} 1",
         ] {
