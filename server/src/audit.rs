@@ -1,7 +1,7 @@
 //! The audit file: a JSON line for each change, each request of an operator, and each refusal because of an identity.
 //!
-//! A thread writes the lines, so neither Raft nor requests wait for the disk. It opens the file for each write. So the
-//! file can be moved or removed at any time.
+//! Only one thread uses the file, so neither Raft nor requests wait for the disk. It opens the file for each write. So
+//! the file can be moved or removed at any time.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 #[cfg(unix)]
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Deserialize;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 use trimtab_registry::cluster_changes::ClusterChange;
 use trimtab_registry::event::{Event, InstanceChange};
 use trimtab_registry::history::RouteChange;
@@ -41,6 +43,9 @@ const WRITE_BYTES: usize = 1 << 20;
 /// How often the thread tries again after a failure, and looks for requests to sum up.
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The file counts as blocked after this time. The start and the end of a replica wait no longer for it.
+const BLOCKED_AFTER: Duration = Duration::from_secs(5);
+
 /// The end of the file in which the newest change is looked for after a restart. Refused requests can fill megabytes.
 const TAIL_BYTES: u64 = 16 << 20;
 
@@ -63,14 +68,20 @@ struct Shared {
     queued: AtomicUsize,
     /// Lines that were dropped since the last one that was written.
     dropped: AtomicU64,
+    /// Lines that were dropped since the start.
+    dropped_total: AtomicU64,
+    /// Since when the thread waits for the file.
+    waits_since: Mutex<Option<Instant>>,
     /// Why the file cannot be written.
     problem: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
 enum Entry {
-    /// The cluster to which the next changes belong.
-    Cluster(u64),
+    /// The cluster to which the next changes belong. The answer is its newest revision in the file.
+    Cluster(u64, oneshot::Sender<Option<Revision>>),
+    /// Dropped when the thread has tried to write all earlier lines.
+    Flush(oneshot::Sender<()>),
     Route(Arc<RouteChange>),
     Change(Arc<ClusterChange>),
     Instances(Arc<InstanceChange>),
@@ -83,7 +94,7 @@ impl Entry {
             Entry::Route(change) => change.revision,
             Entry::Change(change) => change.revision,
             Entry::Instances(change) => change.revision,
-            Entry::Cluster(_) | Entry::Request(_) => Revision::default(),
+            Entry::Cluster(..) | Entry::Flush(_) | Entry::Request(_) => Revision::default(),
         }
     }
 
@@ -91,6 +102,7 @@ impl Entry {
     fn lines(&self) -> usize {
         match self {
             Entry::Instances(change) => change.instances.len(),
+            Entry::Cluster(..) | Entry::Flush(_) => 0,
             _ => 1,
         }
     }
@@ -107,6 +119,8 @@ impl Audit {
             path,
             queued: AtomicUsize::new(0),
             dropped: AtomicU64::new(0),
+            dropped_total: AtomicU64::new(0),
+            waits_since: Mutex::default(),
             problem: Mutex::default(),
         });
         let writer = Writer {
@@ -128,10 +142,22 @@ impl Audit {
     }
 
     /// Continues after the newest change of this cluster that the file has.
-    pub(crate) fn continue_cluster(&self, cluster: u64) {
-        if let Some(inner) = &self.0 {
-            *locked(&inner.written) = newest_revision(&inner.shared.path, cluster);
-            inner.send(Entry::Cluster(cluster));
+    pub(crate) async fn continue_cluster(&self, cluster: u64) {
+        let Some(inner) = &self.0 else { return };
+        let (sender, newest) = oneshot::channel();
+        inner.send(Entry::Cluster(cluster, sender));
+        if let Ok(Ok(newest)) = timeout(BLOCKED_AFTER, newest).await {
+            *locked(&inner.written) = newest;
+        }
+    }
+
+    /// Waits until the queued lines are written, for a limited time.
+    pub(crate) async fn flush(&self) {
+        let Some(inner) = &self.0 else { return };
+        let (sender, flushed) = oneshot::channel();
+        inner.send(Entry::Flush(sender));
+        if timeout(BLOCKED_AFTER, flushed).await.is_err() {
+            tracing::warn!("the audit file is blocked; its last lines are lost");
         }
     }
 
@@ -181,14 +207,30 @@ impl Audit {
 
     /// Why the file cannot be written.
     pub(crate) fn problem(&self) -> Option<String> {
-        locked(&self.0.as_ref()?.shared.problem).clone()
+        let shared = &self.0.as_ref()?.shared;
+        let waited = locked(&shared.waits_since).map(|since| since.elapsed());
+        match waited.filter(|waited| *waited >= BLOCKED_AFTER) {
+            Some(waited) => {
+                let (path, seconds) = (shared.path.display(), waited.as_secs());
+                Some(format!("{path}: it has been blocked for {seconds} s"))
+            }
+            None => locked(&shared.problem).clone(),
+        }
+    }
+
+    /// The number of lines that were dropped since the start.
+    pub(crate) fn dropped_lines(&self) -> u64 {
+        let inner = self.0.as_ref();
+        inner.map_or(0, |inner| {
+            inner.shared.dropped_total.load(Ordering::Relaxed)
+        })
     }
 }
 
 impl Inner {
     fn send(&self, entry: Entry) {
         let (lines, queued) = (entry.lines(), &self.shared.queued);
-        if queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
+        if lines > 0 && queued.load(Ordering::Relaxed) + lines > QUEUE_MAX {
             self.shared.drop_lines(lines);
             return;
         }
@@ -201,6 +243,16 @@ impl Inner {
 impl Shared {
     fn drop_lines(&self, count: usize) {
         self.dropped.fetch_add(count as u64, Ordering::Relaxed);
+        self.dropped_total
+            .fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    /// Runs an operation on the file. If it blocks, the cluster has an alarm.
+    fn with_file<T>(&self, operation: impl FnOnce(&Path) -> T) -> T {
+        *locked(&self.waits_since) = Some(Instant::now());
+        let result = operation(&self.path);
+        *locked(&self.waits_since) = None;
+        result
     }
 }
 
@@ -243,7 +295,16 @@ impl Writer {
 
     fn add(&mut self, entry: Entry, now: Instant) {
         match entry {
-            Entry::Cluster(cluster) => self.cluster = cluster,
+            Entry::Cluster(cluster, answer) => {
+                self.cluster = cluster;
+                let newest = self.shared.with_file(|path| newest_revision(path, cluster));
+                // Fails if the replica has started without it.
+                let _ = answer.send(newest);
+            }
+            Entry::Flush(done) => {
+                self.write(now);
+                drop(done);
+            }
             Entry::Route(change) => self.push(Line::route(&change, self.cluster)),
             Entry::Change(change) => self.push(Line::change(&change, self.cluster)),
             Entry::Instances(change) => {
@@ -280,7 +341,7 @@ impl Writer {
             return;
         }
         let path = &self.shared.path;
-        let problem = match append(path, &self.unwritten) {
+        let problem = match self.shared.with_file(|path| append(path, &self.unwritten)) {
             Ok(()) => {
                 self.unwritten.clear();
                 None

@@ -221,7 +221,7 @@ impl Node {
             );
             started + settle
         });
-        audit.continue_cluster(storage.identity().cluster_id);
+        audit.continue_cluster(storage.identity().cluster_id).await;
         let dispatcher = EventDispatcher {
             audit,
             views: Arc::clone(&views),
@@ -391,6 +391,7 @@ impl Node {
         }
         self.tasks.wait().await;
         write_callers(&self.data_dir, &callers);
+        self.context.connection_limit.audit().flush().await;
     }
 }
 

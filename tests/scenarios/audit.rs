@@ -1,6 +1,7 @@
 //! The audit file: each replica writes every change, with the identity from the certificate of the client.
 
 use std::fs;
+use std::io::{Read, Write};
 
 use serde_json::Value;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
@@ -219,4 +220,26 @@ async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue(
     fs::remove_dir(&file).expect("removed");
     eventually("no alarm", alarms, |alarms| !is_raised(alarms)).await;
     assert_eq!(changes(&cluster, 1).len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn audit_file_that_blocks_raises_an_alarm_and_changes_continue() {
+    let cluster = Cluster::start_secure(1).await;
+    let file = cluster.audit_file(1);
+    let created = std::process::Command::new("mkfifo").arg(&file).status();
+    assert!(created.expect("mkfifo runs").success());
+    let pipe = fs::File::options().read(true).write(true).open(&file);
+    let mut pipe = pipe.expect("opened");
+    rustix::io::ioctl_fionbio(&pipe, true).expect("set");
+    assert!((0..1 << 24).any(|_| pipe.write(b"\n").is_err()));
+
+    cluster.register(1, "catalog", "v1", "a").await;
+    let alarms = async || {
+        let status = cluster.operator().cluster_status().await;
+        status.expect("a status").alarms.join("\n")
+    };
+    eventually("an alarm", alarms, |text| text.contains("audit file")).await;
+    cluster.register(1, "catalog", "v1", "b").await;
+    pipe.read_exact(&mut [0; 8_192]).expect("read");
+    eventually("no alarm", alarms, |text| !text.contains("audit file")).await;
 }

@@ -95,7 +95,10 @@ async fn respond(
 ) -> ([(HeaderName, &'static str); 1], String) {
     let status = own_status(&context).await;
     let watcher_counts = context.watchers.watcher_counts();
-    let dropped_lines = [("log", dropped_log_lines)];
+    let dropped_lines = [
+        ("log", dropped_log_lines),
+        ("audit", context.connection_limit.audit().dropped_lines()),
+    ];
     let encoded = exposition(
         &status,
         &watcher_counts,
