@@ -1,8 +1,10 @@
-//! Signals to stop, and lines on stdin.
+//! Signals, and lines on stdin.
 
 use std::io;
 use std::thread;
 
+#[cfg(unix)]
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use trimtab_client::shutdown_signal;
 
@@ -12,15 +14,68 @@ const LINES_QUEUED_MAX: usize = 16;
 /// The exit code after a second signal, as shells report Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
-/// Resolves on Ctrl-C or SIGTERM. After that, a second signal ends the process at once, because an orderly shutdown can
-/// hang.
+/// Resolves on Ctrl-C or SIGTERM, or when the terminal closes (SIGHUP). After that, a second Ctrl-C or SIGTERM ends the
+/// process at once, because an orderly shutdown can hang.
 ///
 /// # Errors
 /// The process cannot listen for signals.
 pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = ()>> {
+    stop_on(terminal_closed()?)
+}
+
+/// As [`asked_to_stop`], for a replica. It logs SIGHUP and continues, because logrotate and service managers send this
+/// signal to reload a server.
+///
+/// # Errors
+/// The process cannot listen for signals.
+pub(crate) fn replica_asked_to_stop() -> io::Result<impl Future<Output = ()>> {
+    #[cfg(unix)]
+    {
+        let mut hangup = signal(SignalKind::hangup())?;
+        tokio::spawn(async move {
+            while hangup.recv().await.is_some() {
+                tracing::warn!(
+                    "SIGHUP: the replica continues. It uses new certificate files and a new audit file without a signal. Other settings need a restart"
+                );
+            }
+        });
+    }
+    stop_on(std::future::pending())
+}
+
+/// Resolves on SIGHUP, unless the process was started to ignore it, as by `nohup`.
+#[cfg(target_os = "linux")]
+fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
+    // To ask with `sigaction` would need unsafe code. The lowest bit of the mask is that of SIGHUP.
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = mask.and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok());
+    let is_wanted = ignored.is_some_and(|ignored| ignored & 1 == 0);
+    let hangup = is_wanted
+        .then(|| signal(SignalKind::hangup()))
+        .transpose()?;
+    Ok(async move {
+        match hangup {
+            Some(mut hangup) => hangup.recv().await.unwrap_or_default(),
+            None => std::future::pending().await,
+        }
+    })
+}
+
+/// Never resolves. A handler would end a process that `nohup` has started.
+#[cfg(not(target_os = "linux"))]
+fn terminal_closed() -> io::Result<impl Future<Output = ()>> {
+    Ok(std::future::pending())
+}
+
+/// Resolves on Ctrl-C or SIGTERM, or when `other` resolves.
+fn stop_on(other: impl Future<Output = ()>) -> io::Result<impl Future<Output = ()>> {
     let first = shutdown_signal()?;
     Ok(async {
-        first.await;
+        tokio::select! {
+            () = first => {}
+            () = other => {}
+        }
         if let Ok(second) = shutdown_signal() {
             tokio::spawn(async {
                 second.await;

@@ -14,7 +14,7 @@ use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
 use crate::logging::{self, LogFormat};
 use crate::output::{Output, queue};
-use crate::signals::{asked_to_stop, stdin_lines};
+use crate::signals::{replica_asked_to_stop, stdin_lines};
 
 pub(crate) const EXAMPLES: &str = "\
 Without arguments: one replica on loopback. With --peers, the replicas create a cluster when all of
@@ -83,7 +83,7 @@ pub(crate) async fn run(
     let mut config = settings.resolve().map_err(|error| invalid(&error))?;
     config.dropped_log_lines = queue::dropped_lines();
     let mut stdin = command.until_stdin_closes.then(stdin_lines);
-    let asked = asked_to_stop()?;
+    let asked = replica_asked_to_stop()?;
     let mut stop = pin!(async {
         tokio::select! {
             () = asked => Ok(()),

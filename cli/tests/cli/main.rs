@@ -17,6 +17,7 @@ mod changes;
 mod connection_limit;
 mod demo;
 mod docs;
+mod environment;
 mod errors;
 mod failing_replica;
 mod frozen_replica;
