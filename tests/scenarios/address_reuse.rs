@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_admin::change::Adjustment;
 use trimtab_admin::service_status::{InstanceDetail, InstanceStatus, ServiceStatus};
 use trimtab_client::{Balancer, Client, Registration};
 use trimtab_proto::demo::v1::GetItemRequest;
@@ -168,34 +169,39 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
     eventually("the dead instance to be removed", instances, is_gone).await;
 }
 
-/// All clients of this test connect from 127.0.0.1.
+/// Registers an instance with the certificate of its service, and sends no keepalives. The client connects from
+/// 127.0.0.1.
+async fn register_as(cluster: &Cluster, service: &str, id: &str, address: &str) -> v1::LeaseRef {
+    let channel = cluster.channel_as(1, &format!("service/{service}"));
+    let request = RegisterRequest {
+        service: service.to_owned(),
+        instance: Some(v1::Instance {
+            id: id.to_owned(),
+            group: "v1".to_owned(),
+            address: address.to_owned(),
+            ..Default::default()
+        }),
+        ttl: Some(prost_types::Duration {
+            seconds: TTL.as_secs().cast_signed(),
+            nanos: 0,
+        }),
+        ..Default::default()
+    };
+    let registered = RegistrationClient::new(channel).register(request).await;
+    v1::LeaseRef {
+        service: service.to_owned(),
+        instance_id: id.to_owned(),
+        lease: registered.expect("registered").into_inner().lease,
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn service_takes_address_of_another_service_only_from_its_host() {
     let cluster = Cluster::start_secure(1).await;
-    let register = async |service: &str, id: &str, process_id, address: &str| {
-        let channel = cluster.channel_as(1, &format!("service/{service}"));
-        let request = RegisterRequest {
-            service: service.to_owned(),
-            instance: Some(v1::Instance {
-                id: id.to_owned(),
-                group: "v1".to_owned(),
-                address: address.to_owned(),
-                ..Default::default()
-            }),
-            ttl: Some(prost_types::Duration {
-                seconds: TTL.as_secs().cast_signed(),
-                nanos: 0,
-            }),
-            process_id,
-            ..Default::default()
-        };
-        let registered = RegistrationClient::new(channel).register(request).await;
-        registered.expect("registered");
-    };
-    register("catalog", "a", 1, "127.0.0.1:9").await;
-    register("catalog", "b", 2, "127.0.0.2:9").await;
-    register("cart", "c", 3, "127.0.0.2:9").await;
-    register("cart", "d", 3, "127.0.0.1:9").await;
+    register_as(&cluster, "catalog", "a", "127.0.0.1:9").await;
+    register_as(&cluster, "catalog", "b", "127.0.0.2:9").await;
+    register_as(&cluster, "cart", "c", "127.0.0.2:9").await;
+    register_as(&cluster, "cart", "d", "127.0.0.1:9").await;
     let status = async || {
         let status = cluster.operator().describe("catalog").await;
         status.expect("described")
@@ -203,6 +209,64 @@ async fn service_takes_address_of_another_service_only_from_its_host() {
     // No instance sends keepalives.
     let taken = eventually("a to be removed", status, |it| status_of(it, "a").is_none()).await;
     assert!(status_of(&taken, "b").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_takes_address_with_a_host_name_only_if_the_name_resolves_to_its_host() {
+    let cluster = Cluster::start_secure(1).await;
+    // The resolver reads this name as 127.0.0.2, without a name server.
+    let other_host = "0x7f000002:9";
+    register_as(&cluster, "catalog", "a", "localhost:9").await;
+    register_as(&cluster, "catalog", "b", other_host).await;
+    register_as(&cluster, "cart", "c", other_host).await;
+    register_as(&cluster, "cart", "d", "localhost:9").await;
+    let status = async || {
+        let status = cluster.operator().describe("catalog").await;
+        status.expect("described")
+    };
+    let is_taken = |status: &ServiceStatus| status_of(status, "a").is_none();
+    let taken = eventually("a to be removed", status, is_taken).await;
+    assert_eq!(status_of(&taken, "b"), Some(InstanceStatus::Ready));
+}
+
+/// The address is not that of the connections, as with NAT.
+#[tokio::test(flavor = "multi_thread")]
+async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_conflict() {
+    let cluster = Cluster::start_secure(1).await;
+    let dead = register_as(&cluster, "catalog", "a", "127.0.0.2:9").await;
+    register_as(&cluster, "cart", "b", "127.0.0.2:9").await;
+    let alarms = async |service: &str| {
+        let status = cluster.operator().describe(service).await;
+        let mut alarms = status.expect("described").alarms;
+        alarms.retain(|alarm| alarm.contains("127.0.0.2:9"));
+        alarms.join("\n")
+    };
+    for service in ["catalog", "cart"] {
+        let alarm = alarms(service).await;
+        for part in [
+            "spiffe://trimtab/service/cart",
+            "trimtab instance drain catalog a",
+            "trimtab instance drain cart b",
+        ] {
+            assert!(alarm.contains(part), "{part} is not in {alarm}");
+        }
+    }
+
+    // The stream ends at once, as after the death of the process.
+    let keepalive = v1::KeepaliveRequest { leases: vec![dead] };
+    let mut client = RegistrationClient::new(cluster.channel_as(1, "service/catalog"));
+    drop(client.keepalive(tokio_stream::iter([keepalive])).await);
+    let names_the_dead = |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");
+    for service in ["catalog", "cart"] {
+        eventually("an alarm", async || alarms(service).await, names_the_dead).await;
+    }
+    let status = cluster.operator().describe("catalog").await;
+    let status = status_of(&status.expect("described"), "a");
+    assert_eq!(status, Some(InstanceStatus::Suspect), "cart cannot end it");
+
+    let drain = Adjustment::Drain(Some(TTL));
+    cluster.adjust("catalog", "a", drain).await;
+    assert_eq!([alarms("catalog").await, alarms("cart").await], ["", ""]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

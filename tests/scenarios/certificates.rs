@@ -10,8 +10,8 @@ use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{
-    GroupWeight, Instance, KeepaliveRequest, KnownRoute, LeaseRef, ListServicesRequest,
-    RegisterRequest, Route,
+    DeregisterRequest, GroupWeight, Instance, KeepaliveRequest, KnownRoute, LeaseRef,
+    ListServicesRequest, RegisterRequest, Route,
 };
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -319,6 +319,30 @@ async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
     let why = refusal(&cluster, larger).await;
     assert!(why.is_some(), "another capacity must be refused");
     assert_eq!(refusal(&cluster, paused).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_with_expired_certificate_and_a_host_name_can_deregister() {
+    let cluster = Cluster::start_secure(1).await;
+    let mut request = instance_of_cart("a", "a");
+    request.instance.as_mut().expect("set").address = "localhost:9".to_owned();
+    let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
+    let registered = client.register(request).await.expect("registered");
+    let certificates = cluster.certificates();
+    let hour = Duration::from_secs(3_600);
+    let expired = SystemTime::now() - 3 * hour / 2;
+    certificates.issue(CART, expired, hour, &certificates.of(CART));
+
+    let request = DeregisterRequest {
+        lease: Some(LeaseRef {
+            service: "cart".to_owned(),
+            instance_id: "a".to_owned(),
+            lease: registered.into_inner().lease,
+        }),
+        cluster_id: 0,
+    };
+    let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
+    client.deregister(request).await.expect("deregistered");
 }
 
 #[tokio::test(flavor = "multi_thread")]

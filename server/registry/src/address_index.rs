@@ -12,6 +12,8 @@
 //!   cannot reach another service.
 //! - Other instances lose it only to their own service, or to a client that may take it: see
 //!   [`InstanceSpec::may_take_address`](crate::instance::InstanceSpec::may_take_address).
+//!
+//! Where these rules keep both registrations, an operator must decide: see [`Registry::unproven_claims`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,6 +50,15 @@ pub struct AddressConflict {
     /// The instances at this address with their services, oldest registration
     /// first.
     pub instances: Vec<(ServiceName, Arc<Instance>)>,
+}
+
+/// A registration that did not take its address from an earlier one of another service, because it had no proof.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnprovenClaim {
+    /// The earlier instance, with its service. It is SUSPECT, or has no proof either.
+    pub earlier: (ServiceName, Arc<Instance>),
+    /// The later instance, with its service. It is not SUSPECT.
+    pub later: (ServiceName, Arc<Instance>),
 }
 
 impl AddressConflict {
@@ -153,6 +164,45 @@ impl Registry {
             })
         });
         conflicts.collect()
+    }
+
+    /// The unproven claims that involve instances of `service`, at most one for each instance.
+    ///
+    /// A claim does not count against an instance that sends keepalives and has a proof. Otherwise each service could
+    /// raise alarms for all others.
+    pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
+        type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
+        let stays = |(name, instance): Registered<'_>| {
+            let service = self.service(name);
+            service.is_some_and(|service| !service.is_leaving(instance))
+        };
+        let is_claim = |earlier: Registered<'_>, later: Registered<'_>| {
+            let has_proof = earlier.1.may_take_address() || earlier.1.tls_identity().is_some();
+            (earlier.1.suspect_since().is_some() || !has_proof)
+                && later.1.suspect_since().is_none()
+                && !later.1.has_process_of(earlier.1)
+                && !takes_address(later, earlier)
+                && stays(earlier)
+                && stays(later)
+        };
+        let instances = self.service(name).into_iter().flat_map(Service::instances);
+        let claims = instances.filter_map(|instance| {
+            let own = (name, instance);
+            let all = self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
+            let mut pairs = all.filter(|other| other.0 != name).map(|other| {
+                if other.1.address_since() < instance.address_since() {
+                    (other, own)
+                } else {
+                    (own, other)
+                }
+            });
+            let (earlier, later) = pairs.find(|(earlier, later)| is_claim(*earlier, *later))?;
+            Some(UnprovenClaim {
+                earlier: (earlier.0.clone(), Arc::clone(earlier.1)),
+                later: (later.0.clone(), Arc::clone(later.1)),
+            })
+        });
+        claims.collect()
     }
 
     /// Whether another process registered the address of an instance later.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use trimtab_registry::name::{Address, InstanceId, ServiceName};
+use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::printable::chosen_name;
 use trimtab_registry::text;
 use trimtab_tls::certificate::CertificateChain;
@@ -211,14 +211,6 @@ impl ClientConnection {
         let identity = self.identity().map_or("", Identity::as_str);
         let parsed = text::Identity::parse(identity);
         parsed.map_err(|error| Status::invalid_argument(error.to_string()))
-    }
-
-    /// Whether a registration by this client may end those of other services at the same address. A service can do so
-    /// only from the host of the address.
-    pub fn may_take(&self, address: &Address) -> bool {
-        let host = address.numeric().map(|it| it.ip());
-        !matches!(self.subject, Subject::Role(Role::Service(_)))
-            || host == Some(self.address.ip().to_canonical())
     }
 
     pub fn is_revoked(&self, credentials: &Credentials) -> bool {

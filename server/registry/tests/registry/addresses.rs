@@ -102,12 +102,15 @@ fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it(
         // Otherwise each service could cause alarms of all others.
         let conflicts = world.registry.address_conflicts(&service("catalog"));
         assert_eq!(conflicts.len(), usize::from(is_taken));
+        assert_eq!(world.registry.unproven_claims(&service("catalog")), []);
         let conflicts = world.registry.address_conflicts(&service(of));
         let holder = conflicts[0].holder().map(|(_, it)| it.id().as_str());
         assert_eq!(holder, Some(if is_taken { "b" } else { "a" }));
         world.ask(&suspect(vec![old])).unwrap();
         let expected = (!is_taken).then_some(Status::Suspect);
         assert_eq!(world.status("catalog", "a"), expected);
+        let claims = world.registry.unproven_claims(&service("catalog"));
+        assert_eq!(claims.len(), usize::from(!is_taken));
     }
 }
 

@@ -28,6 +28,7 @@ use super::quota::SnapshotSize;
 use super::registration_limit::{Permit, RegistrationLimit};
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
+use crate::auth::own_hosts::OwnHosts;
 use crate::convert;
 use crate::lease::keepalive::expired_instances::Registered;
 use crate::raft::request::COMMANDS_MAX;
@@ -60,6 +61,7 @@ impl RegistrationService {
     fn command(
         &self,
         client: &ClientConnection,
+        own_hosts: &OwnHosts,
         mut request: RegisterRequest,
     ) -> Result<RegisterBatch, Status> {
         self.context.require_registry(client, request.cluster_id)?;
@@ -70,7 +72,7 @@ impl RegistrationService {
             true => Some(client.instance_identity(&request.service)?.as_str()),
             false => None,
         };
-        let may_take = |address: &Address| client.may_take(address);
+        let may_take = |address: &Address| own_hosts.contains(address);
         let (identity, now) = (client.proven()?, self.context.now_ms());
         let command = convert::register(request, tls_identity, identity, may_take, now);
         let command = command.map_err(from_invalid)?;
@@ -127,17 +129,29 @@ impl RegistrationService {
     }
 
     /// Refuses changes of an instance on another host, if the certificate of the client has expired.
-    fn require_own_host(&self, client: &ClientConnection, lease: &LeaseKey) -> Result<(), Status> {
+    async fn require_own_host(
+        &self,
+        client: &ClientConnection,
+        lease: &LeaseKey,
+    ) -> Result<(), Status> {
         if !client.is_expired() {
             return Ok(());
         }
-        let registry = self.context.handle.registry();
-        let service = registry.service(&lease.service);
-        let instance = service.and_then(|it| it.instance(&lease.instance));
-        match instance.is_none_or(|it| client.may_take(it.address())) {
-            true => Ok(()),
-            false => Err(client.changed_instance_refusal(&lease.service, &lease.instance)),
+        let address = {
+            let registry = self.context.handle.registry();
+            let service = registry.service(&lease.service);
+            match service.and_then(|service| service.instance(&lease.instance)) {
+                Some(instance) => instance.address().clone(),
+                None => return Ok(()),
+            }
+        };
+        if OwnHosts::of(client, &[address.as_str()])
+            .await
+            .contains(&address)
+        {
+            return Ok(());
         }
+        Err(client.changed_instance_refusal(&lease.service, &lease.instance))
     }
 
     fn registered(&self, ttl: Ttl, outcome: &Outcome) -> Result<RegisterResponse, Status> {
@@ -186,6 +200,16 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
     }
 }
 
+/// The addresses of all instances of one call.
+fn addresses(requests: &[RegisterRequest]) -> Vec<&str> {
+    let mut addresses = Vec::new();
+    for request in requests {
+        addresses.extend(request.instance.iter().map(|first| first.address.as_str()));
+        addresses.extend(request.others.iter().map(|other| other.address.as_str()));
+    }
+    addresses
+}
+
 fn refused(status: Status) -> Said {
     Said::Refused(RegisterError {
         code: status.code() as u32,
@@ -204,10 +228,11 @@ impl Registration for RegistrationService {
         let client = ClientConnection::of(request.extensions())?;
         let request = request.into_inner();
         self.room_for(count(std::slice::from_ref(&request))?)?;
+        let own_hosts = OwnHosts::of(&client, &addresses(std::slice::from_ref(&request))).await;
         let sizes = iter::once(request.encoded_len());
         let _permit = self.permit(&client, sizes).await?;
         self.catch_up_for(&client).await?;
-        let command = self.command(&client, request)?;
+        let command = self.command(&client, &own_hosts, request)?;
         let ttl = command.first.ttl;
         let outcome = self.propose(command.into()).await?;
         self.registered(ttl, &outcome).map(Response::new)
@@ -227,6 +252,7 @@ impl Registration for RegistrationService {
                 client.require_service(&service)?;
             }
         }
+        let own_hosts = OwnHosts::of(&client, &addresses(&requests)).await;
         let sizes = requests.iter().map(Message::encoded_len);
         let _permit = self.permit(&client, sizes).await?;
         self.catch_up_for(&client).await?;
@@ -236,7 +262,7 @@ impl Registration for RegistrationService {
         for request in requests {
             // Other tasks, such as those of Raft, must not wait for the whole batch.
             consume_budget().await;
-            checked.push(self.command(&client, request).map(|command| {
+            checked.push(self.command(&client, &own_hosts, request).map(|command| {
                 let ttl = command.first.ttl;
                 commands.push(command.into());
                 ttl
@@ -291,7 +317,7 @@ impl Registration for RegistrationService {
         self.context.require_registry(&client, request.cluster_id)?;
         let command = convert::set_status(request).map_err(from_invalid)?;
         client.require_service(&command.lease.service)?;
-        self.require_own_host(&client, &command.lease)?;
+        self.require_own_host(&client, &command.lease).await?;
         let _permit = self.permit(&client, iter::once(0)).await?;
         match self.propose(Command::SetStatus(command)).await? {
             Outcome::StatusSet { revision } => Ok(Response::new(SetStatusResponse {
@@ -313,7 +339,7 @@ impl Registration for RegistrationService {
         };
         let lease = convert::lease_key(&lease).map_err(from_invalid)?;
         client.require_service(&lease.service)?;
-        self.require_own_host(&client, &lease)?;
+        self.require_own_host(&client, &lease).await?;
         let _permit = self.permit(&client, iter::once(0)).await?;
         let command = Command::Deregister(Deregister {
             lease,

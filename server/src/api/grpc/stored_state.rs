@@ -34,7 +34,10 @@ impl StoredState {
         };
         let small = service.too_small_groups();
         let mut alarms: Vec<String> = small.iter().map(too_small).collect();
-        alarms.extend(address_conflicts::alarms(&registry.address_conflicts(name)));
+        alarms.extend(address_conflicts::alarms(
+            &registry.address_conflicts(name),
+            &registry.unproven_claims(name),
+        ));
         let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
         let changes = service.history();
         let changes = changes.map(|change| (change.revision.0, age(change.at_ms)));

@@ -1,0 +1,82 @@
+//! Finds the addresses of instances that are on the host from which a client connects.
+//!
+//! This is the proof that a service needs to take an address from another service. The replica resolves host names, so
+//! the client cannot choose the result.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use trimtab_registry::name::Address;
+use trimtab_tls::Role;
+
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+
+/// A registration waits at most this time for a name server. Then it continues without the proof.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of host names that are resolved for one request.
+const NAMES_MAX: usize = 4;
+
+/// Limits the threads that wait for a name server. A lookup cannot be cancelled.
+static LOOKUPS: Semaphore = Semaphore::const_new(64);
+
+/// The hosts at which a client may end registrations of other services.
+#[derive(Debug)]
+pub(crate) enum OwnHosts {
+    /// The client is an operator or a replica, or uses no TLS.
+    All,
+    /// The address from which a service connects, and the names that resolve to it.
+    Only(IpAddr, Vec<String>),
+}
+
+impl OwnHosts {
+    /// Resolves the host names of `addresses`, if the client needs a proof. Skips invalid addresses.
+    pub(crate) async fn of(client: &ClientConnection, addresses: &[&str]) -> OwnHosts {
+        if !matches!(client.subject, Subject::Role(Role::Service(_))) {
+            return OwnHosts::All;
+        }
+        let ip = client.address.ip().to_canonical();
+        let valid = addresses
+            .iter()
+            .filter_map(|text| Address::parse(text).ok());
+        let named = valid.filter(|address| address.numeric().is_none());
+        let names: BTreeSet<String> = named.map(|address| host(&address).to_owned()).collect();
+        let lookups = names.into_iter().take(NAMES_MAX).map(|name| async move {
+            let found = timeout(LOOKUP_TIMEOUT, resolve(name.clone())).await;
+            found.ok()??.contains(&ip).then_some(name)
+        });
+        let own = join_all(lookups).await;
+        OwnHosts::Only(ip, own.into_iter().flatten().collect())
+    }
+
+    pub(crate) fn contains(&self, address: &Address) -> bool {
+        let OwnHosts::Only(ip, names) = self else {
+            return true;
+        };
+        match address.numeric() {
+            Some(numeric) => numeric.ip() == *ip,
+            None => names.iter().any(|name| name == host(address)),
+        }
+    }
+}
+
+fn host(address: &Address) -> &str {
+    let text = address.as_str();
+    text.rsplit_once(':').map_or(text, |(host, _)| host)
+}
+
+async fn resolve(name: String) -> Option<Vec<IpAddr>> {
+    let permit = LOOKUPS.acquire().await.ok()?;
+    let lookup = spawn_blocking(move || {
+        let _permit = permit;
+        let found = (name.as_str(), 0).to_socket_addrs().ok()?;
+        Some(found.map(|address| address.ip().to_canonical()).collect())
+    });
+    lookup.await.ok()?
+}
