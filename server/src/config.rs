@@ -361,7 +361,13 @@ impl ServeArgs {
             Some(text) => parse_duration("--expired-grace", text, GRACE_MAX)?,
         };
         let shown = directory.display().to_string();
-        let credentials = Credentials::load(directory, max_grace).map_err(|error| {
+        let loaded = Credentials::load(directory, max_grace).and_then(|credentials| {
+            credentials
+                .current_for_server()
+                .check_server_auth(directory)?;
+            Ok(credentials)
+        });
+        let credentials = loaded.map_err(|error| {
             let command = match directory.exists() {
                 true => format!(
                     "cert issue replica/{} --host HOST --out {shown}",

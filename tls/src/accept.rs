@@ -12,6 +12,7 @@ use tokio_util::either::Either;
 use crate::Identity;
 use crate::certificate::{Certificate, CertificateChain};
 use crate::credentials::Credentials;
+use crate::path::Usage;
 
 /// A connection with TLS, or without.
 pub type ServerStream = Either<TlsStream<TcpStream>, TcpStream>;
@@ -81,7 +82,7 @@ pub async fn accept(
         copy(&mut stream.take(REFUSED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
     }
-    let loaded = credentials.current();
+    let loaded = credentials.current_for_server();
     let refused = Arc::default();
     let config = loaded.server_config(options.protocol, options.allow_anonymous, &refused);
     let config = Arc::new(config.map_err(io::Error::other)?);
@@ -91,7 +92,7 @@ pub async fn accept(
         None => error,
     })?;
     let certificate = match stream.get_ref().1.peer_certificates() {
-        Some(chain) => Some(Certificate::of_chain(chain).map_err(io::Error::other)?),
+        Some(chain) => Some(loaded.peer_certificate(chain, Usage::Client)?),
         None => None,
     };
     Ok((Either::Left(stream), certificate))

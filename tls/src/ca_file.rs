@@ -93,25 +93,36 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(|error| wrong(error.to_string()))
 }
 
-/// The CAs of a PEM file, and the validity of the first one that expires.
-pub(crate) fn roots(path: &Path, contents: &[u8]) -> Result<(RootCertStore, Validity), TlsError> {
+/// The CAs of a PEM file, and their validities in the same order.
+pub(crate) fn roots(
+    path: &Path,
+    contents: &[u8],
+) -> Result<(RootCertStore, Vec<Validity>), TlsError> {
     let mut roots = RootCertStore::empty();
-    let mut first = Validity {
-        not_before: 0,
-        not_after: u64::MAX,
-    };
+    let mut validities = Vec::new();
     for ca in certificates(path, contents)? {
-        if let Some(validity) = Validity::of_ca(&ca)
-            && validity.not_after < first.not_after
-        {
-            first = validity;
-        }
+        validities.push(Validity::of_der(&ca).unwrap_or(Validity::UNLIMITED));
         roots.add(ca).map_err(|wrong| TlsError {
             path: path.to_owned(),
             reason: format!("it has an invalid CA: {wrong}"),
         })?;
     }
-    Ok((roots, first))
+    Ok((roots, validities))
+}
+
+/// Refuses a PEM key with a password. The parser would only report that it finds no key.
+pub(crate) fn check_no_password(path: &Path, contents: &[u8]) -> Result<(), TlsError> {
+    let text = String::from_utf8_lossy(contents);
+    if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err(TlsError {
+            path: path.to_owned(),
+            reason: format!(
+                "the key has a password. Replace the file with the output of: openssl pkey -in {}",
+                path.display()
+            ),
+        });
+    }
+    Ok(())
 }
 
 /// The certificates of a PEM file; at least one.

@@ -80,7 +80,7 @@ impl Certificate {
     pub fn of_chain(chain: &[CertificateDer<'_>]) -> Result<Certificate, CertificateError> {
         let (first, intermediates) = chain.split_first().ok_or(CertificateError::Encoding)?;
         let certificate = Certificate::parse(first)?;
-        let ends = intermediates.iter().filter_map(Validity::of_ca);
+        let ends = intermediates.iter().filter_map(Validity::of_der);
         let not_after = ends.map(|it| it.not_after).min();
         Ok(Certificate {
             not_after: not_after.map_or(certificate.not_after, |it| it.min(certificate.not_after)),
@@ -127,7 +127,13 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    pub(crate) fn of_ca(certificate: &CertificateDer<'_>) -> Option<Validity> {
+    /// That of a CA whose dates cannot be read, such as one of X.509 version 1.
+    pub(crate) const UNLIMITED: Validity = Validity {
+        not_before: 0,
+        not_after: u64::MAX,
+    };
+
+    pub(crate) fn of_der(certificate: &CertificateDer<'_>) -> Option<Validity> {
         Validity::of(&EndEntityCert::try_from(certificate).ok()?)
     }
 

@@ -46,6 +46,12 @@ impl From<io::Error> for ConnectError {
                 CertificateError::ExpiredContext { .. } => {
                     "the certificate of the server has expired".to_owned()
                 }
+                CertificateError::NotValidYetContext { .. } => {
+                    "the certificate of the server is not valid yet, or the clock of this machine is wrong".to_owned()
+                }
+                CertificateError::InvalidPurposeContext { .. } => {
+                    "the extended key usage of the server's certificate lacks serverAuth".to_owned()
+                }
                 CertificateError::Revoked => "the identity of the server was revoked".to_owned(),
                 // Two CAs can have the same name.
                 CertificateError::UnknownIssuer | CertificateError::BadSignature => {
@@ -54,9 +60,8 @@ impl From<io::Error> for ConnectError {
                 error => format!("the certificate of the server is not accepted: {error}"),
             },
             Some(rustls::Error::AlertReceived(alert)) => match alert {
-                // rustls also sends this when the certificate is not valid yet.
                 AlertDescription::CertificateExpired => format!(
-                    "the server does not accept {CERTIFICATE_FILE}, because it has expired, or the clock of the server is wrong"
+                    "the server does not accept {CERTIFICATE_FILE}, because it has expired or is not valid yet, or the clock of the server is wrong"
                 ),
                 AlertDescription::UnknownCA | AlertDescription::DecryptError => format!(
                     "the server does not accept {CERTIFICATE_FILE}, because it does not know the CA"

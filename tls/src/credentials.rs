@@ -5,25 +5,27 @@
 
 use std::collections::HashSet;
 use std::ffi::OsString;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, OnceLock, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{PrivateKeyDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
-use rustls::{
-    CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig, SupportedCipherSuite,
-};
+use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, SupportedCipherSuite};
 use tokio::sync::watch;
 
-use crate::ca_file::{self, certificates, roots};
-use crate::certificate::{Certificate, CertificateChain, Identity, Validity};
+use self::files::Files;
+use crate::certificate::{Certificate, CertificateChain, CertificateError, Identity, Validity};
+use crate::path::{self, Usage};
 use crate::verify::{ClientVerifier, Expected, Expired, Revoked, ServerVerifier};
+
+mod files;
 
 /// The environment variable that names the directory.
 pub const TLS_VARIABLE: &str = "TRIMTAB_TLS";
@@ -38,11 +40,6 @@ pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
 
 /// The time that it takes to give all processes another CA, at most.
 const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
-
-const READ_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Files are not replaced at the same time. So a problem counts if it is still there at the second reading.
-const FAILURES_MIN: u32 = 2;
 
 /// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the processor.
 const RECORD_BYTES: usize = 4_096;
@@ -73,36 +70,33 @@ pub struct Credentials {
 
 #[derive(Debug)]
 struct Inner {
+    settings: Settings,
+    files: Mutex<Files>,
+}
+
+/// What does not depend on the contents of the files.
+#[derive(Debug)]
+struct Settings {
     directory: PathBuf,
     max_grace: Duration,
     revoked: Revoked,
     expired: Expired,
-    files: Mutex<Files>,
-}
-
-#[derive(Debug)]
-struct Files {
-    read_at: Instant,
-    contents: Contents,
-    loaded: Arc<Loaded>,
-    /// The last error, and how often it was found.
-    problem: Option<(TlsError, u32)>,
-}
-
-/// The contents of the three files.
-#[derive(Debug, Eq, PartialEq)]
-struct Contents {
-    certificate: Vec<u8>,
-    key: Vec<u8>,
-    ca: Vec<u8>,
+    /// Whether the process accepts connections with these files.
+    is_server: AtomicBool,
 }
 
 /// Valid contents of the files.
 #[derive(Debug)]
 pub struct Loaded {
+    /// It ends with its path to a CA.
     certificate: Certificate,
-    /// That of the first CA that expires.
+    /// The beginning of this path, in seconds since 1970.
+    valid_from: u64,
+    allows_server_auth: bool,
+    /// That of the CA at the end of the path.
     ca_validity: Validity,
+    /// Whether a trusted CA ends later than that one.
+    has_next_ca: bool,
     key: Arc<SingleCertAndKey>,
     roots: Arc<RootCertStore>,
     max_grace: Duration,
@@ -119,23 +113,16 @@ pub fn now() -> u64 {
 impl Credentials {
     /// Reads `tls.crt`, `tls.key` and `ca.crt` of `directory`. An expired certificate is no error.
     pub fn load(directory: &Path, max_grace: Duration) -> Result<Credentials, TlsError> {
-        let contents = Contents::read(directory)?;
-        let (revoked, expired) = (Revoked::default(), Expired::default());
-        let loaded = Arc::new(contents.parse(directory, max_grace, &revoked, &expired)?);
-        Ok(Credentials {
-            inner: Arc::new(Inner {
-                directory: directory.to_owned(),
-                max_grace,
-                revoked,
-                expired,
-                files: Mutex::new(Files {
-                    read_at: Instant::now(),
-                    contents,
-                    loaded,
-                    problem: None,
-                }),
-            }),
-        })
+        let settings = Settings {
+            directory: directory.to_owned(),
+            max_grace,
+            revoked: Revoked::default(),
+            expired: Expired::default(),
+            is_server: AtomicBool::new(false),
+        };
+        let files = Mutex::new(Files::load(&settings)?);
+        let inner = Arc::new(Inner { settings, files });
+        Ok(Credentials { inner })
     }
 
     /// Reads the files of the directory that `TRIMTAB_TLS` names. `None`: it is not set, or empty.
@@ -147,139 +134,60 @@ impl Credentials {
 
     /// The newest valid contents of the files.
     pub fn current(&self) -> Arc<Loaded> {
-        self.read().0
+        Arc::clone(&self.files().loaded)
+    }
+
+    /// As [`Credentials::current`], for a process that accepts connections. From now on, a certificate that is only for
+    /// clients does not replace one for servers.
+    pub fn current_for_server(&self) -> Arc<Loaded> {
+        self.inner.settings.is_server.store(true, Ordering::Relaxed);
+        self.current()
     }
 
     /// Why changed files are not used. `None`: they are.
     pub fn problem(&self) -> Option<TlsError> {
-        self.read().1
+        self.files().problem()
     }
 
     /// Refuses clients and servers with these identities from now on, and no others.
     pub fn set_revoked(&self, identities: HashSet<Identity>) {
-        self.inner.revoked.set(identities);
+        self.inner.settings.revoked.set(identities);
     }
 
     /// Whether clients and servers with this identity are refused.
     pub fn is_revoked(&self, identity: &Identity) -> bool {
-        self.inner.revoked.contains(identity)
+        self.inner.settings.revoked.contains(identity)
     }
 
     /// The revoked identities. The receiver notices their changes.
     pub fn revoked(&self) -> watch::Receiver<HashSet<Identity>> {
-        self.inner.revoked.subscribe()
+        self.inner.settings.revoked.subscribe()
     }
 
     /// Clients that tried to connect within the last minutes, with a certificate whose grace period is over: their
     /// identity and the end of the certificate, in seconds since 1970. Without revoked ones, which need no new one.
     pub fn expired_clients(&self) -> Vec<(Identity, u64)> {
-        let mut expired = self.inner.expired.recent();
+        let mut expired = self.inner.settings.expired.recent();
         expired.retain(|(identity, _)| !self.is_revoked(identity));
         expired
     }
 
     pub fn directory(&self) -> &Path {
-        &self.inner.directory
+        &self.inner.settings.directory
     }
 
-    fn read(&self) -> (Arc<Loaded>, Option<TlsError>) {
-        let directory = &self.inner.directory;
+    fn files(&self) -> MutexGuard<'_, Files> {
         let files = self.inner.files.lock();
         let mut files = files.unwrap_or_else(PoisonError::into_inner);
-        if files.read_at.elapsed() >= READ_INTERVAL {
-            files.read_at = Instant::now();
-            let read = Contents::read(directory);
-            let changed = read.and_then(|read| {
-                if read == files.contents {
-                    return Ok(());
-                }
-                let Inner { max_grace, revoked, expired, .. } = &*self.inner;
-                files.loaded = Arc::new(read.parse(directory, *max_grace, revoked, expired)?);
-                files.contents = read;
-                let identity = &files.loaded.certificate.identity;
-                tracing::info!(directory = %directory.display(), %identity, "new certificate in use");
-                Ok(())
-            });
-            let failures = files.problem.as_ref().map_or(0, |(_, failures)| *failures);
-            files.problem = changed
-                .err()
-                .map(|error| (error, failures.saturating_add(1)));
-            if let Some((error, FAILURES_MIN)) = &files.problem {
-                tracing::warn!(%error, "the certificate files cannot be used; the earlier ones stay in use");
-            }
-        }
-        let problem = files
-            .problem
-            .as_ref()
-            .filter(|(_, failures)| *failures >= FAILURES_MIN);
-        (
-            Arc::clone(&files.loaded),
-            problem.map(|(error, _)| error.clone()),
-        )
+        files.refresh(&self.inner.settings);
+        files
     }
 }
 
-impl Contents {
-    fn read(directory: &Path) -> Result<Contents, TlsError> {
-        let read = |name| ca_file::read(&directory.join(name));
-        Ok(Contents {
-            certificate: read(CERTIFICATE_FILE)?,
-            key: read(KEY_FILE)?,
-            ca: read(CA_FILE)?,
-        })
-    }
-
-    fn parse(
-        &self,
-        directory: &Path,
-        max_grace: Duration,
-        revoked: &Revoked,
-        expired: &Expired,
-    ) -> Result<Loaded, TlsError> {
-        let error = |name: &str, reason: String| TlsError {
-            path: directory.join(name),
-            reason,
-        };
-        let chain = certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
-        let certificate = Certificate::of_chain(&chain)
-            .map_err(|wrong| error(CERTIFICATE_FILE, wrong.to_string()))?;
-
-        let (roots, ca_validity) = roots(&directory.join(CA_FILE), &self.ca)?;
-        let roots = Arc::new(roots);
-        let key = PrivateKeyDer::from_pem_slice(&self.key)
-            .map_err(|wrong| error(KEY_FILE, format!("it has no private key: {wrong}")))?;
-        let (leaf, intermediates) = (chain[0].clone(), chain[1..].to_vec());
-        let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|wrong| match wrong {
-            rustls::Error::InconsistentKeys(_) => {
-                error(KEY_FILE, format!("it is not the key of {CERTIFICATE_FILE}"))
-            }
-            wrong => error(KEY_FILE, wrong.to_string()),
-        })?;
-        let loaded = Loaded {
-            certificate,
-            ca_validity,
-            key: Arc::new(key.into()),
-            roots,
-            max_grace,
-            revoked: revoked.clone(),
-            expired: expired.clone(),
-        };
-        // Others trust the same CAs. They would refuse this certificate.
-        let valid_at =
-            UnixTime::since_unix_epoch(Duration::from_secs(loaded.certificate.not_after));
-        let verified = loaded
-            .client_verifier(false, &Arc::default())
-            .and_then(|verifier| {
-                let verified = verifier.verify(&leaf, &intermediates, valid_at);
-                verified.map_err(|refusal| match refusal.error {
-                    rustls::Error::InvalidCertificate(CertificateError::Other(cause)) => {
-                        cause.0.to_string()
-                    }
-                    wrong => format!("no CA of {CA_FILE} has signed it: {wrong}"),
-                })
-            });
-        verified.map_err(|reason| error(CERTIFICATE_FILE, reason))?;
-        Ok(loaded)
+impl Settings {
+    fn error(&self, file: &str, reason: String) -> TlsError {
+        let path = self.directory.join(file);
+        TlsError { path, reason }
     }
 }
 
@@ -291,6 +199,39 @@ impl Loaded {
 
     pub fn identity(&self) -> &Identity {
         &self.certificate.identity
+    }
+
+    /// The first second in which others accept the certificate, in seconds since 1970.
+    pub fn valid_from(&self) -> u64 {
+        self.valid_from
+    }
+
+    /// Checks that clients accept the certificate as that of a server. `directory` is for the error.
+    pub fn check_server_auth(&self, directory: &Path) -> Result<(), TlsError> {
+        if self.allows_server_auth {
+            return Ok(());
+        }
+        Err(TlsError {
+            path: directory.join(CERTIFICATE_FILE),
+            reason: Usage::Server.missing().to_string(),
+        })
+    }
+
+    /// The certificate of the other side, which was verified for `usage`. It ends with its path to a CA.
+    pub(crate) fn peer_certificate(
+        &self,
+        chain: &[CertificateDer<'_>],
+        usage: Usage,
+    ) -> io::Result<Certificate> {
+        let parts = chain.split_first().ok_or(CertificateError::Encoding);
+        let (leaf, intermediates) = parts.map_err(io::Error::other)?;
+        let mut certificate = Certificate::parse(leaf).map_err(io::Error::other)?;
+        // Usually no intermediate CA ends earlier, and no signature must be verified again.
+        if path::ends(leaf, intermediates).len() > 1 {
+            let path = path::best(leaf, intermediates, &self.roots, usage, now(), |_| 0);
+            certificate.not_after = path.map_err(io::Error::other)?.validity.not_after;
+        }
+        Ok(certificate)
     }
 
     /// The number of trusted CAs.
@@ -321,17 +262,21 @@ impl Loaded {
         verified.is_ok()
     }
 
-    /// The end of the first CA that expires, in seconds since 1970.
+    /// The end of the CA that has signed the certificate, in seconds since 1970.
     pub fn ca_not_after(&self) -> u64 {
         self.ca_validity.not_after
     }
 
-    /// The time from which all processes should trust the next CA, in seconds since 1970.
+    /// The time from which all processes should trust the next CA, in seconds since 1970. `u64::MAX`: this process
+    /// trusts it already, and its certificate must be renewed before its CA ends.
     pub fn ca_renewal_due(&self) -> u64 {
         let Validity {
             not_before,
             not_after,
         } = self.ca_validity;
+        if self.has_next_ca && self.certificate.not_after <= not_after {
+            return u64::MAX;
+        }
         let lifetime = not_after - not_before.min(not_after);
         not_after - (lifetime / 3).min(CA_RENEWAL_TIME.as_secs())
     }

@@ -81,7 +81,9 @@ impl Authority {
             })
         };
         let certificate = read(CA_FILE)?;
-        let key = KeyPair::from_pem(&read(CA_KEY_FILE)?);
+        let key = read(CA_KEY_FILE)?;
+        ca_file::check_no_password(&directory.join(CA_KEY_FILE), key.as_bytes())?;
+        let key = KeyPair::from_pem(&key);
         let issuer = key.and_then(|key| Ok(Issuer::new(ca_parameters(&key)?, key)));
         let issuer = issuer.map_err(|error| TlsError {
             path: directory.join(CA_KEY_FILE),

@@ -15,6 +15,7 @@ pub mod connect;
 pub mod credentials;
 #[cfg(feature = "issue")]
 pub mod issue;
+mod path;
 pub mod roles;
 mod verify;
 

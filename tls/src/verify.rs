@@ -17,6 +17,7 @@ use rustls::{
 use tokio::sync::watch;
 
 use crate::certificate::{Certificate, Identity};
+use crate::path;
 use crate::roles::{Role, RoleMapping};
 
 /// What a server must prove.
@@ -75,19 +76,11 @@ struct WrongIdentity {
     expected: String,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("its certificate comes with {0} intermediate CAs; the maximum is {INTERMEDIATES_MAX}")]
-struct TooManyIntermediates(usize);
-
 fn refused(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Maximum number of intermediate CAs that a certificate may come with. The time to find a path among them grows
-/// exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send them, before anything is verified.
-const INTERMEDIATES_MAX: usize = 4;
-
-/// Verifies a certificate now. If it has expired, and its grace period has not, verifies it as of its last second.
+/// Verifies a certificate now. If a path has ended, and its grace period has not, verifies it as of its last second.
 fn with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -95,19 +88,16 @@ fn with_grace<T>(
     now: UnixTime,
     verify: impl Fn(UnixTime) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    if intermediates.len() > INTERMEDIATES_MAX {
-        return Err(refused(TooManyIntermediates(intermediates.len())));
-    }
+    path::check_count(intermediates).map_err(refused)?;
     verify(now).or_else(|error| {
-        let Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. }) = error
-        else {
-            return Err(error);
-        };
-        let parsed = Certificate::parse(certificate).map_err(refused)?;
-        // The certificate that has expired may be that of an intermediate CA.
-        match now.as_secs() < not_after.as_secs() + parsed.grace(max_grace) {
-            true => verify(not_after),
-            false => Err(error),
+        let grace = Certificate::parse(certificate).map_or(0, |parsed| parsed.grace(max_grace));
+        let is_in_grace = |end: &UnixTime| *end < now && now.as_secs() < end.as_secs() + grace;
+        let ends = path::ends(certificate, intermediates).into_iter();
+        let mut verified = ends.filter(is_in_grace).map(&verify);
+        // If no path was valid, the end is not the cause.
+        match verified.next() {
+            Some(Err(cause)) => verified.find(Result::is_ok).unwrap_or(Err(cause)),
+            first => first.unwrap_or(Err(error)),
         }
     })
 }
@@ -258,7 +248,7 @@ pub(crate) struct ClientVerifier {
 /// Why a client is refused.
 #[derive(Debug)]
 pub(crate) struct Refusal {
-    pub(crate) error: Error,
+    error: Error,
     /// Set if the certificate has only expired, or was revoked.
     certificate: Option<Certificate>,
 }
@@ -285,14 +275,13 @@ impl ClientVerifier {
         match verified {
             Ok(_) => {}
             Err(error) => {
-                let ended_at = match &error {
-                    Error::InvalidCertificate(CertificateError::ExpiredContext {
-                        not_after,
-                        ..
-                    }) => Some(*not_after),
-                    _ => None,
-                };
-                let was_valid = ended_at.is_some_and(|it| verify(it).is_ok());
+                let has_ended = matches!(
+                    error,
+                    Error::InvalidCertificate(CertificateError::ExpiredContext { .. })
+                );
+                let was_valid = has_ended
+                    && (path::ends(end_entity, intermediates).into_iter())
+                        .any(|end| end < now && verify(end).is_ok());
                 return Err(Refusal {
                     error,
                     certificate: certificate.ok().filter(|_| was_valid),

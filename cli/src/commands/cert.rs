@@ -114,9 +114,12 @@ struct Described {
     role: Option<String>,
     ends: String,
     expired: bool,
+    /// Set if it is not valid yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    begins: Option<String>,
     /// The number of CAs that it trusts.
     cas: usize,
-    /// The first end of a CA.
+    /// The end of the CA that has signed it.
     ca_ends: String,
 }
 
@@ -260,12 +263,16 @@ fn show(directory: &Path, output: Output) -> Result<(), CliError> {
             None => "none, unless the replicas have a --role-mapping for it".to_owned(),
         };
         let expired = if it.expired { " (EXPIRED)" } else { "" };
+        let begins = match &it.begins {
+            Some(begins) => format!("begins     {begins} (NOT VALID YET)\n"),
+            None => String::new(),
+        };
         let cas = match it.cas {
             1 => "1 CA, ends".to_owned(),
-            cas => format!("{cas} CAs, the first ends"),
+            cas => format!("{cas} CAs, its own ends"),
         };
         format!(
-            "directory  {}\nidentity   {}\nrole       {role}\nends       {}{expired}\ntrusts     {cas} {}\n",
+            "directory  {}\nidentity   {}\nrole       {role}\n{begins}ends       {}{expired}\ntrusts     {cas} {}\n",
             it.directory, it.identity, it.ends, it.ca_ends
         )
     })
@@ -284,6 +291,8 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
         role: roles.map(|role| role.to_string()),
         ends: format_time(certificate.not_after),
         expired,
+        begins: (loaded.valid_from() > credentials::now())
+            .then(|| format_time(loaded.valid_from())),
         cas: loaded.cas(),
         ca_ends: format_time(loaded.ca_not_after()),
     })

@@ -127,7 +127,7 @@ impl OwnFiles<'_> {
         });
         let ca = (now >= self.loaded.ca_renewal_due()).then(|| {
             format!(
-                "a CA in {directory}/{CA_FILE} of replica {id} {}. Add the next CA to the {CA_FILE} of all replicas and clients, and remove this one when no certificate needs it",
+                "the CA of the certificate of replica {id} {}. Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the certificate in {directory} with one of that CA",
                 end(self.loaded.ca_not_after(), now)
             )
         });

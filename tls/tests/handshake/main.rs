@@ -2,6 +2,8 @@
 
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
+mod other_cas;
+
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::Path;

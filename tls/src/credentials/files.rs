@@ -1,0 +1,188 @@
+//! Reads and checks the three files, and decides when changed files replace those in use.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{PrivateKeyDer, TrustAnchor};
+use rustls::sign::CertifiedKey;
+
+use super::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, Loaded, PROVIDER, Settings, TlsError, now};
+use crate::ca_file::{self, certificates, check_no_password, roots};
+use crate::certificate::{Certificate, Validity};
+use crate::path::{self, Usage};
+
+const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Files are not replaced at the same time. So a problem counts if it is still there at the second reading.
+const FAILURES_MIN: u32 = 2;
+
+/// How long a new certificate must be valid before it replaces a valid one, in seconds. Other clocks may be behind.
+const CLOCK_MARGIN: u64 = 5;
+
+/// The files that are in use.
+#[derive(Debug)]
+pub(super) struct Files {
+    read_at: Instant,
+    contents: Contents,
+    pub(super) loaded: Arc<Loaded>,
+    /// The last error, and how often it was found.
+    problem: Option<(TlsError, u32)>,
+    /// The beginning of the last certificate that had to wait, so that the log names it once.
+    announced: Option<u64>,
+}
+
+/// The contents of the three files.
+#[derive(Clone, Debug, Eq, PartialEq)]
+struct Contents {
+    certificate: Vec<u8>,
+    key: Vec<u8>,
+    ca: Vec<u8>,
+}
+
+impl Files {
+    pub(super) fn load(settings: &Settings) -> Result<Files, TlsError> {
+        let contents = Contents::read(&settings.directory)?;
+        Ok(Files {
+            read_at: Instant::now(),
+            loaded: Arc::new(contents.parse(settings)?),
+            contents,
+            problem: None,
+            announced: None,
+        })
+    }
+
+    /// Why changed files are not used.
+    pub(super) fn problem(&self) -> Option<TlsError> {
+        let (error, failures) = self.problem.as_ref()?;
+        (*failures >= FAILURES_MIN).then(|| error.clone())
+    }
+
+    /// Reads the files again, unless they were read just before.
+    pub(super) fn refresh(&mut self, settings: &Settings) {
+        if self.read_at.elapsed() < READ_INTERVAL {
+            return;
+        }
+        self.read_at = Instant::now();
+        let failures = self.problem.as_ref().map_or(0, |(_, failures)| *failures);
+        let error = self.use_changes(settings).err();
+        self.problem = error.map(|error| (error, failures.saturating_add(1)));
+        if let Some((error, FAILURES_MIN)) = &self.problem {
+            tracing::warn!(%error, "the certificate files cannot be used; the earlier ones stay in use");
+        }
+    }
+
+    fn use_changes(&mut self, settings: &Settings) -> Result<(), TlsError> {
+        let read = Contents::read(&settings.directory)?;
+        if read == self.contents {
+            return Ok(());
+        }
+        let new = read.parse(settings)?;
+        if self.loaded.allows_server_auth && settings.is_server.load(Ordering::Relaxed) {
+            new.check_server_auth(&settings.directory)?;
+        }
+        let (now, old_ends) = (now(), self.loaded.certificate.not_after);
+        let switch_at = (new.valid_from + CLOCK_MARGIN).min(old_ends.max(new.valid_from));
+        if now < switch_at && read.certificate != self.contents.certificate {
+            return self.wait_for(new.valid_from, read.ca, settings);
+        }
+        let (directory, identity) = (settings.directory.display(), new.identity());
+        tracing::info!(%directory, %identity, "new certificate in use");
+        (self.contents, self.loaded) = (read, Arc::new(new));
+        Ok(())
+    }
+
+    /// Keeps the certificate while the new one is not valid yet. The new CAs are used at once, if they accept it.
+    fn wait_for(&mut self, begins: u64, ca: Vec<u8>, settings: &Settings) -> Result<(), TlsError> {
+        if ca != self.contents.ca {
+            let mixed = Contents {
+                ca,
+                ..self.contents.clone()
+            };
+            if let Ok(loaded) = mixed.parse(settings) {
+                (self.contents, self.loaded) = (mixed, Arc::new(loaded));
+            }
+        }
+        let valid_in_s = begins.saturating_sub(now());
+        if begins > self.loaded.certificate.not_after + 1 {
+            return Err(settings.error(
+                CERTIFICATE_FILE,
+                format!(
+                    "it is not valid yet: it begins in {valid_in_s} s, after the end of the certificate in use. Check the clocks of this machine and of the CA"
+                ),
+            ));
+        }
+        if self.announced.replace(begins) != Some(begins) {
+            let directory = settings.directory.display();
+            tracing::info!(%directory, valid_in_s, "the new certificate is used when it is valid");
+        }
+        Ok(())
+    }
+}
+
+impl Contents {
+    fn read(directory: &Path) -> Result<Contents, TlsError> {
+        let read = |name| ca_file::read(&directory.join(name));
+        Ok(Contents {
+            certificate: read(CERTIFICATE_FILE)?,
+            key: read(KEY_FILE)?,
+            ca: read(CA_FILE)?,
+        })
+    }
+
+    fn parse(&self, settings: &Settings) -> Result<Loaded, TlsError> {
+        let directory = &settings.directory;
+        let invalid = |reason: String| settings.error(CERTIFICATE_FILE, reason);
+        let chain = certificates(&directory.join(CERTIFICATE_FILE), &self.certificate)?;
+        let (leaf, intermediates) = (&chain[0], &chain[1..]);
+        let certificate = Certificate::parse(leaf).map_err(|error| invalid(error.to_string()))?;
+        let (roots, validities) = roots(&directory.join(CA_FILE), &self.ca)?;
+
+        check_no_password(&directory.join(KEY_FILE), &self.key)?;
+        let key = PrivateKeyDer::from_pem_slice(&self.key)
+            .map_err(|error| settings.error(KEY_FILE, format!("it has no private key: {error}")))?;
+        let key = CertifiedKey::from_der(chain.clone(), key, &PROVIDER).map_err(|error| {
+            let reason = match error {
+                rustls::Error::InconsistentKeys(_) => {
+                    format!("it is not the key of {CERTIFICATE_FILE}")
+                }
+                error => error.to_string(),
+            };
+            settings.error(KEY_FILE, reason)
+        })?;
+
+        // The file can have several certificates of one CA.
+        let validity_of = |ca: &TrustAnchor<'_>| {
+            let cas = roots.roots.iter().zip(&validities);
+            let own = cas.filter_map(|(root, validity)| (root == ca).then_some(*validity));
+            let latest = own.max_by_key(|validity| validity.not_after);
+            latest.unwrap_or(Validity::UNLIMITED)
+        };
+        let ca_ends = |ca: &TrustAnchor<'_>| validity_of(ca).not_after;
+        let path_for = |usage| path::best(leaf, intermediates, &roots, usage, now(), ca_ends);
+        // Others trust the same CAs. They would refuse this certificate.
+        let path = path_for(Usage::Client).map_err(|error| invalid(error.to_string()))?;
+        if settings.revoked.contains(&certificate.identity) {
+            let identity = certificate.identity;
+            return Err(invalid(format!("its identity {identity} was revoked")));
+        }
+        let ca_validity = validity_of(&path.ca);
+        Ok(Loaded {
+            certificate: Certificate {
+                not_after: path.validity.not_after,
+                ..certificate
+            },
+            valid_from: path.validity.not_before,
+            allows_server_auth: path_for(Usage::Server).is_ok(),
+            ca_validity,
+            has_next_ca: (validities.iter()).any(|ca| ca.not_after > ca_validity.not_after),
+            key: Arc::new(key.into()),
+            roots: Arc::new(roots),
+            max_grace: settings.max_grace,
+            revoked: settings.revoked.clone(),
+            expired: settings.expired.clone(),
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! Finds the paths from a certificate to the trusted CAs, and the time in which each is valid.
+//!
+//! A certificate may come with intermediate CAs that are on no valid path, such as an old cross-signed one. Their
+//! validity does not count.
+
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use rustls::RootCertStore;
+use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
+use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
+
+use crate::certificate::Validity;
+use crate::credentials::{CA_FILE, PROVIDER};
+
+/// Maximum number of intermediate CAs that a certificate may come with. The time to find a path among them grows
+/// exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send them, before anything is verified.
+const INTERMEDIATES_MAX: usize = 4;
+
+/// A verified path from a certificate to a trusted CA.
+#[derive(Debug)]
+pub(crate) struct Path {
+    /// The time in which the certificate and all intermediate CAs of the path are valid.
+    pub(crate) validity: Validity,
+    pub(crate) ca: TrustAnchor<'static>,
+}
+
+/// Why a certificate has no valid path.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PathError {
+    #[error("its certificate comes with {0} intermediate CAs; the maximum is {INTERMEDIATES_MAX}")]
+    TooManyIntermediates(usize),
+    #[error(
+        "its extended key usage lacks {0}, or that of an intermediate CA does. Let the CA issue it for both serverAuth and clientAuth"
+    )]
+    KeyUsage(&'static str),
+    #[error(
+        "no CA of {CA_FILE} has signed it, or an intermediate CA is missing after it in this file"
+    )]
+    UnknownIssuer,
+    #[error("an intermediate CA is not valid at any time at which the certificate is")]
+    NeverValid,
+    #[error("the name constraints of its CA do not allow its names")]
+    NameConstraints,
+    #[error("its first certificate is that of a CA; put the certificate of the process first")]
+    IsCa,
+    #[error("it is not a valid certificate: {0}")]
+    Other(Error),
+}
+
+/// The side of a connection that shows a certificate.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Usage {
+    Client,
+    Server,
+}
+
+pub(crate) fn check_count(intermediates: &[CertificateDer<'_>]) -> Result<(), PathError> {
+    match intermediates.len() {
+        0..=INTERMEDIATES_MAX => Ok(()),
+        count => Err(PathError::TooManyIntermediates(count)),
+    }
+}
+
+/// The times at which a path can end, the latest first: the end of the certificate, and earlier ends of intermediate CAs.
+pub(crate) fn ends(
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+) -> Vec<UnixTime> {
+    let Some(own) = Validity::of_der(certificate) else {
+        return Vec::new();
+    };
+    let others = intermediates.iter().filter_map(Validity::of_der);
+    let mut ends: Vec<u64> = (others.chain([own]))
+        .map(|validity| validity.not_after.min(own.not_after))
+        .collect();
+    ends.sort_unstable_by_key(|end| Reverse(*end));
+    ends.dedup();
+    let time = |end| UnixTime::since_unix_epoch(Duration::from_secs(end));
+    ends.into_iter().map(time).collect()
+}
+
+/// Returns the best path. Of those that have begun at `now`, it ends last. If none has begun, it begins first.
+/// `ca_ends` decides between paths that are equal in this.
+pub(crate) fn best(
+    certificate: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    usage: Usage,
+    now: u64,
+    ca_ends: impl Fn(&TrustAnchor<'_>) -> u64,
+) -> Result<Path, PathError> {
+    check_count(intermediates)?;
+    let parsed = EndEntityCert::try_from(certificate).map_err(PathError::Other)?;
+    let found = RefCell::new(Vec::new());
+    // The error makes webpki continue with the next path.
+    let collect = |path: &VerifiedPath<'_>| {
+        found.borrow_mut().extend(Path::of(path));
+        Err(Error::UnknownIssuer)
+    };
+    let mut cause = None;
+    // webpki verifies at one time. Each path that is ever valid is valid at its end.
+    for end in ends(certificate, intermediates) {
+        let verified = parsed.verify_for_usage(
+            PROVIDER.signature_verification_algorithms.all,
+            &roots.roots,
+            intermediates,
+            end,
+            usage.key_usage(),
+            None,
+            Some(&collect),
+        );
+        cause = cause.or(verified.err().and_then(|error| usage.cause(error)));
+    }
+    let best = found.into_inner().into_iter().max_by_key(|path: &Path| {
+        let begins = path.validity.not_before.max(now);
+        (Reverse(begins), path.validity.not_after, ca_ends(&path.ca))
+    });
+    best.ok_or(cause.unwrap_or(PathError::NeverValid))
+}
+
+impl Path {
+    fn of(path: &VerifiedPath<'_>) -> Option<Path> {
+        let mut validity = Validity::of_der(&path.end_entity().der())?;
+        for intermediate in path.intermediate_certificates() {
+            let other = Validity::of_der(&intermediate.der())?;
+            validity.not_before = validity.not_before.max(other.not_before);
+            validity.not_after = validity.not_after.min(other.not_after);
+        }
+        let ca = path.anchor().to_owned();
+        Some(Path { validity, ca })
+    }
+}
+
+impl Usage {
+    fn key_usage(self) -> KeyUsage {
+        match self {
+            Usage::Client => KeyUsage::client_auth(),
+            Usage::Server => KeyUsage::server_auth(),
+        }
+    }
+
+    /// The error for a certificate that does not allow this usage.
+    pub(crate) fn missing(self) -> PathError {
+        PathError::KeyUsage(match self {
+            Usage::Client => "clientAuth",
+            Usage::Server => "serverAuth",
+        })
+    }
+
+    /// `None`: the error depends on the time of the verification.
+    fn cause(self, error: Error) -> Option<PathError> {
+        Some(match error {
+            Error::CertExpired { .. } | Error::CertNotValidYet { .. } => return None,
+            Error::RequiredEkuNotFoundContext(_) | Error::EmptyEkuExtension => self.missing(),
+            // Two CAs can have the same name.
+            Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => PathError::UnknownIssuer,
+            Error::NameConstraintViolation => PathError::NameConstraints,
+            Error::CaUsedAsEndEntity => PathError::IsCa,
+            error => PathError::Other(error),
+        })
+    }
+}
