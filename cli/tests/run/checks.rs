@@ -1,6 +1,8 @@
 //! Health checks: when a program is registered, and how later checks change its status.
 
+use rustix::process::Signal;
 use trimtab_admin::service_status::InstanceStatus;
+use trimtab_client::Error;
 
 use crate::fixture::Fixture;
 
@@ -68,4 +70,27 @@ async fn program_that_is_never_ready_is_stopped_with_exit_code_124() {
     assert_eq!(supervisor.ended().await, 124);
     assert_eq!(fixture.instances().await, []);
     assert_eq!(supervisor.events, ["started", "stopping", "exited"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
+    let fixture = Fixture::open().await;
+    let (catalog, program) = fixture.start_registered(&[]).await;
+    catalog.signal(Signal::KILL);
+    program.died().await;
+
+    let flags = ["--service", "billing", "--check", "/health"];
+    let (mut billing, mut program) = fixture.start(&flags).await;
+    program.tell("ill").await;
+    program.tell("serve").await;
+    // The lease of the dead instance would expire only after ten minutes.
+    fixture.until_gone().await;
+    let operator = fixture.cluster.operator();
+    let route = operator.route("billing").await;
+    assert!(matches!(route, Err(Error::NotFound(_))), "{route:?}");
+
+    program.tell("well").await;
+    billing.event("registered").await;
+    let route = operator.route("billing").await.unwrap().route;
+    assert_eq!(route.weights, [("v1".to_owned(), 10_000)].into());
 }

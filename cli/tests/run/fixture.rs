@@ -14,28 +14,33 @@ use crate::test_program::{self, Control, TestProgram};
 pub(crate) const SERVICE: &str = "catalog";
 
 /// The flags of each `trimtab run`.
-const FLAGS: [&str; 6] = [
-    "--service",
-    SERVICE,
-    "--check-interval",
-    "50ms",
-    "--output",
-    "json",
-];
+const FLAGS: [&str; 4] = ["--check-interval", "50ms", "--output", "json"];
 /// Flags with these values, unless a test sets them. The TTL is long, so that no lease expires during a test.
-const DEFAULTS: [[&str; 2]; 3] = [["--group", "v1"], ["--id", "a"], ["--ttl", "10m"]];
+const DEFAULTS: [[&str; 2]; 4] = [
+    ["--service", SERVICE],
+    ["--group", "v1"],
+    ["--id", "a"],
+    ["--ttl", "10m"],
+];
 
 pub(crate) struct Fixture {
     pub(crate) cluster: Cluster,
     pub(crate) control: Control,
     /// The address on which the program must listen.
     pub(crate) address: String,
+    /// The command that starts the test program, if `trimtab run` does not start it directly.
+    pub(crate) launcher: &'static [&'static str],
 }
 
 impl Fixture {
     pub(crate) async fn open() -> Self {
+        Self::of(Cluster::start(1).await).await
+    }
+
+    pub(crate) async fn of(cluster: Cluster) -> Self {
         Self {
-            cluster: Cluster::start(1).await,
+            cluster,
+            launcher: &[],
             control: Control::open().await,
             address: unused_address().to_string(),
         }
@@ -64,6 +69,7 @@ impl Fixture {
             .args(["--endpoints", &self.cluster.endpoints()])
             .args(flags)
             .arg("--")
+            .args(self.launcher)
             .args(test_program::command())
             .env(variable, value);
     }

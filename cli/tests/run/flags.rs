@@ -105,3 +105,13 @@ async fn stdin_and_stdout_are_passed_to_the_program() {
     assert!(stderr.lines().any(|line| line == "err"), "{stderr}");
     assert!(stderr.contains("trimtab run catalog v1 "), "{stderr}");
 }
+
+/// The exit code can be that of the program, so no code shows that a restart is useless.
+#[test]
+fn systemd_unit_restarts_after_each_failure() {
+    let unit = include_str!("../../../deploy/catalog.service");
+    let settings: Vec<&str> = unit.lines().collect();
+    assert!(!unit.contains("RestartPreventExitStatus="));
+    assert!(settings.contains(&"Restart=on-failure"));
+    assert!(settings.contains(&"StartLimitIntervalSec=0"));
+}

@@ -7,7 +7,9 @@
     reason = "what a test sets up must succeed; clippy knows test functions only"
 )]
 
+mod blocked_output;
 mod caller;
+mod calls_in_flight;
 mod checks;
 mod container;
 mod fixture;
@@ -17,4 +19,5 @@ mod shutdown;
 mod streams;
 mod supervisor;
 mod test_program;
+mod tls;
 mod traffic;

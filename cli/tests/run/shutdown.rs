@@ -66,6 +66,24 @@ async fn program_that_ignores_the_stop_signal_is_killed_with_its_children() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_below_a_shell_gets_the_stop_signal_and_time_to_end() {
+    let mut fixture = Fixture::open().await;
+    fixture.launcher = &["sh", "-c", "\"$@\"; true", "sh"];
+    let flags = ["--stop-timeout", "10m"];
+    let (mut supervisor, mut program) = fixture.start_registered(&flags).await;
+    let shell: i32 = program.ask("parent").await.parse().unwrap();
+    supervisor.signal(Signal::TERM);
+    program.until("signal TERM").await;
+    let is_reaped = async || test_kill_process(Pid::from_raw(shell).unwrap()).is_err();
+    eventually("the end of the shell", is_reaped, |reaped| *reaped).await;
+    fixture.until_status(InstanceStatus::Draining).await;
+    assert_eq!(program.ask("ping").await, "pong");
+    program.tell("exit 0").await;
+    assert_eq!(supervisor.ended().await, 128 + 15);
+    assert_eq!(supervisor.count("killed"), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn crashed_program_is_deregistered_at_once() {
     let fixture = Fixture::open().await;
     let (mut supervisor, mut program) = fixture.start_registered(&[]).await;

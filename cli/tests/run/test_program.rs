@@ -5,18 +5,24 @@
 
 use std::env;
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{
+    AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Lines,
+};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use trimtab_tests::eventually::PATIENCE;
+use trimtab_tls::Credentials;
+use trimtab_tls::accept::{AcceptOptions, accept};
+use trimtab_tls::credentials::GRACE_MAX;
 
 /// The environment variable with the address to which a test program connects.
 const CONTROL: &str = "TEST_PROGRAM_CONTROL";
@@ -174,7 +180,15 @@ async fn obey(order: &str, is_well: &Arc<AtomicBool>, said: &mpsc::UnboundedSend
     let (verb, rest) = order.split_once(' ').unwrap_or((order, ""));
     match verb {
         "ping" => said.send("pong".into()).unwrap(),
-        "serve" => serve(Arc::clone(is_well), said.clone()).await,
+        "serve" => serve(None, Arc::clone(is_well), said.clone()).await,
+        // The program uses the certificate files of this directory.
+        "serve-tls" => {
+            let credentials = Credentials::load(Path::new(rest), GRACE_MAX).unwrap();
+            serve(Some(credentials), Arc::clone(is_well), said.clone()).await;
+        }
+        "parent" => said
+            .send(std::os::unix::process::parent_id().to_string())
+            .unwrap(),
         "serve-grpc" => serve_grpc(Arc::clone(is_well)).await,
         "well" => is_well.store(true, Ordering::SeqCst),
         "ill" => is_well.store(false, Ordering::SeqCst),
@@ -204,31 +218,55 @@ async fn obey(order: &str, is_well: &Arc<AtomicBool>, said: &mpsc::UnboundedSend
     }
 }
 
-/// Serves HTTP. The status is 503 between the orders `ill` and `well`, otherwise 200. Reports each request as `asked`.
-async fn serve(is_well: Arc<AtomicBool>, said: mpsc::UnboundedSender<String>) {
+/// Serves HTTP, or HTTPS with `credentials`.
+async fn serve(
+    credentials: Option<Credentials>,
+    is_well: Arc<AtomicBool>,
+    said: mpsc::UnboundedSender<String>,
+) {
     let listener = listen().await;
+    let options = AcceptOptions {
+        protocol: "http/1.1",
+        allow_anonymous: true,
+        allow_plain_text: false,
+    };
     tokio::spawn(async move {
-        while let Ok((mut stream, _)) = listener.accept().await {
-            let mut seen = Vec::new();
-            while !seen.ends_with(b"\r\n\r\n") {
-                match stream.read_u8().await {
-                    Ok(byte) => seen.push(byte),
-                    Err(_) => break,
+        while let Ok((stream, _)) = listener.accept().await {
+            let (credentials, is_well, said) = (credentials.clone(), is_well.clone(), said.clone());
+            tokio::spawn(async move {
+                let Some(credentials) = credentials else {
+                    return answer(stream, &is_well, &said).await;
+                };
+                if let Ok((stream, _)) = accept(stream, &credentials, options).await {
+                    answer(stream, &is_well, &said).await;
                 }
-            }
-            if seen.is_empty() {
-                // A probe that only checked whether the port is open.
-                continue;
-            }
-            let answer = if is_well.load(Ordering::SeqCst) {
-                "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
-            } else {
-                "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"
-            };
-            let _ = stream.write_all(answer.as_bytes()).await;
-            let _ = said.send("asked".into());
+            });
         }
     });
+}
+
+/// Answers one request, and reports it as `asked`. The status is 503 between the orders `ill` and `well`, otherwise 200.
+async fn answer(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    is_well: &AtomicBool,
+    said: &mpsc::UnboundedSender<String>,
+) {
+    let mut seen = Vec::new();
+    while !seen.ends_with(b"\r\n\r\n") {
+        match stream.read_u8().await {
+            Ok(byte) => seen.push(byte),
+            // A probe that only checked whether the port is open.
+            Err(_) => return,
+        }
+    }
+    let answer = if is_well.load(Ordering::SeqCst) {
+        "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
+    } else {
+        "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n"
+    };
+    let _ = stream.write_all(answer.as_bytes()).await;
+    let _ = stream.shutdown().await;
+    let _ = said.send("asked".into());
 }
 
 /// Serves gRPC health checks. [`STREAM`] is SERVING until the first order `ill`.

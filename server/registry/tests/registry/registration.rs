@@ -195,6 +195,27 @@ fn status_is_accepted_only_under_the_present_lease() {
 }
 
 #[test]
+fn first_ready_instance_creates_the_route() {
+    let mut world = World::default();
+    for (group, id) in [("v1", "a"), ("v2", "b"), ("v3", "c")] {
+        let mut starting = spec(group, id);
+        starting.status = DeclaredStatus::Starting;
+        world.ask(&register_spec("s", starting)).unwrap();
+        assert_eq!(world.registry.view(&service("s")), None);
+    }
+    let draining = set_status(world.lease("s", "c"), DeclaredStatus::Draining);
+    world.ask(&draining).unwrap();
+    assert_eq!(world.registry.view(&service("s")), None);
+
+    for id in ["b", "a"] {
+        let ready = set_status(world.lease("s", id), DeclaredStatus::Ready);
+        world.ask(&ready).unwrap();
+        let view = world.registry.view(&service("s")).unwrap();
+        assert_eq!(view.route.weights.only(), Some(&group("v2")));
+    }
+}
+
+#[test]
 fn a_draining_instance_does_not_register() {
     let mut world = World::default();
     let mut draining = spec("v1", "a");

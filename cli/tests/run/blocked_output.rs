@@ -1,0 +1,75 @@
+//! Checks, keepalives and signals work while no process reads the output.
+
+use std::io::Write;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::Child;
+use tokio::time::timeout;
+use trimtab_admin::service_status::InstanceStatus;
+use trimtab_tests::eventually::{PATIENCE, eventually};
+
+use crate::fixture::{Fixture, SERVICE};
+use crate::supervisor::trimtab;
+
+/// Returns a socket on which each write blocks, and its other end.
+fn full_socket() -> (OwnedFd, UnixStream) {
+    let (mut writer, reader) = UnixStream::pair().unwrap();
+    writer.set_nonblocking(true).unwrap();
+    while writer.write(&[b'\n'; 1_024]).is_ok() {}
+    writer.set_nonblocking(false).unwrap();
+    (writer.into(), reader)
+}
+
+fn terminate(child: &Child) {
+    let id = i32::try_from(child.id().unwrap()).unwrap();
+    kill_process(Pid::from_raw(id).unwrap(), Signal::TERM).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn run_checks_and_stops_its_program_while_stderr_blocks() {
+    let fixture = Fixture::open().await;
+    let (stderr, _reader) = full_socket();
+    let mut command = fixture.command(&["--check", "/health"]);
+    command.stdout(std::process::Stdio::null()).stderr(stderr);
+    let mut child = command.spawn().unwrap();
+    let mut program = fixture.control.program().await;
+    program.tell("serve").await;
+    fixture.until_status(InstanceStatus::Ready).await;
+    program.tell("ill").await;
+    fixture.until_status(InstanceStatus::Starting).await;
+    terminate(&child);
+    program.until("signal TERM").await;
+    program.tell("exit 7").await;
+    let status = timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+    assert_eq!(status.code(), Some(7));
+    fixture.until_gone().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn register_deregisters_on_sigterm_while_stdout_blocks() {
+    let fixture = Fixture::open().await;
+    let (stdout, _reader) = full_socket();
+    let mut command = trimtab();
+    command
+        .args(["register", SERVICE, "v1", &fixture.address, "--ttl", "10m"])
+        .args(["--endpoints", &fixture.cluster.endpoints()])
+        .stderr(stdout.try_clone().unwrap())
+        .stdout(stdout);
+    let mut child = command.spawn().unwrap();
+    fixture.until_status(InstanceStatus::Ready).await;
+    // The command handles signals only after it has received the answer to its registration.
+    let status = format!("/proc/{}/status", child.id().unwrap());
+    let caught = async || {
+        let status = std::fs::read_to_string(&status).unwrap();
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+        u64::from_str_radix(mask.unwrap().trim(), 16).unwrap()
+    };
+    let term = 1 << (Signal::TERM.as_raw() - 1);
+    eventually("a handler of SIGTERM", caught, |mask| mask & term != 0).await;
+    terminate(&child);
+    let status = timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+    assert_eq!(status.code(), Some(0));
+    fixture.until_gone().await;
+}

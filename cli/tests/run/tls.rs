@@ -1,0 +1,107 @@
+//! Programs that serve TLS: HTTPS checks, and the certificate that the program serves.
+
+use std::time::{Duration, SystemTime};
+
+use rustix::process::{Pid, Signal, kill_process};
+use trimtab_admin::service_status::InstanceStatus;
+use trimtab_tests::certificates::Certificates;
+use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::eventually;
+
+use crate::fixture::Fixture;
+use crate::supervisor::{Supervisor, trimtab};
+use crate::test_program::TestProgram;
+
+const ROLE: &str = "service/catalog";
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Starts `trimtab run --serves-tls` with a valid certificate of the service.
+async fn start(flags: &[&str]) -> (Fixture, Supervisor, TestProgram) {
+    let fixture = Fixture::of(Cluster::start_secure(1).await).await;
+    let directory = fixture.cluster.certificates().of(ROLE);
+    let tls = ["--serves-tls", "--tls", directory.to_str().unwrap()];
+    let (supervisor, program) = fixture.start(&[&tls, flags].concat()).await;
+    (fixture, supervisor, program)
+}
+
+/// Returns all output of `trimtab cluster status`.
+async fn cluster_status(cluster: &Cluster) -> String {
+    let mut command = trimtab();
+    command.args(["cluster", "status", "--endpoints", &cluster.endpoints()]);
+    command
+        .arg("--tls")
+        .arg(cluster.certificates().of("reader"));
+    let done = command.output().await.unwrap();
+    String::from_utf8([done.stdout, done.stderr].concat()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alarm_lasts_until_the_program_serves_the_new_certificate() {
+    let (fixture, mut supervisor, mut program) = start(&[]).await;
+    let certificates = fixture.cluster.certificates();
+    // The program has other files than `trimtab run`, as if it had read them before a renewal.
+    let loaded = tempfile::tempdir().unwrap();
+    let loaded = loaded.path();
+    certificates.issue(ROLE, SystemTime::now() - 9 * HOUR, 10 * HOUR, loaded);
+    program
+        .tell(&format!("serve-tls {}", loaded.display()))
+        .await;
+    fixture.until_status(InstanceStatus::Ready).await;
+    let status = async || cluster_status(&fixture.cluster).await;
+    let alarm = "instance catalog/a serves a certificate that ends";
+    eventually("the alarm", &status, |text| text.contains(alarm)).await;
+    supervisor.event("certificate_ending").await;
+
+    certificates.issue(ROLE, SystemTime::now(), 10 * HOUR, loaded);
+    supervisor.event("certificate_renewed").await;
+    eventually("no alarm", &status, |text| !text.contains(alarm)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn program_with_a_certificate_that_callers_refuse_gets_no_calls() {
+    let (fixture, mut supervisor, mut program) = start(&[]).await;
+    let certificates = fixture.cluster.certificates();
+    let loaded = tempfile::tempdir().unwrap();
+    let loaded = loaded.path();
+    certificates.issue(ROLE, SystemTime::now(), HOUR, loaded);
+    program
+        .tell(&format!("serve-tls {}", loaded.display()))
+        .await;
+    supervisor.event("registered").await;
+    certificates.issue("service/billing", SystemTime::now(), HOUR, loaded);
+    fixture.until_status(InstanceStatus::Starting).await;
+    let message = supervisor.event("unready").await;
+    assert!(message.contains("service/billing"), "{message}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_https_server_gets_no_calls() {
+    let (fixture, mut supervisor, mut program) = start(&["--check", "/health"]).await;
+    let directory = fixture.cluster.certificates().of(ROLE);
+    program
+        .tell(&format!("serve-tls {}", directory.display()))
+        .await;
+    program.until("asked").await;
+    supervisor.event("registered").await;
+    let process = Pid::from_raw(program.process).unwrap();
+    kill_process(process, Signal::STOP).unwrap();
+    fixture.until_status(InstanceStatus::Starting).await;
+    kill_process(process, Signal::CONT).unwrap();
+    fixture.until_status(InstanceStatus::Ready).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn https_check_without_serves_tls_accepts_any_certificate() {
+    let fixture = Fixture::open().await;
+    let check = format!("https://{}/health", fixture.address);
+    let (mut supervisor, mut program) = fixture.start(&["--check", &check]).await;
+    let certificates = Certificates::default();
+    let directory = certificates.of(ROLE);
+    program
+        .tell(&format!("serve-tls {}", directory.display()))
+        .await;
+    supervisor.event("registered").await;
+    program.tell("ill").await;
+    let message = supervisor.event("unready").await;
+    assert!(message.contains("answered 503"), "{message}");
+}
