@@ -109,6 +109,7 @@ impl World {
                 lease: lease.clone(),
                 status,
                 sequence: 0,
+                at_ms: 0,
             })
         };
         match status {

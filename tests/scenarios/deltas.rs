@@ -162,6 +162,7 @@ impl Stage {
                     _ => DeclaredStatus::Draining,
                 },
                 sequence: 0,
+                at_ms: 0,
             }),
             Happening::Leave { id } => Command::Deregister(Deregister {
                 lease: self.lease(id),

@@ -208,6 +208,7 @@ impl Instance {
                         lease,
                         status,
                         sequence: 0,
+                        at_ms: now,
                     }),
                     out,
                 );

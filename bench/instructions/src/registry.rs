@@ -51,6 +51,7 @@ fn commands(
             lease,
             status,
             sequence: 0,
+            at_ms: 0,
         })
     };
     let starting = keys.iter().map(|key| status(key, DeclaredStatus::Starting));

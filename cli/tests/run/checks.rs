@@ -7,7 +7,7 @@ use trimtab_client::Error;
 use crate::fixture::Fixture;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_is_registered_when_its_check_passes_and_not_before() {
+async fn a_program_is_ready_when_its_check_passes_and_not_before() {
     let fixture = Fixture::open().await;
     let (mut supervisor, mut program) = fixture.start(&["--check", "/health"]).await;
     program.tell("ill").await;
@@ -69,7 +69,10 @@ async fn program_that_is_never_ready_is_stopped_with_exit_code_124() {
     program.tell("exit 0").await;
     assert_eq!(supervisor.ended().await, 124);
     assert_eq!(fixture.instances().await, []);
-    assert_eq!(supervisor.events, ["started", "stopping", "exited"]);
+    assert_eq!(
+        supervisor.events,
+        ["started", "stopping", "exited", "deregistered"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -105,19 +105,22 @@ async fn exit_code_of_the_program_is_returned() {
         let (mut supervisor, mut program) = fixture.start(&[]).await;
         program.tell(&format!("exit {code}")).await;
         assert_eq!(supervisor.ended().await, code);
-        assert_eq!(supervisor.events, ["started", "exited"]);
+        assert_eq!(supervisor.events, ["started", "exited", "deregistered"]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_that_is_not_registered_yet_is_asked_to_end_at_once() {
+async fn a_program_that_is_not_ready_yet_is_asked_to_end_at_once() {
     let fixture = Fixture::open().await;
     let (mut supervisor, mut program) = fixture.start(&[]).await;
     supervisor.signal(Signal::TERM);
     program.until("signal TERM").await;
     program.tell("exit 0").await;
     assert_eq!(supervisor.ended().await, 0);
-    assert_eq!(supervisor.events, ["started", "stopping", "exited"]);
+    assert_eq!(
+        supervisor.events,
+        ["started", "stopping", "exited", "deregistered"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,10 +167,8 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     // The registry refuses a new instance while other instances of its group drain for the teardown.
     fixture.cluster.register(1, SERVICE, "v2", "other").await;
     operator.teardown(&teardown, &options).await.unwrap();
-    let (mut supervisor, mut program) = fixture.start(&flags).await;
-    program.tell("serve").await;
-    program.until("signal TERM").await;
-    program.tell("exit 0").await;
+    let flags = ["--group", "v2", "--stop-timeout", "100ms"];
+    let mut supervisor = Supervisor::start(fixture.command(&flags));
     assert_eq!(supervisor.ended().await, 5);
 }
 

@@ -59,7 +59,10 @@ impl Supervisor {
     fn take(&mut self, line: &str) -> Option<(String, String)> {
         let told: Value = serde_json::from_str(line).ok()?;
         let event = told["event"].as_str()?.to_owned();
-        self.events.push(event.clone());
+        // This event can come before or after the first check, or not at all.
+        if event != "announced" {
+            self.events.push(event.clone());
+        }
         Some((event, told["message"].as_str()?.to_owned()))
     }
 

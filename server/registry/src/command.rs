@@ -126,6 +126,8 @@ pub struct SetStatus {
     /// instance reports under one lease. All attempts to send a report have the
     /// same number. 0: unknown.
     pub sequence: u32,
+    /// The time of the report, in milliseconds since the Unix epoch. The history has it if the report creates the route.
+    pub at_ms: u64,
 }
 
 /// Removes an instance that stops.

@@ -56,11 +56,16 @@ impl Registry {
             Some(known) if takes_effect(service, asked.at_ms, known) => {
                 recover(service, at.revision(), asked, known);
             }
-            _ if service.route.is_none() => create_route(service, at.revision(), asked),
+            _ if service.route.is_none() => {
+                for instance in &instances {
+                    create_route(service, at.revision(), instance.id(), asked.at_ms);
+                }
+            }
             Some(known) => service.remember_report(known),
             None => {}
         }
         service.revision = at.revision();
+        let changed = service.changed();
         // All instances of the command have one process, so they take an address from the same instances. Without a
         // process id, only equal ids have one process. So two instances are enough at each address.
         let takes = |instance: &&Arc<Instance>| {
@@ -81,7 +86,7 @@ impl Registry {
             kind: InstanceChangeKind::Registered,
             instances,
         })));
-        events.push(Event::ServiceChanged(asked.service.clone()));
+        events.extend(changed);
         let suspect: Vec<LeaseKey> = suspect.into_iter().flatten().collect();
         let trusted = trusted.into_iter().flatten();
         events.extend(trusted.map(|key| Event::AddressReused { key }));
@@ -118,6 +123,7 @@ impl Registry {
                     instance.declared_status = asked.status;
                     instance.status_sequence = asked.sequence.max(instance.status_sequence);
                 }));
+                create_route(service, at.revision(), &key.instance, asked.at_ms);
                 service.revision = at.revision();
                 events.extend(service.changed());
             }
@@ -356,14 +362,27 @@ fn room_for_group(service: &Service) -> Result<Option<GroupName>, Rejection> {
     })
 }
 
-/// Creates the first route of a service: its first group gets all traffic.
-fn create_route(service: &mut Service, at: Revision, asked: &Register) {
+/// Gives all traffic to the group of an instance, if it is READY and the service has no route. A release that never
+/// becomes ready must not make the next one dark.
+fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
+    let Some(instance) = service.instance(id).filter(|_| service.route.is_none()) else {
+        return;
+    };
+    let group = service.group(instance.group());
+    if instance.declared_status != DeclaredStatus::Ready || group.is_none_or(|group| group.retiring)
+    {
+        return;
+    }
     let new = NewRoute {
-        route: Arc::new(Route::first(asked.instance.group.clone())),
+        route: Arc::new(Route::first(instance.group().clone())),
         kind: ChangeKind::Created,
         restored: None,
     };
-    service.set_route(at, new, &change_by(asked));
+    let change = Change {
+        at_ms,
+        ..Change::default()
+    };
+    service.set_route(at, new, &change);
 }
 
 /// The author and time of a route that results from a registration. The author

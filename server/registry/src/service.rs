@@ -23,7 +23,7 @@ use crate::view::ServiceView;
 pub struct Service {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
-    /// `None` if the service has ended and its last instances are leaving.
+    /// `None` until an instance is READY, and while the last instances of a service that has ended are leaving.
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
     /// The newest known route of the lost cluster. Set only while the current
@@ -73,8 +73,8 @@ impl Service {
         self.revision
     }
 
-    /// The current route. `None` if the service has ended and its last
-    /// instances are leaving.
+    /// The current route. `None` until an instance is READY, and while the last instances of a service that has ended
+    /// are leaving.
     pub fn route(&self) -> Option<&Arc<Route>> {
         self.route.as_ref()
     }
@@ -167,7 +167,7 @@ impl Service {
         tallies
     }
 
-    /// The view for callers. `None` if the service has ended.
+    /// The view for callers. `None` if the service has no route.
     pub fn view(&self) -> Option<ServiceView> {
         let route = Arc::clone(self.route.as_ref()?);
         Some(ServiceView {
@@ -280,7 +280,7 @@ impl Service {
         (leaving != was_leaving).then_some(Event::LeaseLeaving { key, leaving })
     }
 
-    /// The event for a new view. `None` if the service has ended.
+    /// The event for a new view. `None` if the service has no route.
     pub(crate) fn changed(&self) -> Option<Event> {
         let has_view = self.route.is_some();
         has_view.then(|| Event::ServiceChanged(self.name.clone()))

@@ -151,7 +151,7 @@ impl Registry {
     }
 
     /// The view of a service for callers. `None` if the service does not exist
-    /// or has ended.
+    /// or has no route.
     pub fn view(&self, service: &ServiceName) -> Option<ServiceView> {
         self.service(service)?.view()
     }
@@ -230,7 +230,7 @@ impl Registry {
         (Arc::make_mut(service), &mut self.addresses)
     }
 
-    /// Removes a service that has ended and has no instances.
+    /// Removes a service that has neither a route nor instances.
     pub(crate) fn remove_if_ended(&mut self, name: &ServiceName) {
         let over = |service: &Arc<Service>| service.route.is_none() && service.instances.is_empty();
         if self.services.get(name).is_some_and(over) {

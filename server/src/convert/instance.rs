@@ -166,7 +166,7 @@ fn millis(duration: &prost_types::Duration) -> u64 {
 }
 
 /// Converts a change of status.
-pub(crate) fn set_status(request: &v1::SetStatusRequest) -> Result<SetStatus, Invalid> {
+pub(crate) fn set_status(request: &v1::SetStatusRequest, at_ms: u64) -> Result<SetStatus, Invalid> {
     let Some(lease) = &request.lease else {
         return Err(Invalid::new("lease", "", "must be set"));
     };
@@ -186,5 +186,6 @@ pub(crate) fn set_status(request: &v1::SetStatusRequest) -> Result<SetStatus, In
         lease: lease_key(lease)?,
         status,
         sequence: request.sequence,
+        at_ms,
     })
 }

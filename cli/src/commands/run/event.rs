@@ -38,6 +38,9 @@ pub(crate) enum Input {
 /// An event of the registration.
 #[derive(Debug, Clone)]
 pub(crate) enum RegistryEvent {
+    /// The instance is registered as STARTING, and was never READY.
+    Announced,
+    /// The instance is READY in the registry for the first time.
     Registered,
     /// The instance is not registered yet. This is tried again.
     Unregistered(String),
@@ -60,7 +63,7 @@ pub(crate) enum RegistryEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DesiredStatus {
     Absent,
-    /// STARTING, if the instance is registered.
+    /// STARTING.
     Unready,
     Ready,
     Draining,

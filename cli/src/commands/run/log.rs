@@ -29,7 +29,7 @@ impl Log {
         let message = match event {
             LogEvent::Registered => format!("registered at {address}"),
             LogEvent::Started { .. } => {
-                format!("{event}, to be registered when it passes: {check}")
+                format!("{event}, gets calls when it passes: {check}")
             }
             event => event.to_string(),
         };

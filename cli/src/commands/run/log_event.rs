@@ -37,6 +37,7 @@ pub(crate) enum LogEvent {
     Passed {
         after: Duration,
     },
+    Announced,
     Registered,
     Unregistered {
         reason: String,
@@ -96,6 +97,7 @@ impl LogEvent {
             Self::NotStarted { .. } => "not_started",
             Self::CheckPending { .. } => "check_pending",
             Self::Passed { .. } => "passed",
+            Self::Announced => "announced",
             Self::Registered => "registered",
             Self::Unregistered { .. } => "unregistered",
             Self::StatusNotSent { .. } => "status_not_sent",
@@ -126,6 +128,7 @@ impl fmt::Display for LogEvent {
             Self::Passed { after } => {
                 write!(f, "its check passed after {}", format_duration(*after))
             }
+            Self::Announced => write!(f, "registered as STARTING, gets no calls yet"),
             Self::Registered => write!(f, "registered"),
             Self::Unregistered { reason } => write!(f, "not registered, trying again: {reason}"),
             Self::StatusNotSent { reason } => {

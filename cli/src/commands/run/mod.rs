@@ -43,8 +43,8 @@ use crate::output::Output;
 use crate::registration_args::RegistrationArgs;
 
 pub(crate) const EXAMPLES: &str = "\
-Starts the program, and registers it when its check passes for the first time. While checks fail,
-the instance is STARTING and gets no new calls. On SIGTERM or Ctrl-C, and when its group is torn
+Starts the program and registers it. Until its check passes, and while checks fail, the instance
+is STARTING and gets no new calls. On SIGTERM or Ctrl-C, and when its group is torn
 down, the instance is DRAINING until every caller has confirmed. Then the program gets the stop
 signal. The instance is deregistered when the program has ended.
 

@@ -1,5 +1,6 @@
 //! Registers, drains and deregisters the instance, until it has the desired status.
 
+use std::mem;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
@@ -32,7 +33,10 @@ pub(crate) struct RegistrationTask {
 /// The current registration.
 struct Registered {
     registration: Registration,
-    readiness: Readiness,
+    /// `None`: a change failed, so the registry may have either one.
+    readiness: Option<Readiness>,
+    /// Whether [`RegistryEvent::Registered`] was sent.
+    was_ready: bool,
     /// Whether [`RegistryEvent::Retired`] was sent.
     retired: bool,
     /// Whether [`RegistryEvent::Away`] was sent last.
@@ -77,7 +81,7 @@ impl RegistrationTask {
 
     /// Runs until the sender of the desired status is dropped.
     pub(crate) async fn run(mut self) {
-        // There is nothing to do until the first check passes.
+        // There is nothing to do until the program is started.
         if self.desired.changed().await.is_err() {
             return;
         }
@@ -102,7 +106,6 @@ impl RegistrationTask {
                 self.drain().await;
                 true
             }
-            DesiredStatus::Ready if self.registered.is_none() => self.register().await,
             DesiredStatus::Ready => self.set(Readiness::Ready).await,
             DesiredStatus::Unready => self.set(Readiness::Starting).await,
         }
@@ -131,8 +134,14 @@ impl RegistrationTask {
         true
     }
 
-    async fn register(&mut self) -> bool {
-        let start = self.instance.clone().start();
+    async fn register(&mut self, readiness: Readiness) -> bool {
+        let is_ready = readiness == Readiness::Ready;
+        let (instance, event) = if is_ready {
+            (self.instance.clone(), RegistryEvent::Registered)
+        } else {
+            (self.instance.clone().starting(), RegistryEvent::Announced)
+        };
+        let start = instance.start();
         tokio::pin!(start);
         let started = tokio::select! {
             started = &mut start => Some(started),
@@ -146,11 +155,12 @@ impl RegistrationTask {
             Some(Ok(registration)) => {
                 self.registered = Some(Registered {
                     registration,
-                    readiness: Readiness::Ready,
+                    readiness: Some(readiness),
+                    was_ready: is_ready,
                     retired: false,
                     is_away: false,
                 });
-                self.send(RegistryEvent::Registered).await;
+                self.send(event).await;
             }
             Some(Err(error)) => return self.not_registered(error).await,
             None => {}
@@ -173,16 +183,19 @@ impl RegistrationTask {
     }
 
     async fn set(&mut self, readiness: Readiness) -> bool {
-        let Some(registered) = self
-            .registered
-            .as_mut()
-            .filter(|it| it.readiness != readiness)
-        else {
-            return true;
+        let Some(registered) = &mut self.registered else {
+            return self.register(readiness).await;
         };
+        if registered.readiness == Some(readiness) {
+            return true;
+        }
+        registered.readiness = None;
         match registered.registration.set_readiness(readiness).await {
             Ok(()) => {
-                registered.readiness = readiness;
+                registered.readiness = Some(readiness);
+                if readiness == Readiness::Ready && !mem::replace(&mut registered.was_ready, true) {
+                    self.send(RegistryEvent::Registered).await;
+                }
                 true
             }
             Err(error) => {

@@ -31,7 +31,7 @@ const DRAIN_ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
-    /// The program runs. Its check has not passed yet.
+    /// The program runs, and is registered as STARTING. Its check has not passed yet.
     Starting {
         until: Moment,
     },
@@ -101,7 +101,7 @@ impl Supervisor {
             return VecDeque::new();
         }
         match input {
-            Input::Started(process) => self.log(LogEvent::Started { process }),
+            Input::Started(process) => self.started(process),
             Input::NotStarted(reason) => self.not_started(now, reason),
             Input::Checked(result) => self.checked(now, result),
             Input::StopAsked => self.stop_asked(now),
@@ -141,6 +141,14 @@ impl Supervisor {
             State::Leaving { until, ending } if until <= now => self.end(ending),
             _ => {}
         }
+    }
+
+    /// Registers the instance before its program opens the port. The registry then removes a dead instance at this
+    /// address, whose calls would reach the program.
+    fn started(&mut self, process: u32) {
+        self.log(LogEvent::Started { process });
+        self.may_be_registered = true;
+        self.set_desired(DesiredStatus::Unready);
     }
 
     fn not_started(&mut self, now: Moment, reason: String) {
@@ -184,7 +192,6 @@ impl Supervisor {
     fn serve(&mut self, now: Moment) {
         self.state = State::Serving;
         self.log(LogEvent::Passed { after: now });
-        self.may_be_registered = true;
         self.set_desired(DesiredStatus::Ready);
     }
 
@@ -260,6 +267,7 @@ impl Supervisor {
 
     fn registry_event(&mut self, now: Moment, event: RegistryEvent) {
         match event {
+            RegistryEvent::Announced => self.log(LogEvent::Announced),
             RegistryEvent::Registered => self.log(LogEvent::Registered),
             RegistryEvent::Unregistered(reason) => {
                 self.log_trouble(LogEvent::Unregistered { reason });
@@ -271,7 +279,7 @@ impl Supervisor {
             RegistryEvent::Back => self.log(LogEvent::Back),
             RegistryEvent::Rejected(rejection) => {
                 self.may_be_registered = false;
-                if matches!(self.state, State::Serving) {
+                if matches!(self.state, State::Starting { .. } | State::Serving) {
                     self.rejection = Some(rejection);
                     self.stop(now, StopReason::Rejected);
                 }

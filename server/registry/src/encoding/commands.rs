@@ -80,6 +80,7 @@ message!(SetStatus {
     1 lease: Option<Wire<LeaseKey>> = [message, optional],
     2 status: u32 = [uint32],
     3 sequence: u32 = [uint32],
+    4 at_ms: u64 = [uint64],
 });
 
 message!(LeaseKey {

@@ -106,6 +106,7 @@ fn old_report_of_a_status_does_not_replace_a_newer_one() {
             lease,
             status,
             sequence,
+            at_ms: 0,
         })
     };
     world.ask(&report(DeclaredStatus::Ready, 2)).unwrap();

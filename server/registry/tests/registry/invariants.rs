@@ -6,7 +6,7 @@ use std::sync::Arc;
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
 use trimtab_registry::history::RouteChange;
-use trimtab_registry::instance::{Instance, LeaseKey};
+use trimtab_registry::instance::{Instance, LeaseKey, Status};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{Route, WHOLE};
@@ -38,7 +38,10 @@ pub(crate) fn check_invariants(registry: &Registry) {
         assert!(service.revision() <= registry.applied().revision());
         assert!(service.route_revision() <= service.revision());
         let Some(view) = service.view() else {
-            assert!(service.groups().all(|group| group.retiring));
+            let mut staying = service
+                .instances()
+                .filter(|instance| !service.is_leaving(instance));
+            assert!(staying.all(|instance| instance.status() != Status::Ready));
             assert!(service.instances().len() > 0);
             continue;
         };

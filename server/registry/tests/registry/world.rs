@@ -284,6 +284,7 @@ pub(crate) fn set_status(lease: LeaseKey, status: DeclaredStatus) -> Command {
         lease,
         status,
         sequence: 0,
+        at_ms: 1_700_000_000_000,
     })
 }
 

@@ -315,7 +315,7 @@ impl Registration for RegistrationService {
         let client = ClientConnection::of(request.extensions())?;
         let request = request.get_ref();
         self.context.require_registry(&client, request.cluster_id)?;
-        let command = convert::set_status(request).map_err(from_invalid)?;
+        let command = convert::set_status(request, self.context.now_ms()).map_err(from_invalid)?;
         client.require_service(&command.lease.service)?;
         self.require_own_host(&client, &command.lease).await?;
         let _permit = self.permit(&client, iter::once(0)).await?;

@@ -223,6 +223,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             lease,
             status,
             sequence: 0,
+            at_ms: 0,
         }));
     }
     leader.live(&keys[9..], TTL);
@@ -238,6 +239,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             lease,
             status,
             sequence: 0,
+            at_ms: 0,
         }));
     }
     let registry = leader.registry.clone();

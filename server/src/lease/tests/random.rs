@@ -188,7 +188,7 @@ proptest! {
                 Step::Drain(i) => {
                     let (lease, status) = (keys[i].clone(), DeclaredStatus::Draining);
                     if leader.status(&lease).is_some() {
-                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0 }));
+                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0, at_ms: 0 }));
                     }
                 }
                 Step::Lead => {

@@ -138,6 +138,7 @@ impl Catalog {
             lease,
             status,
             sequence: 0,
+            at_ms: 0,
         }));
     }
 

@@ -90,7 +90,8 @@ impl World {
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
                         assert!(self.lives, "{status:?} of one that is dead");
-                        assert!(self.passed, "{status:?} without a check");
+                        let is_starting = *status == DesiredStatus::Unready;
+                        assert!(self.passed || is_starting, "{status:?} without a check");
                     }
                     self.status = *status;
                 }
@@ -237,6 +238,7 @@ enum Happening {
 
 fn news() -> impl Strategy<Value = RegistryEvent> {
     prop_oneof![
+        Just(RegistryEvent::Announced),
         Just(RegistryEvent::Registered),
         Just(RegistryEvent::Unregistered("away".into())),
         Just(RegistryEvent::StatusNotSent("away".into())),
