@@ -1,5 +1,7 @@
 //! The stop signal comes when the calls of the instance have ended, or at the drain timeout.
 
+use std::time::{Duration, Instant};
+
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -70,4 +72,14 @@ async fn request_that_does_not_end_is_reported_at_the_drain_timeout() {
     let message = supervisor.event("not_drained").await;
     assert!(message.contains("1 connection"), "{message}");
     program.until("signal TERM").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stop_signal_waits_for_the_drain_delay() {
+    let fixture = Fixture::open().await;
+    let (supervisor, mut program) = fixture.start_registered(&["--drain-delay", "1s"]).await;
+    let asked = Instant::now();
+    supervisor.signal(Signal::TERM);
+    program.until("signal TERM").await;
+    assert!(asked.elapsed() >= Duration::from_secs(1));
 }

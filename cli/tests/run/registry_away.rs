@@ -24,7 +24,7 @@ async fn a_program_starts_without_a_registry_and_is_registered_when_it_comes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_program_outlives_the_registry_and_ends_without_it() {
     let mut fixture = Fixture::open().await;
-    let (mut supervisor, mut program) = fixture.start_registered(&["--drain-timeout", "1s"]).await;
+    let (mut supervisor, mut program) = fixture.start_registered(&[]).await;
     fixture.cluster.stop(1).await;
     assert!(!program.said().await.contains(&"signal TERM".to_owned()));
     supervisor.signal(Signal::TERM);

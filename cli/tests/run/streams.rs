@@ -25,7 +25,8 @@ struct Scene {
 impl Scene {
     async fn open() -> Self {
         let fixture = Fixture::open().await;
-        let (mut supervisor, mut program) = fixture.start(&["--check", "grpc"]).await;
+        let flags = ["--check", "grpc", "--drain-timeout", "1s"];
+        let (mut supervisor, mut program) = fixture.start(&flags).await;
         program.tell("serve-grpc").await;
         supervisor.event("registered").await;
         let client = Client::builder().name("chat");

@@ -59,8 +59,8 @@ impl Supervisor {
     fn take(&mut self, line: &str) -> Option<(String, String)> {
         let told: Value = serde_json::from_str(line).ok()?;
         let event = told["event"].as_str()?.to_owned();
-        // This event can come before or after the first check, or not at all.
-        if event != "announced" {
+        // Whether and when these events come depends on the timing of the checks.
+        if !["announced", "calls_open"].contains(&event.as_str()) {
             self.events.push(event.clone());
         }
         Some((event, told["message"].as_str()?.to_owned()))

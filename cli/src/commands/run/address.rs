@@ -53,6 +53,10 @@ impl Address {
         }
     }
 
+    pub(crate) fn port(&self) -> u16 {
+        self.port
+    }
+
     /// Returns a warning if the address is probably a mistake: a loopback address, while the registry is on another
     /// machine.
     pub(crate) fn warning(&self, endpoints: &str) -> Option<String> {

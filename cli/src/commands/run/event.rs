@@ -16,6 +16,7 @@ pub(crate) struct Rules {
     pub(crate) check_interval: Duration,
     pub(crate) thresholds: Thresholds,
     pub(crate) drain_within: Duration,
+    pub(crate) drain_delay: Duration,
     pub(crate) stop_within: Duration,
 }
 
@@ -26,9 +27,11 @@ pub(crate) enum Input {
     NotStarted(String),
     /// A check ended.
     Checked(Result<(), String>),
+    /// The number of open connections to the program, or the reason why it is not known.
+    Counted(Result<usize, String>),
     /// SIGTERM or SIGINT.
     StopAsked,
-    /// The program ended.
+    /// The program ended, and no process of its group is left to wait for.
     Exited(ChildExit),
     Registry(RegistryEvent),
     /// Time has passed.
@@ -75,8 +78,10 @@ pub(crate) enum Effect {
     Start,
     /// Run a check. The reply is [`Input::Checked`].
     Check,
+    /// Count the open connections to the program after this time. The reply is [`Input::Counted`].
+    Count(Duration),
     SetStatus(DesiredStatus),
-    /// Send the stop signal to the program.
+    /// Send the stop signal to the program and the processes that it started.
     Stop,
     /// Kill the program and the processes that it started.
     Kill,

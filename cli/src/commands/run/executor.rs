@@ -8,16 +8,18 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use trimtab_client::RegistrationBuilder;
 
+use crate::commands::run::address::Address;
+use crate::commands::run::connections;
 use crate::commands::run::ending::Ending;
 use crate::commands::run::event::{DesiredStatus, Effect, Input, Rules};
 use crate::commands::run::health_check::Check;
 use crate::commands::run::log::Log;
 use crate::commands::run::log_event::LogEvent;
-use crate::commands::run::process::{Process, Program, reap};
+use crate::commands::run::process::{Process, Program};
 use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 
@@ -39,9 +41,13 @@ const SIGNALS_QUEUED_MAX: usize = 64;
 /// The maximum number of registry events that wait. If there are more, the registration task waits.
 const NEWS_QUEUED_MAX: usize = 8;
 
+/// How often to look for the end of a process group. Its last process may not be a child of the supervisor.
+const GROUP_INTERVAL: Duration = Duration::from_millis(50);
+
 /// The data that is needed to supervise a program.
 pub(crate) struct Plan {
     pub(crate) program: Program,
+    pub(crate) address: Address,
     pub(crate) instance: RegistrationBuilder,
     pub(crate) check: Check,
     pub(crate) check_timeout: Duration,
@@ -53,6 +59,7 @@ pub(crate) struct Plan {
 /// A running supervisor, with its process and its check.
 struct Executor {
     program: Program,
+    address: Address,
     health_check: Arc<Check>,
     check_timeout: Duration,
     stop_signal: Signal,
@@ -60,7 +67,7 @@ struct Executor {
     supervisor: Supervisor,
     began: Instant,
     process: Option<Process>,
-    /// The check in progress. There is at most one at a time.
+    /// The check or count in progress. There is at most one at a time.
     checking: Option<AbortOnDropHandle<()>>,
     checked: mpsc::Sender<Input>,
     status: watch::Sender<DesiredStatus>,
@@ -93,6 +100,7 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
     let _registrar = AbortOnDropHandle::new(tokio::spawn(registrar.run()));
     let mut executor = Executor {
         program: plan.program,
+        address: plan.address,
         health_check: Arc::new(plan.check),
         check_timeout: plan.check_timeout,
         stop_signal: plan.stop_signal,
@@ -110,10 +118,12 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
         if let Some(ending) = executor.take(input) {
             return Ok(ending);
         }
+        let is_lingering = executor.process.as_ref().is_some_and(Process::is_lingering);
         input = tokio::select! {
             _ = terminate.recv() => Input::StopAsked,
             _ = interrupt.recv() => Input::StopAsked,
             _ = child.recv() => executor.reap(),
+            () = sleep(GROUP_INTERVAL), if is_lingering => executor.reap(),
             Some(signal) = passed_on.recv() => {
                 executor.pass_on(signal);
                 Input::Tick
@@ -158,15 +168,12 @@ impl Executor {
         match effect {
             Effect::Start => return Some(self.start()),
             Effect::Check => self.check(),
+            Effect::Count(after) => self.count(after),
             Effect::SetStatus(status) => {
                 self.status.send_replace(status);
             }
-            Effect::Stop => self.pass_on(self.stop_signal),
-            Effect::Kill => {
-                if let Some(process) = self.process {
-                    process.kill();
-                }
-            }
+            Effect::Stop => self.process.as_mut()?.stop(self.stop_signal),
+            Effect::Kill => self.process.as_mut()?.kill(),
             Effect::Log(event) => self.log.write(&event),
             Effect::End(ending) => self.ending = Some(ending),
         }
@@ -175,10 +182,7 @@ impl Executor {
 
     fn start(&mut self) -> Input {
         match self.program.start() {
-            Ok(process) => {
-                self.process = Some(process);
-                Input::Started(process.id())
-            }
+            Ok(process) => Input::Started(self.process.insert(process).id()),
             Err(error) => Input::NotStarted(error.to_string()),
         }
     }
@@ -193,14 +197,26 @@ impl Executor {
         self.checking = Some(AbortOnDropHandle::new(asking));
     }
 
+    /// Ends the check in progress, whose connection would be counted.
+    fn count(&mut self, after: Duration) {
+        let (address, port) = (self.address.to_string(), self.address.port());
+        let counted = self.checked.clone();
+        let counting = tokio::spawn(async move {
+            sleep(after).await;
+            let result = connections::count(&address, port).await;
+            let _ = counted.send(Input::Counted(result)).await;
+        });
+        self.checking = Some(AbortOnDropHandle::new(counting));
+    }
+
     fn pass_on(&self, signal: Signal) {
-        if let Some(process) = self.process {
+        if let Some(process) = &self.process {
             process.signal(signal);
         }
     }
 
     fn reap(&mut self) -> Input {
-        match reap(self.process) {
+        match self.process.as_mut().and_then(Process::reap) {
             Some(exit) => {
                 self.process = None;
                 Input::Exited(exit)

@@ -58,6 +58,10 @@ pub(crate) enum LogEvent {
         why: StopReason,
         within: Duration,
     },
+    /// The stop signal waits for calls that may be in flight.
+    CallsOpen {
+        reason: String,
+    },
     Drained,
     NotDrained {
         reason: String,
@@ -81,15 +85,6 @@ pub(crate) enum LogEvent {
 }
 
 impl LogEvent {
-    /// The result of a drain: the callers that have not acked, or why they are not known.
-    pub(crate) fn of_drain(result: Result<Vec<String>, String>) -> Self {
-        match result {
-            Ok(callers) if callers.is_empty() => Self::Drained,
-            Ok(callers) => Self::NotAcked { callers },
-            Err(reason) => Self::NotDrained { reason },
-        }
-    }
-
     /// The name of the event for scripts. It must not change.
     pub(crate) fn name(&self) -> &'static str {
         match self {
@@ -106,6 +101,7 @@ impl LogEvent {
             Self::Unready { .. } => "unready",
             Self::Ready => "ready",
             Self::Draining { .. } => "draining",
+            Self::CallsOpen { .. } => "calls_open",
             Self::Drained => "drained",
             Self::NotDrained { .. } => "not_drained",
             Self::NotAcked { .. } => "not_acked",
@@ -149,7 +145,11 @@ impl fmt::Display for LogEvent {
             Self::Draining { why, within } => {
                 write!(f, "{why}: draining, at most {}", format_duration(*within))
             }
-            Self::Drained => write!(f, "drained: every caller has confirmed"),
+            Self::CallsOpen { reason } => write!(f, "waiting for calls to end: {reason}"),
+            Self::Drained => write!(
+                f,
+                "drained: every caller has confirmed, and no connection is open"
+            ),
             Self::NotDrained { reason } => write!(f, "not drained: {reason}"),
             Self::NotAcked { callers } => write!(
                 f,

@@ -5,6 +5,7 @@
 //! checks nor signals.
 
 mod address;
+mod connections;
 mod ending;
 mod event;
 mod executor;
@@ -44,9 +45,10 @@ use crate::registration_args::RegistrationArgs;
 
 pub(crate) const EXAMPLES: &str = "\
 Starts the program and registers it. Until its check passes, and while checks fail, the instance
-is STARTING and gets no new calls. On SIGTERM or Ctrl-C, and when its group is torn
-down, the instance is DRAINING until every caller has confirmed. Then the program gets the stop
-signal. The instance is deregistered when the program has ended.
+is STARTING and gets no new calls. On SIGTERM or Ctrl-C, and when its group is torn down, the
+instance is DRAINING until every caller has confirmed and no connection to its port is open. Then
+the process group of the program gets the stop signal. The instance is deregistered when these
+processes have ended.
 
 A second SIGTERM skips the wait, a third kills the program. All other signals are passed on to it.
 The command exits with the exit code of the program. The program gets the variables TRIMTAB_SERVICE,
@@ -148,11 +150,15 @@ struct CheckFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "End")]
 struct EndFlags {
-    /// Send the stop signal after this time if callers have not confirmed the drain [default: --timeout, or 10s]
+    /// Send the stop signal after this time if calls may still be in flight [default: --timeout, or 10s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_timeout: Option<Duration>,
 
-    /// The signal that stops the program
+    /// Minimum time between the confirmation of the drain and the stop signal, for callers that cannot confirm
+    #[arg(long, value_parser = duration, default_value = "1s", value_name = "DURATION")]
+    drain_delay: Duration,
+
+    /// The signal that stops the program and its process group
     #[arg(long, value_enum, ignore_case = true, default_value_t = StopSignal::Term)]
     stop_signal: StopSignal,
 
@@ -194,11 +200,11 @@ impl RunArgs {
             (Some(address), _) => Address::parse(address),
             (None, port) => Address::new(&self.host, port.unwrap_or_default()),
         };
-        let address = address.map_err(invalid)?;
-        if let Some(warning) = address.warning(&global.endpoints) {
+        let parsed = address.map_err(invalid)?;
+        if let Some(warning) = parsed.warning(&global.endpoints) {
             output.warn(&warning);
         }
-        let address = address.to_string();
+        let address = parsed.to_string();
         let mut check = Check::parse(&self.checks.check, &address).map_err(invalid)?;
         let flags = &self.instance;
         if flags.serves_tls {
@@ -213,6 +219,7 @@ impl RunArgs {
         let client = global.client(format!("trimtab run by {}", default_actor()))?;
         Ok(Plan {
             program,
+            address: parsed,
             log: Log {
                 output,
                 service: self.service.clone(),
@@ -239,6 +246,7 @@ impl RunArgs {
                 ready_after: self.checks.ready_after,
             },
             drain_within: drain.unwrap_or(DRAIN_TIMEOUT),
+            drain_delay: self.ends.drain_delay,
             stop_within: self.ends.stop_timeout,
         }
     }

@@ -9,7 +9,8 @@ use std::process::Command;
 
 use rustix::fs::{Access, access};
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group, wait,
+    Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group,
+    test_kill_process_group, wait,
 };
 
 use crate::commands::run::ending::ChildExit;
@@ -24,10 +25,14 @@ pub(crate) struct Program {
     environment: Vec<(&'static str, String)>,
 }
 
-/// A running process. Until it is reaped, no other process gets its id.
-#[derive(Debug, Clone, Copy)]
+/// The program and its process group. While the group has a process, no other process or group gets its id.
+#[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
+    /// Set when the program itself has ended.
+    exit: Option<ChildExit>,
+    /// Whether the group has the stop signal, and its time to end is not over.
+    is_stopping: bool,
 }
 
 // === impl Program ===
@@ -58,11 +63,18 @@ impl Program {
     /// # Errors
     /// The system cannot start it.
     pub(crate) fn start(&self) -> io::Result<Process> {
+        // Process 1 of a container may not reap orphans. They would stay in the process group.
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_child_subreaper(Some(rustix::process::getpid()));
         let child = self.command().process_group(0).spawn()?;
         // `reap` reaps the program, and orphans.
         let id = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         let id = id.ok_or_else(|| io::Error::other("it has no process id"))?;
-        Ok(Process { id })
+        Ok(Process {
+            id,
+            exit: None,
+            is_stopping: false,
+        })
     }
 
     fn command(&self) -> Command {
@@ -113,34 +125,52 @@ fn find(name: &OsStr) -> Result<PathBuf, CliError> {
 // === impl Process ===
 
 impl Process {
-    pub(crate) fn id(self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.id.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Sends a signal to the program itself, not to its process group.
-    pub(crate) fn signal(self, signal: Signal) {
-        // Fails only if the program has already ended.
-        let _ = kill_process(self.id, signal);
+    /// Sends a signal to the program itself. Its workers may die of a signal that tells it to reload.
+    pub(crate) fn signal(&self, signal: Signal) {
+        if self.exit.is_none() {
+            // Fails only if the program has already ended.
+            let _ = kill_process(self.id, signal);
+        }
+    }
+
+    /// Sends the stop signal to the process group, because shells and `npm` do not pass it on to the server.
+    pub(crate) fn stop(&mut self, signal: Signal) {
+        self.is_stopping = true;
+        let _ = kill_process_group(self.id, signal);
     }
 
     /// Kills the program and the processes that are still in its process group.
-    pub(crate) fn kill(self) {
+    pub(crate) fn kill(&mut self) {
+        self.is_stopping = false;
         let _ = kill_process_group(self.id, Signal::KILL);
     }
-}
 
-/// Reaps every process that has ended: the program, and orphans if this is process 1 of a container. Returns how the
-/// program ended, if it has ended. Then the processes in its process group are killed too.
-pub(crate) fn reap(program: Option<Process>) -> Option<ChildExit> {
-    let mut ended = None;
-    while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
-        if let Some(program) = program.filter(|program| program.id == id) {
-            // While the group has a process, no other group gets its id.
-            program.kill();
-            ended = exit(status);
-        }
+    /// Whether the program has ended, and the rest of its group has not.
+    pub(crate) fn is_lingering(&self) -> bool {
+        self.exit.is_some()
     }
-    ended
+
+    /// Reaps every process that has ended: the program, and orphans. Returns how the program ended, if it has ended.
+    ///
+    /// After the stop signal, all processes of the group must have ended. Otherwise they are killed with the end of
+    /// the program.
+    pub(crate) fn reap(&mut self) -> Option<ChildExit> {
+        while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
+            if id == self.id {
+                self.exit = exit(status);
+            }
+        }
+        let exit = self.exit?;
+        if self.is_stopping && test_kill_process_group(self.id).is_ok() {
+            return None;
+        }
+        self.kill();
+        Some(exit)
+    }
 }
 
 fn exit(status: WaitStatus) -> Option<ChildExit> {

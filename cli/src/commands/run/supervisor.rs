@@ -4,8 +4,10 @@
 //! starting ──check passes──► serving ◄──► unready          (never deregistered for a check)
 //!    │                          │ asked to stop, or retired
 //!    │ too late, or asked       ▼
-//!    │                       draining ──all callers acked, time over, or asked again──┐
-//!    └────────────────────────────────────────────────────────► stopping ◄────────────┘
+//!    │                       draining ──callers acked──► finishing
+//!    │                          │ time over, or             │ no connection is open, time over,
+//!    │                          ▼ asked again               │ or asked again
+//!    └─────────────────────► stopping ◄─────────────────────┘
 //! any of these ──the program ends──► leaving ──deregistered──► the end
 //! ```
 
@@ -29,6 +31,9 @@ pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 /// Added to the time limit of a drain. The answer with the callers that have not acked arrives only after that limit.
 const DRAIN_ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
+/// The time between two counts of the open connections.
+const COUNT_INTERVAL: Duration = Duration::from_millis(100);
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     /// The program runs, and is registered as STARTING. Its check has not passed yet.
@@ -40,6 +45,14 @@ enum State {
     /// Callers must send it no new calls.
     Draining {
         until: Moment,
+    },
+    /// The calls in flight must end.
+    Finishing {
+        until: Moment,
+        /// Whether all callers have acked.
+        is_acked: bool,
+        /// Why calls may be in flight, by the last count.
+        open: Option<String>,
     },
     /// The program has received the stop signal. `None`: it has been killed.
     Stopping {
@@ -104,6 +117,7 @@ impl Supervisor {
             Input::Started(process) => self.started(process),
             Input::NotStarted(reason) => self.not_started(now, reason),
             Input::Checked(result) => self.checked(now, result),
+            Input::Counted(result) => self.counted(now, result),
             Input::StopAsked => self.stop_asked(now),
             Input::Exited(exit) => self.exited(now, exit),
             Input::Registry(event) => self.registry_event(now, event),
@@ -116,8 +130,9 @@ impl Supervisor {
     /// The time of the next [`Input::Tick`], if there is no earlier input.
     pub(crate) fn next_wake(&self) -> Option<Moment> {
         let deadline = match &self.state {
+            State::Draining { until } => Some(*until + DRAIN_ANSWER_WITHIN),
             State::Starting { until }
-            | State::Draining { until }
+            | State::Finishing { until, .. }
             | State::Leaving { until, .. } => Some(*until),
             State::Stopping { until } => *until,
             State::Serving | State::Ended => None,
@@ -133,9 +148,16 @@ impl Supervisor {
         }
         match self.state.clone() {
             State::Starting { until } if until <= now => self.stop(now, StopReason::NotReady),
-            State::Draining { until } if until <= now => {
+            State::Draining { until } if until + DRAIN_ANSWER_WITHIN <= now => {
                 let reason = "the registry did not answer in time".to_owned();
-                self.drained(now, Err(reason));
+                self.log(LogEvent::NotDrained { reason });
+                self.end_drain(now);
+            }
+            State::Finishing { until, open, .. } if until <= now => {
+                let open = open.unwrap_or_else(|| "calls may be in flight".to_owned());
+                let reason = format!("--drain-timeout is over, and {open}");
+                self.log(LogEvent::NotDrained { reason });
+                self.end_drain(now);
             }
             State::Stopping { until: Some(until) } if until <= now => self.kill(),
             State::Leaving { until, ending } if until <= now => self.end(ending),
@@ -214,7 +236,7 @@ impl Supervisor {
     fn stop_asked(&mut self, now: Moment) {
         let is_repeated = self.stop_reason == Some(StopReason::Asked);
         match self.state.clone() {
-            State::Draining { .. } if is_repeated => {
+            State::Draining { .. } | State::Finishing { .. } if is_repeated => {
                 self.log(LogEvent::DrainSkipped);
                 self.stop(now, StopReason::Asked);
             }
@@ -236,10 +258,13 @@ impl Supervisor {
                 self.check_at = None;
                 self.set_desired(DesiredStatus::Draining);
                 self.state = State::Draining {
-                    until: now + self.rules.drain_within + DRAIN_ANSWER_WITHIN,
+                    until: now + self.rules.drain_within,
                 };
             }
-            State::Draining { .. } | State::Stopping { .. } | State::Leaving { .. } => {
+            State::Draining { .. }
+            | State::Finishing { .. }
+            | State::Stopping { .. }
+            | State::Leaving { .. } => {
                 self.stop_reason = Some(reason);
             }
             State::Ended => {}
@@ -288,11 +313,7 @@ impl Supervisor {
                 self.wind_up(now, StopReason::Retired);
             }
             RegistryEvent::Retired => {}
-            RegistryEvent::Drained(result) => {
-                if matches!(self.state, State::Draining { .. }) {
-                    self.drained(now, result);
-                }
-            }
+            RegistryEvent::Drained(result) => self.drained(now, result),
             RegistryEvent::Left(result) => self.left(result),
         }
     }
@@ -306,7 +327,49 @@ impl Supervisor {
     }
 
     fn drained(&mut self, now: Moment, result: Result<Vec<String>, String>) {
-        self.log(LogEvent::of_drain(result));
+        let State::Draining { until } = self.state else {
+            return;
+        };
+        let is_acked = result.as_ref().is_ok_and(Vec::is_empty);
+        match result {
+            Ok(_) if is_acked => {}
+            Ok(callers) => self.log(LogEvent::NotAcked { callers }),
+            Err(reason) => self.log(LogEvent::NotDrained { reason }),
+        }
+        if until <= now && !is_acked {
+            return self.end_drain(now);
+        }
+        self.effects
+            .push_back(Effect::Count(self.rules.drain_delay));
+        self.state = State::Finishing {
+            until,
+            is_acked,
+            open: None,
+        };
+    }
+
+    fn counted(&mut self, now: Moment, result: Result<usize, String>) {
+        let State::Finishing { is_acked, open, .. } = &mut self.state else {
+            return;
+        };
+        let reason = match result {
+            Ok(0) => {
+                if *is_acked {
+                    self.log(LogEvent::Drained);
+                }
+                return self.end_drain(now);
+            }
+            Ok(1) => "1 connection is open".to_owned(),
+            Ok(count) => format!("{count} connections are open"),
+            Err(reason) => format!("its connections cannot be seen: {reason}"),
+        };
+        if open.replace(reason.clone()).is_none() {
+            self.log(LogEvent::CallsOpen { reason });
+        }
+        self.effects.push_back(Effect::Count(COUNT_INTERVAL));
+    }
+
+    fn end_drain(&mut self, now: Moment) {
         self.stop(now, self.stop_reason.clone().unwrap_or(StopReason::Asked));
     }
 

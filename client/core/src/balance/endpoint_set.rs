@@ -208,10 +208,10 @@ impl<C: Connection> EndpointSet<C> {
                     InstanceStatus::Ready | InstanceStatus::Suspect | InstanceStatus::Retained,
                     Some(ConnectionState::Disconnected),
                 )
-                | (InstanceStatus::Draining, None) => Health::NotConnected,
+                | (InstanceStatus::Draining, _) => Health::NotConnected,
                 (InstanceStatus::Ready, _) => Health::Alive,
                 (InstanceStatus::Suspect | InstanceStatus::Retained, _) => Health::LastResort,
-                (InstanceStatus::Starting | InstanceStatus::Draining, _) => Health::TakesNoCalls,
+                (InstanceStatus::Starting, _) => Health::TakesNoCalls,
             }
         };
         let instances = group.instances.iter();
@@ -253,7 +253,8 @@ impl<C: Connection> EndpointSet<C> {
             let group_load = self.loads.group(&group.name);
             let selected = self.select(group, &former, &mut spare);
             for (instance, is_selected) in group.instances.iter().zip(selected) {
-                let is_draining = instance.status == InstanceStatus::Draining;
+                // A connection closes after its last call. From that, a draining instance learns that it may stop.
+                let is_selected = is_selected && instance.status != InstanceStatus::Draining;
                 let has_moved = |it: &Endpoint<C>| {
                     *it.connection.address() != instance.address
                         || it.tls_identity != instance.tls_identity
@@ -267,7 +268,7 @@ impl<C: Connection> EndpointSet<C> {
                 };
                 let connection = match &known {
                     Some(known) => Arc::clone(&known.connection),
-                    None if is_draining || !is_selected => continue,
+                    None if !is_selected => continue,
                     None => connect(&instance.address, instance.tls_identity.as_ref()),
                 };
                 let was = known.as_ref().map(|known| known.status);

@@ -19,11 +19,11 @@ pub(crate) struct SubsetSelector {
 pub(crate) enum Health {
     /// READY, and not known as disconnected.
     Alive,
-    /// It needs no connection: it cannot be reached, or it is DRAINING and was not connected.
+    /// It needs no connection: it cannot be reached, or it is DRAINING.
     NotConnected,
     /// SUSPECT or retained.
     LastResort,
-    /// STARTING or DRAINING.
+    /// STARTING.
     TakesNoCalls,
 }
 

@@ -14,6 +14,7 @@ use crate::commands::run::supervisor::{LEAVE_WITHIN, Supervisor};
 
 const START: Duration = Duration::from_secs(60);
 const DRAIN: Duration = Duration::from_secs(10);
+const DELAY: Duration = Duration::from_secs(1);
 const STOP: Duration = Duration::from_secs(8);
 
 /// The additional time that the machine may take for an answer.
@@ -28,6 +29,7 @@ fn rules() -> Rules {
             ready_after: NonZeroU32::new(1).unwrap(),
         },
         drain_within: DRAIN,
+        drain_delay: DELAY,
         stop_within: STOP,
     }
 }
@@ -86,7 +88,7 @@ impl World {
                     assert_eq!(self.stopping_began, None, "started after it was to stop");
                     self.lives = true;
                 }
-                Effect::Check => {}
+                Effect::Check | Effect::Count(_) => {}
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
                         assert!(self.lives, "{status:?} of one that is dead");
@@ -175,6 +177,12 @@ fn callers_let_go_before_the_program_is_told_and_the_registry_forgets_it_last() 
     world.pass(DRAIN / 2);
     assert_eq!(world.take(), []);
     world.tell(RegistryEvent::Drained(Ok(Vec::new())));
+    assert_eq!(world.take(), [Effect::Count(DELAY)]);
+    for open in [Ok(2), Err("no table".into())] {
+        world.give(Input::Counted(open));
+        assert!(matches!(world.take()[..], [Effect::Count(_)]));
+    }
+    world.give(Input::Counted(Ok(0)));
     assert_eq!(world.take(), [Effect::Stop]);
     world.exit(ChildExit::Signal(15));
     assert_eq!(world.take(), [status(DesiredStatus::Absent)]);
@@ -230,6 +238,7 @@ fn trouble_with_the_registry_is_told_once() {
 #[derive(Debug, Clone)]
 enum Happening {
     Checked(bool),
+    Counted(usize),
     StopAsked,
     Exited(ChildExit),
     Told(RegistryEvent),
@@ -255,6 +264,7 @@ fn news() -> impl Strategy<Value = RegistryEvent> {
 fn happening() -> impl Strategy<Value = Happening> {
     prop_oneof![
         6 => any::<bool>().prop_map(Happening::Checked),
+        2 => (0_usize..2).prop_map(Happening::Counted),
         1 => Just(Happening::StopAsked),
         2 => (0_u8..3).prop_map(|code| Happening::Exited(ChildExit::Code(code))),
         3 => news().prop_map(Happening::Told),
@@ -272,6 +282,7 @@ proptest! {
         for happening in happenings {
             match happening {
                 Happening::Checked(passed) => world.check(passed),
+                Happening::Counted(open) => world.give(Input::Counted(Ok(open))),
                 Happening::StopAsked => world.ask_to_stop(),
                 Happening::Exited(exit) => world.exit(exit),
                 Happening::Told(news) => world.tell(news),

@@ -1,0 +1,105 @@
+//! Counts the open connections to the program, from the socket tables of Linux.
+//!
+//! Each call in flight has a connection, whatever its protocol and its caller. So no connection means no call.
+
+use std::net::IpAddr;
+
+use tokio::fs::read_to_string;
+use tokio::net::lookup_host;
+
+const IPV4_TABLE: &str = "/proc/net/tcp";
+const IPV6_TABLE: &str = "/proc/net/tcp6";
+
+const LISTEN: &str = "0A";
+
+/// The states in which the program may still have to answer: ESTABLISHED, SYN_RECV, FIN_WAIT1 and CLOSE_WAIT.
+const OPEN: [&str; 4] = ["01", "03", "04", "08"];
+
+/// The local end of a socket.
+#[derive(Debug)]
+struct Socket<'a> {
+    ip: IpAddr,
+    port: u16,
+    state: &'a str,
+}
+
+/// Returns the number of open connections to `port`. `address` is the address of the instance.
+///
+/// # Errors
+/// The reason why the connections cannot be seen.
+pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
+    let tables = read_to_string(IPV4_TABLE).await;
+    let mut tables = tables.map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
+    // The file does not exist on a machine without IPv6.
+    tables += &read_to_string(IPV6_TABLE).await.unwrap_or_default();
+    let found = lookup_host(address).await.into_iter().flatten();
+    let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
+    count_in(&tables, &ips, port)
+        .ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
+}
+
+/// Returns `None` if the tables have no socket with this port.
+fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
+    let sockets = tables.lines().filter_map(Socket::parse);
+    let mut sockets: Vec<Socket<'_>> = sockets.filter(|socket| socket.port == port).collect();
+    // Other programs can have the same port at other IP addresses. But with NAT, no socket has the program's address.
+    let is_own = |socket: &Socket<'_>| ips.contains(&socket.ip);
+    let listens = |socket: &Socket<'_>| socket.state == LISTEN;
+    if sockets
+        .iter()
+        .any(|socket| listens(socket) && is_own(socket))
+    {
+        sockets.retain(is_own);
+    }
+    let open = sockets.iter().filter(|socket| OPEN.contains(&socket.state));
+    let open = open.count();
+    (open > 0 || sockets.iter().any(listens)).then_some(open)
+}
+
+impl<'a> Socket<'a> {
+    /// Reads a line such as `0: 0100007F:1F90 00000000:0000 0A ...`.
+    fn parse(line: &'a str) -> Option<Self> {
+        let mut fields = line.split_whitespace();
+        let (ip, port) = fields.nth(1)?.split_once(':')?;
+        // The kernel prints the address as words of 32 bits, in the byte order of the machine.
+        let mut bytes = Vec::new();
+        for start in (0..ip.len()).step_by(8) {
+            let word = u32::from_str_radix(ip.get(start..start + 8)?, 16).ok()?;
+            bytes.extend(word.to_ne_bytes());
+        }
+        let ip = match <[u8; 4]>::try_from(bytes.as_slice()) {
+            Ok(v4) => IpAddr::from(v4),
+            Err(_) => IpAddr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
+        };
+        Some(Self {
+            ip,
+            port: u16::from_str_radix(port, 16).ok()?,
+            state: fields.nth(1)?,
+        })
+    }
+}
+
+#[cfg(all(test, target_endian = "little"))]
+mod tests {
+    use super::*;
+
+    const TABLES: &str = "\
+  sl  local_address rem_address   st tx_queue
+   0: 0100007F:0050 00000000:0000 0A 00000000:00000000
+   1: 0200007F:0050 00000000:0000 0A 00000000:00000000
+   2: 0100007F:0050 0100007F:9000 01 00000000:00000000
+   3: 0100007F:0050 0100007F:9001 06 00000000:00000000
+   4: 0100007F:9000 0100007F:0050 01 00000000:00000000
+   0: 00000000000000000000000000000000:0051 00000000000000000000000000000000:0000 0A 0
+   1: 0000000000000000FFFF00000100007F:0051 0000000000000000FFFF00000100007F:9002 01 0";
+
+    #[test]
+    fn only_open_connections_to_the_program_are_counted() {
+        let count = |ip: &str, port| count_in(TABLES, &[ip.parse().unwrap()], port);
+        assert_eq!(count("127.0.0.1", 80), Some(1));
+        assert_eq!(count("127.0.0.2", 80), Some(0));
+        assert_eq!(count("192.0.2.1", 80), Some(1), "an address with NAT");
+        assert_eq!(count("127.0.0.1", 81), Some(1));
+        assert_eq!(count("127.0.0.1", 82), None);
+    }
+}
