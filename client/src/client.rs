@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_tls::Credentials;
@@ -77,6 +78,16 @@ impl Client {
     ) -> RegistrationBuilder {
         let inner = Arc::clone(&self.inner);
         RegistrationBuilder::new(inner, service.into(), group.into(), address.into())
+    }
+
+    /// Reports that the instances of this client serve a certificate that is due for renewal, and when it ends. The
+    /// registry raises an alarm until you report `None`.
+    ///
+    /// This is for servers that do not read their certificate files again. [`Client::incoming`] does not need it.
+    pub fn report_ending_certificate(&self, ends: Option<SystemTime>) {
+        let since_1970 = ends.and_then(|ends| ends.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let seconds = since_1970.unwrap_or_default().as_secs();
+        self.inner.leases().set_served_certificate_ends(seconds);
     }
 
     /// Accepts calls for the server of an instance. `incoming` is its listener, such as tonic's `TcpIncoming`. Pass the

@@ -220,6 +220,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
             instance_id: "a".to_owned(),
             lease,
         }],
+        ..KeepaliveRequest::default()
     };
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     let renewed = client.keepalive(tokio_stream::iter([keepalive])).await;

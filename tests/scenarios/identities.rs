@@ -126,6 +126,7 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
                 instance_id: "a".to_owned(),
                 lease,
             }],
+            ..KeepaliveRequest::default()
         };
         let requests = tokio_stream::iter([keepalive]).chain(tokio_stream::pending());
         let renewed = RegistrationClient::new(channel).keepalive(requests).await;

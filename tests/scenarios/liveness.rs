@@ -40,6 +40,7 @@ impl Renewals {
     async fn renew(&mut self, leases: &[LeaseRef]) -> KeepaliveResponse {
         let request = KeepaliveRequest {
             leases: leases.to_vec(),
+            ..KeepaliveRequest::default()
         };
         self.requests.send(request).await.expect("open");
         self.next().await
@@ -151,6 +152,7 @@ async fn thousands_of_keepalives_sent_one_by_one_through_follower_are_answered_i
         })
         .map(|lease| KeepaliveRequest {
             leases: vec![lease],
+            ..KeepaliveRequest::default()
         })
         .collect();
     let requests = tokio_stream::iter(requests).chain(tokio_stream::pending());
@@ -319,6 +321,7 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
     }
     let request = KeepaliveRequest {
         leases: vec![lease.clone()],
+        ..KeepaliveRequest::default()
     };
     // The last replica may still be the leader, and may answer, until it notices that the quorum is lost.
     let refused = loop {

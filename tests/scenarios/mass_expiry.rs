@@ -59,6 +59,7 @@ impl Renewing {
             .into_inner();
         let request = KeepaliveRequest {
             leases: leases.to_vec(),
+            ..KeepaliveRequest::default()
         };
         let mut renew = async move || {
             requests.send(request.clone()).await.expect("open");

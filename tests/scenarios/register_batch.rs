@@ -105,7 +105,10 @@ async fn instances_of_one_batch_have_separate_leases() {
     let left = registration.deregister(leave).await.expect("left");
     assert!(left.into_inner().revision > lease);
     let leases = (0..100).rev().map(named).collect();
-    let renewed = registration.keepalive(tokio_stream::iter([KeepaliveRequest { leases }]));
+    let renewed = registration.keepalive(tokio_stream::iter([KeepaliveRequest {
+        leases,
+        ..KeepaliveRequest::default()
+    }]));
     let mut answers = renewed.await.expect("opened").into_inner();
     let answer = answers
         .message()

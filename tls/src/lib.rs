@@ -16,6 +16,7 @@ pub mod credentials;
 #[cfg(feature = "issue")]
 pub mod issue;
 mod path;
+pub mod probe;
 pub mod roles;
 mod verify;
 

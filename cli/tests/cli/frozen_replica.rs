@@ -157,6 +157,7 @@ async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands
     let lease = trio.register(others[0], "v1").await;
     let keepalive = KeepaliveRequest {
         leases: vec![lease],
+        ..KeepaliveRequest::default()
     };
     let (requests, receiver) = tokio::sync::mpsc::channel(4);
     let mut client = RegistrationClient::new(trio.channel(others[0]));

@@ -40,7 +40,7 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
     for (flags, said) in [
         ("--port 0", "port 0"),
         ("--address web-1", "--address"),
-        ("--port 80 --check https://a/", "--check"),
+        ("--port 80 --check ftp://a/", "--check"),
         ("--port 80 --capacity 0", "--capacity"),
         ("--port 80 --ttl 11m", "--ttl"),
         ("--port 80 --id A", "--id"),

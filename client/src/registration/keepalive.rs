@@ -245,7 +245,13 @@ impl<'a> KeepaliveStream<'a> {
         if !due.is_empty() || (!self.has_sent && self.leases.cluster() != 0) {
             self.has_sent = true;
             self.unanswered_since.get_or_insert(now);
-            let request = wire::KeepaliveRequest { leases: due };
+            let request = wire::KeepaliveRequest {
+                leases: due,
+                served_certificate_ends: self
+                    .leases
+                    .served_certificate_ends
+                    .load(Ordering::Relaxed),
+            };
             if sender.try_send(request).is_err() {
                 let reason = "the replica does not read keepalives";
                 return Err(Ended::Broken(reason.to_owned()));

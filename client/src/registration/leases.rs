@@ -28,6 +28,8 @@ pub(crate) struct Leases {
     cluster: AtomicU64,
     /// Whether the replicas accept clients without TLS, although they have TLS.
     pub(crate) allow_plain_text: Arc<AtomicBool>,
+    /// As in [`wire::KeepaliveRequest`].
+    pub(super) served_certificate_ends: AtomicU64,
     /// By service.
     known_routes: Mutex<BTreeMap<String, KnownRoute>>,
     /// The last error while no replica answers keepalives.
@@ -111,6 +113,15 @@ impl Leases {
             leases.remove(&lease.key);
         }
         drop(leases);
+        self.changed.notify_one();
+    }
+
+    /// Sets the end of the served certificate, and sends it with the keepalives at once.
+    pub(crate) fn set_served_certificate_ends(&self, ends: u64) {
+        self.served_certificate_ends.store(ends, Ordering::Relaxed);
+        for lease in self.lock().values() {
+            lease.grant().next_keepalive = None;
+        }
         self.changed.notify_one();
     }
 

@@ -1058,6 +1058,8 @@ pub struct LeaseRef {
 pub struct KeepaliveRequest {
     #[prost(message, repeated, tag = "1")]
     pub leases: ::prost::alloc::vec::Vec<LeaseRef>,
+    #[prost(uint64, tag = "2")]
+    pub served_certificate_ends: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeepaliveResponse {
@@ -3517,6 +3519,8 @@ pub struct EndingCertificate {
     pub connections: u32,
     #[prost(bool, tag = "4")]
     pub refused: bool,
+    #[prost(string, tag = "5")]
+    pub served_by: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListClientsRequest {

@@ -64,6 +64,8 @@ pub struct ClientConnection {
     first_use: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
+    /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
+    served: Mutex<Option<(String, u64)>>,
     /// One permit, for reads that take long.
     pub reads: Arc<Semaphore>,
     pub(crate) memory: Arc<ClientMemory>,
@@ -100,6 +102,7 @@ impl ClientConnection {
             leaving: CancellationToken::new(),
             first_use: OnceLock::new(),
             uses: Mutex::default(),
+            served: Mutex::default(),
             reads: Arc::new(Semaphore::new(1)),
             memory: Arc::default(),
             limits: None,
@@ -238,6 +241,18 @@ impl ClientConnection {
     pub fn is_expired(&self) -> bool {
         let certificate = self.certificate.as_ref();
         certificate.is_some_and(|it| it.not_after < credentials::now())
+    }
+
+    /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
+    pub fn served_certificate(&self) -> Option<(String, u64)> {
+        self.served
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    pub fn set_served_certificate(&self, served: Option<(String, u64)>) {
+        *self.served.lock().unwrap_or_else(PoisonError::into_inner) = served;
     }
 
     /// Whether its certificate ends soon, and the client has no new one.

@@ -236,6 +236,7 @@ impl Client for TrimtabClient {
             .chunks(per_message)
             .map(|chunk| KeepaliveRequest {
                 leases: chunk.iter().map(lease_ref).collect(),
+                ..KeepaliveRequest::default()
             })
             .collect();
         let (requests, receiver) = mpsc::channel(messages.len().max(1));

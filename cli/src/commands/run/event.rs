@@ -1,6 +1,6 @@
 //! The inputs and effects of the supervisor.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::commands::run::ending::{ChildExit, Ending, Rejection};
 use crate::commands::run::log_event::LogEvent;
@@ -27,6 +27,8 @@ pub(crate) enum Input {
     NotStarted(String),
     /// A check ended.
     Checked(Result<(), String>),
+    /// A check verified the certificate of the program. Has its end, if it is due for renewal.
+    Served(Option<SystemTime>),
     /// The number of open connections to the program, or the reason why it is not known.
     Counted(Result<usize, String>),
     /// SIGTERM or SIGINT.
@@ -80,6 +82,8 @@ pub(crate) enum Effect {
     Check,
     /// Count the open connections to the program after this time. The reply is [`Input::Counted`].
     Count(Duration),
+    /// Tell the registry the end of the program's certificate. `None`: it is not due for renewal.
+    ReportCertificate(Option<SystemTime>),
     SetStatus(DesiredStatus),
     /// Send the stop signal to the program and the processes that it started.
     Stop,

@@ -1,16 +1,17 @@
 //! Executes the decisions of the supervisor: processes, signals, checks and timers.
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use std::{io, iter};
 
 use rustix::process::Signal;
 use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
-use trimtab_client::RegistrationBuilder;
+use trimtab_client::{Client, RegistrationBuilder};
+use trimtab_tls::credentials;
 
 use crate::commands::run::address::Address;
 use crate::commands::run::connections;
@@ -49,7 +50,10 @@ pub(crate) struct Plan {
     pub(crate) program: Program,
     pub(crate) address: Address,
     pub(crate) instance: RegistrationBuilder,
+    pub(crate) client: Client,
     pub(crate) check: Check,
+    /// Verifies the certificate of the program, if `check` does not.
+    pub(crate) handshake: Option<Check>,
     pub(crate) check_timeout: Duration,
     pub(crate) stop_signal: Signal,
     pub(crate) rules: Rules,
@@ -60,7 +64,9 @@ pub(crate) struct Plan {
 struct Executor {
     program: Program,
     address: Address,
-    health_check: Arc<Check>,
+    client: Client,
+    /// All must pass.
+    checks: Arc<[Check]>,
     check_timeout: Duration,
     stop_signal: Signal,
     log: Log,
@@ -101,7 +107,8 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
     let mut executor = Executor {
         program: plan.program,
         address: plan.address,
-        health_check: Arc::new(plan.check),
+        client: plan.client,
+        checks: iter::once(plan.check).chain(plan.handshake).collect(),
         check_timeout: plan.check_timeout,
         stop_signal: plan.stop_signal,
         log: plan.log,
@@ -169,6 +176,7 @@ impl Executor {
             Effect::Start => return Some(self.start()),
             Effect::Check => self.check(),
             Effect::Count(after) => self.count(after),
+            Effect::ReportCertificate(ends) => self.client.report_ending_certificate(ends),
             Effect::SetStatus(status) => {
                 self.status.send_replace(status);
             }
@@ -188,10 +196,20 @@ impl Executor {
     }
 
     fn check(&mut self) {
-        let (check, within) = (Arc::clone(&self.health_check), self.check_timeout);
+        let (checks, within) = (Arc::clone(&self.checks), self.check_timeout);
         let checked = self.checked.clone();
         let asking = tokio::spawn(async move {
-            let result = check.ask(within).await;
+            let result = async {
+                for check in checks.iter() {
+                    if let Some(served) = check.ask(within).await? {
+                        let is_due = credentials::now() >= served.renewal_due();
+                        let ends = SystemTime::UNIX_EPOCH + Duration::from_secs(served.not_after);
+                        let _ = checked.send(Input::Served(is_due.then_some(ends))).await;
+                    }
+                }
+                Ok(())
+            };
+            let result = result.await;
             let _ = checked.send(Input::Checked(result)).await;
         });
         self.checking = Some(AbortOnDropHandle::new(asking));

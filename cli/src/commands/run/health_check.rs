@@ -1,69 +1,75 @@
-//! Checks whether a program can serve: by an HTTP request, a TCP connection, or the gRPC health protocol.
+//! Checks whether a program can serve: by an HTTP request, a TCP connection, or the gRPC health protocol. Each can use
+//! TLS.
 
-use crate::output::format::format_duration;
-use std::fmt;
+use std::future::ready;
 use std::time::Duration;
+use std::{fmt, io};
 
-use http::{Request, Uri, header};
+use http::{Request, StatusCode, Uri, header};
 use http_body_util::Empty;
-use hyper::client::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
+use tokio_util::either::Either;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
-use trimtab_tls::connect::Connector;
-use trimtab_tls::{Credentials, Expected};
+use tower::service_fn;
+use trimtab_tls::connect::{ClientStream, ConnectError, error_text};
+use trimtab_tls::{Certificate, Credentials, probe};
+
+use crate::output::format::format_duration;
 
 /// The valid forms of `--check`, for error messages.
-const FORMS: &str = "write http://HOST:PORT/PATH, /PATH, tcp, tcp://HOST:PORT, grpc or \
-                     grpc://HOST:PORT/SERVICE";
+const FORMS: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH, tcp, \
+                     tcp://HOST:PORT, grpc or grpc://HOST:PORT/SERVICE";
 
-/// The port of a URL that has no port.
+/// The ports of URLs that have no port.
 const HTTP_PORT: u16 = 80;
+const HTTPS_PORT: u16 = 443;
 
 /// A health check.
 #[derive(Debug, Clone)]
-pub(crate) enum Check {
+pub(crate) struct Check {
+    protocol: Protocol,
+    address: String,
+    uses_tls: bool,
+    /// The certificate of the instance, if it serves TLS. The program must prove the same identity.
+    own: Option<Credentials>,
+}
+
+#[derive(Debug, Clone)]
+enum Protocol {
     /// Passes if the program answers a GET with a status from 200 to 399.
-    Http { address: String, path: String },
+    Http { path: String },
     /// Passes if the program accepts a connection.
-    Tcp { address: String },
+    Tcp,
     /// Passes if the program answers SERVING for a service. The empty name means the whole server.
-    Grpc {
-        address: String,
-        service: String,
-        /// The certificate of the instance, if it serves TLS.
-        credentials: Option<Credentials>,
-    },
+    Grpc { service: String },
 }
 
 impl Check {
-    /// Reads `text`. If it has no address, the check uses `registered`, the address that callers connect to.
+    /// Reads `text`. If it has no address, the check uses `registered`, the address that callers connect to. `own` is
+    /// the certificate of an instance that serves TLS.
     ///
     /// # Errors
     /// The text is not valid. The message has the reason and the valid forms.
-    pub(crate) fn parse(text: &str, registered: &str) -> Result<Self, String> {
+    pub(crate) fn parse(
+        text: &str,
+        registered: &str,
+        own: Option<&Credentials>,
+    ) -> Result<Self, String> {
         let wrong = |why: &str| Err(format!("--check {text:?}: {why}; {FORMS}"));
-        if text.starts_with('/') {
-            return Self::parse(&format!("http://{registered}{text}"), registered);
-        }
-        let address = registered.to_owned();
-        match text {
-            "tcp" => return Ok(Self::Tcp { address }),
-            "grpc" => {
-                let service = String::new();
-                return Ok(Self::Grpc {
-                    address,
-                    service,
-                    credentials: None,
-                });
-            }
-            _ => {}
-        }
-        let Ok(uri) = text.parse::<Uri>() else {
+        let url = match text {
+            "tcp" | "grpc" => format!("{text}://{registered}"),
+            _ if !text.starts_with('/') => text.to_owned(),
+            path if own.is_some() => format!("https://{registered}{path}"),
+            path => format!("http://{registered}{path}"),
+        };
+        let Ok(uri) = url.parse::<Uri>() else {
             return wrong("it cannot be read");
         };
         let Some(authority) = uri.authority() else {
@@ -75,90 +81,106 @@ impl Check {
         let port = match (uri.port_u16(), uri.scheme_str()) {
             (Some(port), _) if port > 0 => port,
             (None, Some("http")) if authority.as_str() == authority.host() => HTTP_PORT,
+            (None, Some("https")) if authority.as_str() == authority.host() => HTTPS_PORT,
             _ => return wrong("it has no port"),
         };
-        let address = format!("{}:{port}", authority.host());
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
-        match uri.scheme_str() {
-            Some("http") => Ok(Self::Http {
-                address,
-                path: path.to_owned(),
-            }),
-            Some("tcp") if matches!(path, "" | "/") => Ok(Self::Tcp { address }),
-            Some("tcp") => wrong("a tcp check has no path"),
-            Some("grpc") => Ok(Self::Grpc {
-                address,
-                service: path.trim_start_matches('/').to_owned(),
-                credentials: None,
-            }),
-            Some("https") => wrong("TLS is not supported"),
-            _ => wrong("there is no such check"),
-        }
+        let (protocol, uses_tls) = match uri.scheme_str() {
+            Some(scheme @ ("http" | "https")) => {
+                let path = path.to_owned();
+                (Protocol::Http { path }, scheme == "https")
+            }
+            Some("tcp") if matches!(path, "" | "/") => (Protocol::Tcp, false),
+            Some("tcp") => return wrong("a tcp check has no path"),
+            Some("grpc") => {
+                let service = path.trim_start_matches('/').to_owned();
+                (Protocol::Grpc { service }, own.is_some())
+            }
+            _ => return wrong("there is no such check"),
+        };
+        Ok(Self {
+            protocol,
+            address: format!("{}:{port}", authority.host()),
+            uses_tls,
+            own: own.cloned(),
+        })
     }
 
-    /// Uses TLS for a gRPC check. The other checks are not changed.
-    pub(crate) fn over_tls(self, credentials: Credentials) -> Self {
-        match self {
-            Self::Grpc {
-                address, service, ..
-            } => Self::Grpc {
-                address,
-                service,
-                credentials: Some(credentials),
-            },
-            check => check,
-        }
+    /// Returns a check of the certificate at `registered`, if the instance serves TLS and this check does not use it.
+    pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
+        (self.own.is_some() && !self.uses_tls).then(|| Self {
+            protocol: Protocol::Tcp,
+            address: registered.to_owned(),
+            uses_tls: true,
+            own: self.own.clone(),
+        })
     }
 
-    /// Runs the check once.
+    /// Runs the check once. Returns the certificate of the program, if the check has verified it.
     ///
     /// # Errors
     /// The reason why the check did not pass.
-    pub(crate) async fn ask(&self, within: Duration) -> Result<(), String> {
-        let asked = async {
-            match self {
-                Self::Http { address, path } => ask_http(address, path).await,
-                Self::Tcp { address } => connect(address).await.map(drop),
-                Self::Grpc {
-                    address,
-                    service,
-                    credentials,
-                } => ask_grpc(address, service, credentials.as_ref()).await,
-            }
-        };
-        let answered = timeout(within, asked).await;
+    pub(crate) async fn ask(&self, within: Duration) -> Result<Option<Certificate>, String> {
+        let answered = timeout(within, self.exchange()).await;
         let late = |_| Err(format!("no answer within {}", format_duration(within)));
         answered
             .unwrap_or_else(late)
             .map_err(|reason| format!("{self}: {reason}"))
     }
+
+    async fn exchange(&self) -> Result<Option<Certificate>, String> {
+        let connected = self.connect().await;
+        let (mut stream, is_http2, certificate) = connected.map_err(|error| error_text(&error))?;
+        match &self.protocol {
+            // Servers log an error if a TLS connection ends without this.
+            Protocol::Tcp => drop(stream.shutdown().await),
+            Protocol::Http { path } => ask_http(stream, is_http2, &self.address, path).await?,
+            Protocol::Grpc { service } => ask_grpc(stream, &self.address, service).await?,
+        }
+        Ok(certificate)
+    }
+
+    /// Returns the connection, whether TLS has chosen HTTP/2, and the verified certificate.
+    async fn connect(&self) -> Result<(ClientStream, bool, Option<Certificate>), ConnectError> {
+        let stream = TcpStream::connect(&self.address).await?;
+        if !self.uses_tls {
+            return Ok((Either::Right(stream), false, None));
+        }
+        stream.set_nodelay(true)?;
+        let (host, _) = self.address.rsplit_once(':').unwrap_or_default();
+        let protocols: &[&str] = match self.protocol {
+            Protocol::Http { .. } => &["http/1.1", "h2"],
+            Protocol::Grpc { .. } => &["h2"],
+            Protocol::Tcp => &[],
+        };
+        let probe = probe::connect(stream, host, self.own.as_ref(), protocols).await?;
+        Ok((
+            Either::Left(probe.stream),
+            probe.is_http2,
+            probe.certificate,
+        ))
+    }
 }
 
-async fn connect(address: &str) -> Result<TcpStream, String> {
-    let connected = TcpStream::connect(address).await;
-    connected.map_err(|error| error.to_string())
-}
-
-async fn ask_http(address: &str, path: &str) -> Result<(), String> {
-    let request = Request::get(path)
-        .header(header::HOST, address)
+async fn ask_http(
+    stream: ClientStream,
+    is_http2: bool,
+    address: &str,
+    path: &str,
+) -> Result<(), String> {
+    let request = if is_http2 {
+        Request::get(format!("https://{address}{path}"))
+    } else {
+        Request::get(path)
+            .header(header::HOST, address)
+            .header(header::CONNECTION, "close")
+    };
+    let request = request
         .header(header::USER_AGENT, "trimtab-run")
-        .header(header::CONNECTION, "close")
-        .body(Empty::<&'static [u8]>::new())
+        .body(Empty::new())
         .map_err(|error| error.to_string())?;
-    let stream = TokioIo::new(connect(address).await?);
-    let (mut sender, connection) = http1::handshake(stream)
-        .await
-        .map_err(|error| error.to_string())?;
-    // The connection must be polled until the answer arrives. It may end at the same time. The body is not read.
-    let connection = async {
-        let _ = connection.await;
-        std::future::pending().await
-    };
-    let status = tokio::select! {
-        answer = sender.send_request(request) => answer.map_err(|error| error.to_string())?.status(),
-        never = connection => never,
-    };
+    let status = send(TokioIo::new(stream), is_http2, request).await;
+    let status = status.map_err(|error| innermost(&error))?;
     if status.is_success() || status.is_redirection() {
         Ok(())
     } else {
@@ -166,27 +188,42 @@ async fn ask_http(address: &str, path: &str) -> Result<(), String> {
     }
 }
 
-async fn ask_grpc(
-    address: &str,
-    service: &str,
-    credentials: Option<&Credentials>,
-) -> Result<(), String> {
+/// Sends one request. The body of the response is not read.
+async fn send(
+    stream: TokioIo<ClientStream>,
+    is_http2: bool,
+    request: Request<Empty<&'static [u8]>>,
+) -> hyper::Result<StatusCode> {
+    let response = if is_http2 {
+        let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
+        drive(connection, sender.send_request(request)).await?
+    } else {
+        let (mut sender, connection) = http1::handshake(stream).await?;
+        drive(connection, sender.send_request(request)).await?
+    };
+    Ok(response.status())
+}
+
+/// Polls `connection` until the response arrives. The connection may end at the same time.
+async fn drive<T>(connection: impl Future, response: impl Future<Output = T>) -> T {
+    let connection = async {
+        connection.await;
+        std::future::pending().await
+    };
+    tokio::select! {
+        response = response => response,
+        never = connection => never,
+    }
+}
+
+async fn ask_grpc(stream: ClientStream, address: &str, service: &str) -> Result<(), String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    // Connect first, because tonic reports only "transport error" if this fails.
-    drop(connect(address).await?);
-    let channel = match credentials {
-        None => endpoint
-            .connect()
-            .await
-            .map_err(|_| "does not support HTTP/2".to_owned())?,
-        Some(credentials) => {
-            let own = Expected::Identity(credentials.current().identity().clone());
-            let connector = Connector::new(credentials.clone(), own, false);
-            let connected = endpoint.connect_with_connector(connector).await;
-            connected.map_err(|error| innermost(&error))?
-        }
-    };
+    let mut stream = Some(TokioIo::new(stream));
+    let closed = || io::Error::other("the program closed the connection");
+    let connector = service_fn(move |_: Uri| ready(stream.take().ok_or_else(closed)));
+    let channel = endpoint.connect_with_connector(connector).await;
+    let channel = channel.map_err(|error| innermost(&error))?;
     let request = HealthCheckRequest {
         service: service.to_owned(),
     };
@@ -210,19 +247,16 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
 
 impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Http { address, path } => write!(f, "GET http://{address}{path}"),
-            Self::Tcp { address } => write!(f, "connect to {address}"),
-            Self::Grpc {
-                address, service, ..
-            } if service.is_empty() => {
+        let address = &self.address;
+        match &self.protocol {
+            Protocol::Http { path } if self.uses_tls => write!(f, "GET https://{address}{path}"),
+            Protocol::Http { path } => write!(f, "GET http://{address}{path}"),
+            Protocol::Tcp if self.uses_tls => write!(f, "TLS handshake with {address}"),
+            Protocol::Tcp => write!(f, "connect to {address}"),
+            Protocol::Grpc { service } if service.is_empty() => {
                 write!(f, "gRPC health of {address}")
             }
-            Self::Grpc {
-                address, service, ..
-            } => {
-                write!(f, "gRPC health of {service} at {address}")
-            }
+            Protocol::Grpc { service } => write!(f, "gRPC health of {service} at {address}"),
         }
     }
 }
@@ -232,7 +266,7 @@ mod tests {
     use super::*;
 
     fn read(text: &str) -> Result<String, String> {
-        Check::parse(text, "10.0.0.7:8080").map(|check| check.to_string())
+        Check::parse(text, "10.0.0.7:8080", None).map(|check| check.to_string())
     }
 
     #[test]
@@ -247,13 +281,13 @@ mod tests {
         );
         same("/health?deep=1", "GET http://10.0.0.7:8080/health?deep=1");
         same("http://localhost/up", "GET http://localhost:80/up");
+        same("https://localhost/up", "GET https://localhost:443/up");
         same("http://127.0.0.1:81", "GET http://127.0.0.1:81/");
     }
 
     #[test]
     fn invalid_health_check_says_why() {
         for (text, why) in [
-            ("https://127.0.0.1:1/", "TLS"),
             ("tcp://127.0.0.1", "no port"),
             ("grpc://127.0.0.1:0", "no port"),
             ("http://127.0.0.1:", "no port"),

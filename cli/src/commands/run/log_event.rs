@@ -1,7 +1,7 @@
 //! The events that the supervisor logs. Each change of state is logged once.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::commands::run::ending::ChildExit;
 use crate::output::format::format_duration;
@@ -54,6 +54,10 @@ pub(crate) enum LogEvent {
         reason: String,
     },
     Ready,
+    CertificateEnding {
+        ends: SystemTime,
+    },
+    CertificateRenewed,
     Draining {
         why: StopReason,
         within: Duration,
@@ -100,6 +104,8 @@ impl LogEvent {
             Self::Back => "registry_back",
             Self::Unready { .. } => "unready",
             Self::Ready => "ready",
+            Self::CertificateEnding { .. } => "certificate_ending",
+            Self::CertificateRenewed => "certificate_renewed",
             Self::Draining { .. } => "draining",
             Self::CallsOpen { .. } => "calls_open",
             Self::Drained => "drained",
@@ -142,6 +148,12 @@ impl fmt::Display for LogEvent {
                 "not ready, gets no new calls: {checks} checks failed, the last: {reason}"
             ),
             Self::Ready => write!(f, "ready again"),
+            Self::CertificateEnding { ends } => write!(
+                f,
+                "it serves a certificate with the end {}. Replace the files, then reload or restart the program",
+                humantime::format_rfc3339_seconds(*ends)
+            ),
+            Self::CertificateRenewed => write!(f, "it serves a new certificate"),
             Self::Draining { why, within } => {
                 write!(f, "{why}: draining, at most {}", format_duration(*within))
             }

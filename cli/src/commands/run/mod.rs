@@ -57,9 +57,11 @@ TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE, TRIMTAB_ENDPO
 Checks:
   tcp, tcp://HOST:PORT             accepts a connection
   /PATH, http://HOST:PORT/PATH     answers a GET with a status from 200 to 399
+  https://HOST:PORT/PATH           the same over TLS. Accepts any certificate without --serves-tls
   grpc, grpc://HOST:PORT/SERVICE   answers SERVING to grpc.health.v1.Health/Check
   Without HOST:PORT, a check uses the address that callers connect to.
-  With --serves-tls, grpc checks use TLS.
+  With --serves-tls, /PATH and grpc use TLS, and each check verifies the certificate that the
+  program serves.
 
 Groups:
   Rolling update (a Kubernetes Deployment, one machine after another): one fixed group, for example
@@ -205,14 +207,13 @@ impl RunArgs {
             output.warn(&warning);
         }
         let address = parsed.to_string();
-        let mut check = Check::parse(&self.checks.check, &address).map_err(invalid)?;
         let flags = &self.instance;
-        if flags.serves_tls {
-            let credentials = global.credentials()?;
-            check = check.over_tls(credentials.ok_or_else(|| {
-                invalid("--serves-tls needs the certificate of the instance: --tls DIR".to_owned())
-            })?);
+        let own = global.credentials()?.filter(|_| flags.serves_tls);
+        if flags.serves_tls && own.is_none() {
+            let message = "--serves-tls needs the certificate of the instance: --tls DIR";
+            return Err(invalid(message.to_owned()));
         }
+        let check = Check::parse(&self.checks.check, &address, own.as_ref()).map_err(invalid)?;
         flags.check(&self.service, &self.group).map_err(invalid)?;
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
         let program = Program::find(&self.program, self.environment(&id, &address, global))?;
@@ -229,6 +230,8 @@ impl RunArgs {
                 check: check.to_string(),
             },
             instance: flags.apply(client.register(&self.service, &self.group, &address)),
+            client,
+            handshake: check.handshake(&address),
             check,
             check_timeout: self.checks.check_timeout,
             stop_signal: self.ends.stop_signal.into(),

@@ -12,7 +12,7 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use crate::commands::run::ending::{ChildExit, Ending, Rejection};
 use crate::commands::run::event::{DesiredStatus, Effect, Input, Moment, RegistryEvent, Rules};
@@ -76,6 +76,8 @@ pub(crate) struct Supervisor {
     check_at: Option<Moment>,
     checked_at: Moment,
     last_failure: Option<String>,
+    /// The end of the certificate that the program serves, if it is due for renewal.
+    certificate_ends: Option<SystemTime>,
     is_pending_logged: bool,
     /// Whether an error about the desired status was logged.
     is_trouble_logged: bool,
@@ -98,6 +100,7 @@ impl Supervisor {
             check_at: Some(Moment::ZERO),
             checked_at: Moment::ZERO,
             last_failure: None,
+            certificate_ends: None,
             is_pending_logged: false,
             is_trouble_logged: false,
             desired: DesiredStatus::Absent,
@@ -117,6 +120,7 @@ impl Supervisor {
             Input::Started(process) => self.started(process),
             Input::NotStarted(reason) => self.not_started(now, reason),
             Input::Checked(result) => self.checked(now, result),
+            Input::Served(ends) => self.served(ends),
             Input::Counted(result) => self.counted(now, result),
             Input::StopAsked => self.stop_asked(now),
             Input::Exited(exit) => self.exited(now, exit),
@@ -201,6 +205,17 @@ impl Supervisor {
             _ => return,
         };
         self.check_at = Some(now.max(self.checked_at + interval));
+    }
+
+    fn served(&mut self, ends: Option<SystemTime>) {
+        if self.certificate_ends != ends {
+            self.certificate_ends = ends;
+            self.effects.push_back(Effect::ReportCertificate(ends));
+            self.log(match ends {
+                Some(ends) => LogEvent::CertificateEnding { ends },
+                None => LogEvent::CertificateRenewed,
+            });
+        }
     }
 
     fn log_pending(&mut self, now: Moment) {

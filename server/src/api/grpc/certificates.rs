@@ -39,15 +39,24 @@ pub(super) fn own(context: &Context) -> Option<CertificateStatus> {
     };
     let mut clients = Clients::new();
     for client in context.connection_limit.clients().clients() {
-        if let Some(certificate) = client.certificate.as_ref()
-            && client.needs_certificate()
-        {
+        let Some(certificate) = &client.certificate else {
+            continue;
+        };
+        let own = || (String::new(), certificate.not_after);
+        let served = client.served_certificate();
+        if let Some((served_by, ends)) = served.or_else(|| client.needs_certificate().then(own)) {
             let identity = certificate.identity.to_string();
-            add_own(&mut clients, identity, certificate.not_after, false);
+            add_own(&mut clients, identity, ends, false, served_by);
         }
     }
     for (identity, ended) in credentials.expired_clients() {
-        add_own(&mut clients, identity.to_string(), ended, true);
+        add_own(
+            &mut clients,
+            identity.to_string(),
+            ended,
+            true,
+            String::new(),
+        );
     }
     let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
     ca_keys.sort_unstable();
@@ -65,29 +74,40 @@ pub(super) fn has_alarm(context: &Context) -> bool {
     own(context).is_some_and(|it| !it.alarms.is_empty() || !it.clients.is_empty())
 }
 
-/// Certificates by identity, and by whether they are refused.
-type Clients = BTreeMap<(String, bool), EndingCertificate>;
+/// Certificates by identity, by whether they are refused, and by whether instances serve them.
+type Clients = BTreeMap<(String, bool, bool), EndingCertificate>;
+
+fn key(client: &EndingCertificate) -> (String, bool, bool) {
+    (
+        client.identity.clone(),
+        client.refused,
+        !client.served_by.is_empty(),
+    )
+}
 
 /// Adds a connection of a client, or a refused client.
-fn add_own(clients: &mut Clients, identity: String, ends: u64, refused: bool) {
+fn add_own(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
     let client = EndingCertificate {
         identity,
         ends,
         connections: 1,
         refused,
+        served_by,
     };
-    if clients.len() < IDENTITIES_MAX || clients.contains_key(&(client.identity.clone(), refused)) {
+    if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
         add(clients, client);
     }
 }
 
 /// Of several certificates of an identity, the first end counts.
 fn add(clients: &mut Clients, client: EndingCertificate) {
-    match clients.entry((client.identity.clone(), client.refused)) {
+    match clients.entry(key(&client)) {
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
             known.connections = known.connections.saturating_add(client.connections);
-            known.ends = known.ends.min(client.ends);
+            if client.ends < known.ends {
+                (known.ends, known.served_by) = (client.ends, client.served_by);
+            }
         }
         Entry::Vacant(entry) => {
             entry.insert(client);
@@ -153,6 +173,18 @@ pub(crate) fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
             return format!(
                 "{} is refused: its certificate {}, and the grace period is over. Replace it{}",
                 it.identity,
+                end(it.ends, now),
+                command(&it.identity)
+            );
+        }
+        if !it.served_by.is_empty() {
+            let others = match it.connections.saturating_sub(1) {
+                0 => String::new(),
+                others => format!(", as do {others} more of {}", it.identity),
+            };
+            return format!(
+                "instance {} serves a certificate that {}{others}. Reload or restart the program when its files are replaced{}",
+                it.served_by,
                 end(it.ends, now),
                 command(&it.identity)
             );
@@ -243,7 +275,7 @@ mod tests {
                 identity: (*identity).to_owned(),
                 ends: *ends,
                 connections: *connections,
-                refused: false,
+                ..EndingCertificate::default()
             });
         ReplicaStatus {
             id,

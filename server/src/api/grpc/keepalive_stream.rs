@@ -63,6 +63,7 @@ fn memory_of(request: &KeepaliveRequest) -> usize {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.client.set_served_certificate(None);
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.context.stop.is_cancelled();
         // Otherwise the owner of an expired certificate could make all instances of its service SUSPECT.
@@ -260,6 +261,10 @@ impl Session {
         if let Some(limit) = &mut self.limit {
             limit.hold(self.leases.len().max(keys.len()))?;
         }
+        let ends = request.served_certificate_ends;
+        let serving = keys.get(begin).filter(|_| ends != 0);
+        let served = serving.map(|key| (format!("{}/{}", key.service, key.instance), ends));
+        self.client.set_served_certificate(served);
         if !are_held {
             let moves = keepalives.hold(self.id, keys.iter().skip(begin));
             for lease in &request.leases {

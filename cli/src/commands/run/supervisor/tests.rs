@@ -88,7 +88,7 @@ impl World {
                     assert_eq!(self.stopping_began, None, "started after it was to stop");
                     self.lives = true;
                 }
-                Effect::Check | Effect::Count(_) => {}
+                Effect::Check | Effect::Count(_) | Effect::ReportCertificate(_) => {}
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
                         assert!(self.lives, "{status:?} of one that is dead");

@@ -1,0 +1,100 @@
+//! TLS connections of health checks.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use tokio::net::TcpStream;
+use tokio_rustls::client::TlsStream;
+
+use crate::certificate::Certificate;
+use crate::connect::{ConnectError, handshake};
+use crate::credentials::{Credentials, PROVIDER};
+use crate::verify::Expected;
+
+/// A connection whose handshake is complete.
+#[derive(Debug)]
+pub struct Probe {
+    pub stream: TlsStream<TcpStream>,
+    /// Whether the server has chosen HTTP/2.
+    pub is_http2: bool,
+    /// The certificate of the server, if it was verified.
+    pub certificate: Option<Certificate>,
+}
+
+/// Connects to a server that must prove the identity of `own`, as its callers demand. Without `own`, it accepts any
+/// certificate, so send no secret. `protocols` are the offered ALPN names.
+pub async fn connect(
+    stream: TcpStream,
+    host: &str,
+    own: Option<&Credentials>,
+    protocols: &[&str],
+) -> Result<Probe, ConnectError> {
+    let config = match own.map(Credentials::current) {
+        Some(own) => own.client_config(Expected::Identity(own.identity().clone())),
+        None => unverified(),
+    };
+    let mut config = config.map_err(io::Error::other)?;
+    config.alpn_protocols = protocols
+        .iter()
+        .map(|name| name.as_bytes().into())
+        .collect();
+    let stream = handshake(stream, host, config).await?;
+    let (_, session) = stream.get_ref();
+    let chain = own.and(session.peer_certificates());
+    let certificate = chain.map(Certificate::of_chain).transpose();
+    Ok(Probe {
+        is_http2: session.alpn_protocol() == Some(b"h2"),
+        certificate: certificate.map_err(io::Error::other)?,
+        stream,
+    })
+}
+
+fn unverified() -> Result<ClientConfig, Error> {
+    Ok(ClientConfig::builder_with_provider(Arc::clone(&PROVIDER))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(AnyServer))
+        .with_no_client_auth())
+}
+
+/// Accepts each server.
+#[derive(Debug)]
+struct AnyServer;
+
+impl ServerCertVerifier for AnyServer {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        (PROVIDER.signature_verification_algorithms).supported_schemes()
+    }
+}
