@@ -10,8 +10,8 @@ use trimtab_client::DRAIN_TIMEOUT;
 use crate::actor::default_actor;
 use crate::args::GlobalArgs;
 use crate::error::CliError;
-use crate::output::Output;
 use crate::output::format::format_duration;
+use crate::output::{Output, queue};
 use crate::registration_args::RegistrationArgs;
 use crate::signals::asked_to_stop;
 
@@ -61,6 +61,7 @@ pub(crate) async fn run(
     global: &GlobalArgs,
     output: Output,
 ) -> Result<(), CliError> {
+    queue::start(output.is_json())?;
     let client = global.client(format!("trimtab register by {}", default_actor()))?;
     let instance = client.register(&args.service, &args.group, &args.address);
     let mut instance = args.instance.apply(instance);
