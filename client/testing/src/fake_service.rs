@@ -126,10 +126,14 @@ impl FakeService {
         self.instances.values()
     }
 
-    /// Works as in a real registry: the first group gets all calls, later groups get none.
-    pub(crate) fn welcome(&mut self, group: &str) {
-        if self.carried.is_empty() && self.weights.is_empty() {
-            self.weights.insert(group.to_owned(), WHOLE);
+    /// Works as in a real registry: the group of the first READY instance gets all calls, later groups get none.
+    pub(crate) fn welcome(&mut self, id: &str) {
+        if self.carried.is_empty()
+            && self.weights.is_empty()
+            && let Some(instance) = self.instances.get(id)
+            && instance.status == InstanceStatus::Ready
+        {
+            self.weights.insert(instance.group.clone(), WHOLE);
         }
     }
 

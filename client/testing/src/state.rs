@@ -261,7 +261,6 @@ impl State {
             metadata: said.metadata,
         };
         let revision = self.change(&request.service, |service| {
-            service.welcome(&said.group);
             for other in &others {
                 service.put(FakeInstance {
                     id: other.id.clone(),
@@ -269,8 +268,10 @@ impl State {
                     status: declared(other.status()),
                     ..instance.clone()
                 });
+                service.welcome(&other.id);
             }
             service.put(instance);
+            service.welcome(&said.id);
         });
         for id in others.into_iter().map(|it| it.id).chain([said.id]) {
             let lease = Lease {
@@ -328,6 +329,7 @@ impl State {
         };
         let revision = self.change(&service, |it| {
             it.set_status(&id, status);
+            it.welcome(&id);
         });
         Ok(wire::SetStatusResponse { revision })
     }
