@@ -28,10 +28,12 @@ pub(crate) async fn run(context: Context) {
     let mut ends = DrainEnds::at_start(&context.handle.registry(), context.now_ms());
     loop {
         ticks.tick().await;
-        let now = started.elapsed();
+        let (now, now_ms) = (started.elapsed(), context.now_ms());
         let checked = context.handle.read(move |registry| {
-            let due = ends.update(registry, now);
-            (ends, due)
+            // Each command has the revision of this check. So it cannot end a drain that is renewed afterwards.
+            let undrain = |(service, instance)| registry.undrain(service, instance, now_ms);
+            let due = ends.update(registry, now).into_iter().map(undrain);
+            (ends, due.collect::<Vec<_>>())
         });
         let Ok((updated, due)) = checked.await else {
             return;
@@ -40,12 +42,8 @@ pub(crate) async fn run(context: Context) {
         if !context.handle.status().borrow().is_leader() {
             continue;
         }
-        for (service, instance) in due {
-            let undrain = context.handle.registry().undrain(
-                service.clone(),
-                instance.clone(),
-                context.now_ms(),
-            );
+        for undrain in due {
+            let (service, instance) = (undrain.service.clone(), undrain.instance.clone());
             let proposed = context.handle.propose(Command::AdjustInstance(undrain));
             match proposed.await {
                 Ok(_) => info!(%service, %instance, "drain ended: its time is over"),

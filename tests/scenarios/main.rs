@@ -13,6 +13,7 @@ mod busy_clients;
 mod certificates;
 mod coverage;
 mod deltas;
+mod drain_expiry;
 mod failing_release;
 mod forwarding;
 mod group_by_name;
