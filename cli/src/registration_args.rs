@@ -10,8 +10,8 @@ use crate::args::duration;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RegistrationArgs {
-    /// Unique within the service. A drain by an operator belongs to the id, also after a restart [default: the
-    /// address]
+    /// Unique within the service. A drain by an operator belongs to the id, also after a restart in the same group
+    /// [default: the address]
     #[arg(long)]
     pub(crate) id: Option<String>,
 
@@ -38,7 +38,7 @@ pub(crate) struct RegistrationArgs {
 
 /// Limits of the registry, checked before the program is started.
 const NAME_BYTES_MAX: usize = 63;
-const ID_BYTES_MAX: usize = 64;
+const ID_BYTES_MAX: usize = 253;
 const CAPACITY: RangeInclusive<u32> = 1..=10_000;
 const TTL: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(600);
 
@@ -48,7 +48,7 @@ impl RegistrationArgs {
     /// # Errors
     /// The message has the flag, its value and the rule.
     pub(crate) fn check(&self, service: &str, group: &str) -> Result<(), String> {
-        check_name("--service", service, NAME_BYTES_MAX)?;
+        check_service("--service", service)?;
         check_name("--group", group, NAME_BYTES_MAX)?;
         // An id with a colon is an address.
         if let Some(id) = self.id.as_ref().filter(|id| !id.contains(':')) {
@@ -92,26 +92,37 @@ impl RegistrationArgs {
     }
 }
 
-fn check_name(flag: &str, value: &str, bytes_max: usize) -> Result<(), String> {
-    let is_end = |byte: Option<&u8>| byte.is_some_and(|it| is_alphanumeric(*it));
-    let bytes = value.as_bytes();
-    let is_valid = bytes.len() <= bytes_max
-        && is_end(bytes.first())
-        && is_end(bytes.last())
-        && bytes
-            .iter()
-            .all(|byte| is_alphanumeric(*byte) || b"._-".contains(byte));
-    if is_valid {
+/// Checks that a service can have this name. `what` names it in the error.
+pub(crate) fn check_service(what: &str, name: &str) -> Result<(), String> {
+    let is_plain = !name.contains(|c: char| c == '.' || c.is_ascii_uppercase());
+    if is_name(name, NAME_BYTES_MAX) && is_plain && name != "trimtab" {
         return Ok(());
     }
     Err(format!(
-        "{flag} {value:?} must be 1 to {bytes_max} of [a-z0-9._-], \
+        "{what} {name:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9_-], \
+         starting and ending with a letter or digit, and not trimtab"
+    ))
+}
+
+fn check_name(flag: &str, value: &str, bytes_max: usize) -> Result<(), String> {
+    if is_name(value, bytes_max) {
+        return Ok(());
+    }
+    Err(format!(
+        "{flag} {value:?} must be 1 to {bytes_max} of [A-Za-z0-9._-], \
          starting and ending with a letter or digit"
     ))
 }
 
-fn is_alphanumeric(byte: u8) -> bool {
-    byte.is_ascii_lowercase() || byte.is_ascii_digit()
+fn is_name(value: &str, bytes_max: usize) -> bool {
+    let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+    let bytes = value.as_bytes();
+    bytes.len() <= bytes_max
+        && is_end(bytes.first())
+        && is_end(bytes.last())
+        && bytes
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(byte))
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {

@@ -62,9 +62,11 @@ impl Client {
         ClientBuilder::default()
     }
 
-    /// Starts to watch `service`. Await the result to get a [`Balancer`](crate::Balancer).
+    /// Starts to watch `service`. Await the result to get a [`Balancer`](crate::Balancer). Case is ignored, as in a
+    /// host name.
     pub fn service(&self, service: impl Into<String>) -> BalancerBuilder {
-        BalancerBuilder::new(Arc::clone(&self.inner), service.into())
+        let service = service.into().to_ascii_lowercase();
+        BalancerBuilder::new(Arc::clone(&self.inner), service)
     }
 
     /// Registers an instance of `service`. Call [`start`](RegistrationBuilder::start) when the server listens.
@@ -143,7 +145,7 @@ impl ClientBuilder {
         self
     }
 
-    /// An id that is unique among all processes: 1 to 64 characters of `[a-z0-9._-]`. Default: a random number.
+    /// An id that is unique among all processes: 1 to 253 characters of `[A-Za-z0-9._-]`. Default: a random number.
     pub fn watcher_id(mut self, id: impl Into<String>) -> Self {
         self.watcher_id = Some(id.into());
         self

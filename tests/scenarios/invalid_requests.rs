@@ -237,7 +237,7 @@ async fn invalid_shift_is_refused_with_its_field() {
         (
             Code::InvalidArgument,
             "weights.group",
-            one(weighted(&[("V1", 10_000)])),
+            one(weighted(&[("v 1", 10_000)])),
         ),
         (
             Code::NotFound,

@@ -8,13 +8,13 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use trimtab_tls::credentials::{self, CA_FILE, GRACE_MAX};
 use trimtab_tls::issue::{Authority, Issued, OpenDirectory};
-use trimtab_tls::roles::MappingError;
 use trimtab_tls::{Credentials, Role, RoleMapping, TlsError};
 
 use crate::args::{GlobalArgs, positive_duration};
 use crate::error::{CliError, ExitCode};
 use crate::output::Output;
 use crate::output::format::format_time;
+use crate::registration_args::check_service;
 
 pub(crate) const EXAMPLES: &str = "\
 A certificate is a directory with three files: tls.crt, tls.key and ca.crt. Every command, replica,
@@ -94,8 +94,11 @@ struct ShowArgs {
     directory: Option<PathBuf>,
 }
 
-fn parse_role(text: &str) -> Result<Role, MappingError> {
-    Role::parse(text)
+fn parse_role(text: &str) -> Result<Role, String> {
+    if let Some(service) = text.strip_prefix("service/") {
+        check_service("service", service)?;
+    }
+    Role::parse(text).map_err(|error| error.to_string())
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {

@@ -216,5 +216,5 @@ fn invalid_name_is_quoted_with_its_rule() {
     let done = registry.run(&["switch", "catalog", "V 42"]);
     assert_eq!(done.code, Some(3));
     assert!(done.stderr.contains("\"V 42\""), "{}", done.stderr);
-    assert!(done.stderr.contains("[a-z0-9._-]"), "{}", done.stderr);
+    assert!(done.stderr.contains("[A-Za-z0-9._-]"), "{}", done.stderr);
 }

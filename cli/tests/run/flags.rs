@@ -43,7 +43,7 @@ async fn an_invalid_flag_is_named_before_the_program_is_started() {
         ("--port 80 --check ftp://a/", "--check"),
         ("--port 80 --capacity 0", "--capacity"),
         ("--port 80 --ttl 11m", "--ttl"),
-        ("--port 80 --id A", "--id"),
+        ("--port 80 --id a/b", "--id"),
         ("--port 80 --host 0.0.0.0", "0.0.0.0"),
     ] {
         let flags: Vec<&str> = flags.split(' ').collect();

@@ -380,7 +380,7 @@ impl AdminClient {
         ServiceWatch::new(
             self.cluster.clone(),
             self.patience(),
-            service.to_owned(),
+            service.to_ascii_lowercase(),
             name.to_owned(),
         )
     }

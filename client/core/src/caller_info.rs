@@ -5,13 +5,13 @@ use std::sync::Arc;
 use crate::error::Error;
 
 /// Limits of the protocol.
-const ID_LENGTH_MAX: usize = 64;
+const ID_LENGTH_MAX: usize = 253;
 const NAME_BYTES_MAX: usize = 128;
 
 /// Identity and settings of a calling process.
 #[derive(Debug, Clone)]
 pub struct CallerInfo {
-    /// The id of the caller: 1 to 64 characters of `[a-z0-9._-]`, unique among all processes. It decides the subset of
+    /// The id of the caller: 1 to 253 characters of `[A-Za-z0-9._-]`, unique among all processes. It decides the subset of
     /// endpoints.
     pub id: Arc<str>,
     /// A random number. The registry does not show it, so no other process can acknowledge a route for this caller.
@@ -34,10 +34,10 @@ impl CallerInfo {
     /// [`Error::Invalid`]: the id or the name is not valid.
     pub fn validate(&self) -> Result<(), Error> {
         let id = self.id.as_bytes();
-        let is_allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+        let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
         if id.is_empty() || id.len() > ID_LENGTH_MAX || !id.iter().all(is_allowed) {
             return Err(Error::Invalid(format!(
-                "watcher id {:?} must be 1 to {ID_LENGTH_MAX} of [a-z0-9._-]",
+                "watcher id {:?} must be 1 to {ID_LENGTH_MAX} of [A-Za-z0-9._-]",
                 self.id
             )));
         }

@@ -210,7 +210,7 @@ async fn an_unknown_service_is_not_found_unless_that_is_expected() {
 async fn invalid_service_name_is_refused_before_it_is_sent() {
     let registry = Registry::start();
     let client = Client::new(&registry.endpoint()).unwrap();
-    for name in ["Catalog", "shop.Catalog", "", "-a", &"a".repeat(64)] {
+    for name in ["shop catalog", "", "-a", &"a".repeat(64)] {
         let error = client.service(name).await.unwrap_err();
         assert!(matches!(error, Error::Invalid(_)), "{error}");
     }

@@ -38,7 +38,7 @@ pub(crate) fn check(value: &str) -> Result<(), &'static str> {
     }
     if let Some(v6) = host.strip_prefix('[') {
         return match v6.strip_suffix(']').map(str::parse::<Ipv6Addr>) {
-            Some(Ok(ip)) if ip.is_unspecified() => Err(UNSPECIFIED),
+            Some(Ok(ip)) if ip.to_canonical().is_unspecified() => Err(UNSPECIFIED),
             Some(Ok(_)) => Ok(()),
             _ => Err("must have an IPv6 address between the brackets"),
         };

@@ -2,6 +2,7 @@
 
 use crate::printable::is_printable;
 use crate::text::checked_text;
+use crate::validation_error::Invalid;
 
 pub use crate::address::{ADDRESS_BYTES_MAX, Address};
 
@@ -10,18 +11,21 @@ pub use crate::address::{ADDRESS_BYTES_MAX, Address};
 pub const NAME_BYTES_MAX: usize = 63;
 /// The longest TLS identity, in bytes.
 pub const TLS_IDENTITY_BYTES_MAX: usize = 512;
-/// The longest zone, and the longest instance id that is not an address, in bytes.
-pub const ID_BYTES_MAX: usize = 64;
+/// The longest zone, and the longest instance id that is not an address, in bytes: the maximum length of a host name or
+/// of the name of a pod.
+pub const ID_BYTES_MAX: usize = 253;
 
 checked_text!(
-    /// The name of a service, as callers use it.
+    /// The name of a service, as callers use it. It is in lower case, also in the form `GROUP.SERVICE`.
     ServiceName,
     "service",
-    |value| check_name(
-        value,
-        NAME_BYTES_MAX,
-        "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit"
-    )
+    |value: &str| {
+        let rule = "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
+        if value.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            return Err(rule);
+        }
+        check_name(value, NAME_BYTES_MAX, rule)
+    }
 );
 checked_text!(
     /// The name of a group, which stands for one release of a service.
@@ -30,7 +34,7 @@ checked_text!(
     |value| check_name(
         value,
         NAME_BYTES_MAX,
-        "must be 1 to 63 of [a-z0-9._-], starting and ending with a letter or digit"
+        "must be 1 to 63 of [A-Za-z0-9._-], starting and ending with a letter or digit"
     )
 );
 checked_text!(
@@ -39,7 +43,7 @@ checked_text!(
     "instance_id",
     |value: &str| {
         // The default id is the registered address, which has a colon.
-        let rule = "must be host:port, or 1 to 64 of [a-z0-9._-], starting and ending with a \
+        let rule = "must be host:port, or 1 to 253 of [A-Za-z0-9._-], starting and ending with a \
                     letter or digit";
         match value.contains(':') {
             true => crate::address::check(value).map_err(|_| rule),
@@ -57,7 +61,7 @@ checked_text!(
         check_name(
             value,
             ID_BYTES_MAX,
-            "must be empty or 1 to 64 of [a-z0-9._-], starting and ending with a letter or digit",
+            "must be empty or 1 to 253 of [A-Za-z0-9._-], starting and ending with a letter or digit",
         )
     }
 );
@@ -76,7 +80,16 @@ checked_text!(
 );
 
 impl ServiceName {
-    /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots.
+    /// Reads the name that a caller asks for. Case is ignored, as in a host name.
+    ///
+    /// # Errors
+    /// The name is not valid in lower case either.
+    pub fn parse_ignoring_case(name: &str) -> Result<ServiceName, Invalid> {
+        ServiceName::parse(&name.to_ascii_lowercase())
+    }
+
+    /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots. It is in lower case: see
+    /// [`GroupName::eq_ignore_case`].
     pub fn as_group_of_service(&self) -> Option<(GroupName, ServiceName)> {
         let (group, service) = self.as_str().rsplit_once('.')?;
         let service = ServiceName::parse(service).ok()?;
@@ -86,7 +99,14 @@ impl ServiceName {
     /// The name by which callers reach one group of this service, regardless of
     /// its weight. `None` if the name is too long.
     pub fn of_group(&self, group: &GroupName) -> Option<ServiceName> {
-        ServiceName::parse(&format!("{group}.{self}")).ok()
+        ServiceName::parse_ignoring_case(&format!("{group}.{self}")).ok()
+    }
+}
+
+impl GroupName {
+    /// Whether two groups are the same in a name of the form `GROUP.SERVICE`.
+    pub fn eq_ignore_case(&self, other: &GroupName) -> bool {
+        self.as_str().eq_ignore_ascii_case(other.as_str())
     }
 }
 
@@ -97,7 +117,7 @@ impl Default for Zone {
 }
 
 fn check_name(value: &str, bytes_max: usize, rule: &'static str) -> Result<(), &'static str> {
-    let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+    let alphanumeric = |byte: u8| byte.is_ascii_alphanumeric();
     let bytes = value.as_bytes();
     let ends_well = |end: Option<&u8>| end.is_some_and(|&byte| alphanumeric(byte));
     let valid = bytes.len() <= bytes_max

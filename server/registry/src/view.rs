@@ -44,9 +44,10 @@ pub struct ServiceView {
 
 impl ServiceView {
     /// The view for callers that use the name `GROUP.SERVICE`. It has only this
-    /// group, with all weight. `None` if the group does not exist.
+    /// group, with all weight. Case is ignored. `None` if the group does not exist.
     pub fn of_group(&self, group: &GroupName) -> Option<ServiceView> {
-        self.groups.iter().find(|(name, _)| name == group)?;
+        let mut names = self.groups.iter().map(|(name, _)| name);
+        let group = names.find(|name| name.eq_ignore_case(group))?;
         let route = Route {
             weights: Weights::whole(group.clone()),
             policy: self.route.policy,

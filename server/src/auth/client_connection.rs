@@ -181,7 +181,11 @@ impl ClientConnection {
 
     /// An id or name that the client chose, followed by its identity. Clients with another identity cannot use it.
     pub fn own_id(&self, chosen: &str) -> String {
-        let chosen = chosen_name(chosen);
+        self.with_owner(chosen_name(chosen))
+    }
+
+    /// As [`Self::own_id`], for an id that is valid and must not be shortened.
+    pub fn with_owner(&self, chosen: String) -> String {
         match self.identity() {
             Some(identity) => format!("{chosen} of {identity}"),
             None if self.subject == Subject::Anonymous => format!("{chosen} without certificate"),

@@ -20,26 +20,18 @@ fn names() {
         assert_eq!(ServiceName::parse(good).unwrap().as_str(), good);
         assert_eq!(GroupName::parse(good).unwrap().as_str(), good);
     }
-    for bad in [
-        "",
-        "-a",
-        "a-",
-        ".a",
-        "A",
-        "a b",
-        "ä",
-        "a/b",
-        &"a".repeat(64),
-    ] {
+    for bad in ["", "-a", "a-", ".a", "a b", "ä", "a/b", &"a".repeat(64)] {
         let (field, value) = fields(ServiceName::parse(bad).unwrap_err());
         assert_eq!((field.as_str(), value.as_str()), ("service", bad));
         assert_eq!(GroupName::parse(bad).unwrap_err().field, "group");
     }
-    assert!(InstanceId::parse(&"a".repeat(64)).is_ok());
-    assert!(InstanceId::parse(&"a".repeat(65)).is_err());
+    assert!(ServiceName::parse("Catalog").is_err());
+    assert!(GroupName::parse("1.4.0-SNAPSHOT").is_ok());
+    assert!(InstanceId::parse(&"A".repeat(253)).is_ok());
+    assert!(InstanceId::parse(&"a".repeat(254)).is_err());
     assert!(Zone::parse("").is_ok());
     assert!(Zone::parse("eu-west-1a").is_ok());
-    assert!(Zone::parse("EU").is_err());
+    assert!(Zone::parse("AZ1").is_ok());
 }
 
 #[test]
@@ -77,6 +69,7 @@ fn addresses() {
         "10.0.0.256:80",
         "0.0.0.0:80",
         "[::]:80",
+        "[::ffff:0.0.0.0]:80",
         "1.2.3:80",
         "::1:80",
         "[::1:80",

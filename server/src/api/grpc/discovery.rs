@@ -58,7 +58,7 @@ impl DiscoveryService {
 
     async fn resolve(self, body: Body) -> Result<Bytes, Status> {
         let request: ResolveRequest = read_request(body, self.request_bytes_max).await?;
-        let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
+        let service = ServiceName::parse_ignoring_case(&request.service).map_err(from_invalid)?;
         self.context.require_caught_up()?;
         self.context.require_settled()?;
         if request.linearizable {

@@ -212,7 +212,7 @@ impl WatchStream {
         }
         self.client
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
-        let watcher_id = self.client.own_id(&hello.watcher_id);
+        let watcher_id = self.client.with_owner(hello.watcher_id);
         let name = self.client.own_id(&hello.name);
         let watchers = &self.watchers;
         self.connection = Some(match hello.observer {

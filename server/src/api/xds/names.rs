@@ -79,8 +79,10 @@ pub fn tls_identity(cluster: &str) -> Option<String> {
     Some(identity.replace("%2F", "/").replace("%25", "%"))
 }
 
-/// The service that a target names: `catalog`, `catalog:8080`, `catalog.trimtab` or `catalog.trimtab:8080`.
+/// The service that a target names: `catalog`, `catalog:8080`, `catalog.trimtab` or `catalog.trimtab:8080`. Case is
+/// ignored.
 pub fn service(target: &str) -> Option<ServiceName> {
+    let target = &target.to_ascii_lowercase();
     let host = match target.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => host,
         Some(_) => return None,
@@ -98,20 +100,14 @@ mod tests {
         for target in [
             "catalog",
             "catalog:80",
+            "Catalog.Trimtab",
             "catalog.trimtab",
             "catalog.trimtab:8080",
         ] {
             let found = service(target).map(|it| it.to_string());
             assert_eq!(found.as_deref(), Some("catalog"), "{target}");
         }
-        for target in [
-            "",
-            "Catalog",
-            "catalog:http",
-            "catalog/v1",
-            EDGE_ROUTE,
-            "a b",
-        ] {
+        for target in ["", "catalog:http", "catalog/v1", EDGE_ROUTE, "a b"] {
             assert_eq!(service(target), None, "{target}");
         }
     }

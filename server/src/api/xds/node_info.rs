@@ -96,7 +96,7 @@ impl EdgeConfig {
                 ));
             }
             for service in &services.values {
-                let name = ServiceName::parse(text(service).unwrap_or_default());
+                let name = ServiceName::parse_ignoring_case(text(service).unwrap_or_default());
                 let name = name.map_err(|it| XdsError::metadata("trimtab.services", it))?;
                 edge.services.insert(name);
             }

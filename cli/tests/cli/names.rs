@@ -1,0 +1,59 @@
+//! Names as people have them: with upper case, dots, and the length of a pod name.
+
+use hickory_server::proto::op::ResponseCode;
+use hickory_server::proto::rr::RecordType;
+use trimtab_client::Client;
+
+use crate::other_protocols::{ask, ports};
+use crate::process::{Registry, run};
+
+const GROUP: &str = "1.4.0-SNAPSHOT";
+
+#[test]
+fn names_keep_their_case_and_callers_may_use_any() {
+    let registry = Registry::start_with(&["--dns", "127.0.0.1:0"]);
+    let id = format!("Pod-{}", "x".repeat(249));
+    let register = ["register", "catalog", GROUP, "127.0.0.1:9041"];
+    let flags = ["--id", &id, "--zone", "AZ1"];
+    let instance = registry.start_command(&[&register[..], &flags].concat());
+    instance.line();
+
+    let by_name = "1.4.0-Snapshot.Catalog";
+    for name in ["catalog", by_name] {
+        let resolved = registry.json(&["resolve", name]);
+        let found = &resolved["instances"][0];
+        assert_eq!(found["id"], id);
+        assert_eq!(found["group"], GROUP);
+        assert_eq!(found["zone"], "AZ1");
+    }
+    let dns = registry.ready("dns");
+    let answer = ask(dns, &format!("{by_name}.trimtab."), RecordType::SRV);
+    assert_eq!(ports(&answer), [9041]);
+    let parent = ask(dns, "0-snapshot.catalog.trimtab.", RecordType::A);
+    assert_eq!(parent.metadata.response_code, ResponseCode::NoError);
+
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = Client::builder().watcher_id(&id).zone("AZ1");
+        let client = client.build(&registry.endpoint).unwrap();
+        let _picker = client.service(by_name).build_picker().await.unwrap();
+    });
+
+    let other = registry.run(&["register", "catalog", "1.4.0-snapshot", "127.0.0.1:9042"]);
+    assert_eq!(other.code, Some(3), "{}", other.stderr);
+    assert!(other.stderr.contains(GROUP), "{}", other.stderr);
+}
+
+#[test]
+fn certificate_for_a_service_that_cannot_exist_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| format!("{}/{name}", directory.path().display());
+    let made = run(&["cert", "cluster", "localhost", "--out", &path("certs")]);
+    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    let (ca, out, long) = (path("certs/ca"), path("out"), "a".repeat(64));
+    for name in ["Catalog", "shop.cart", "trimtab", "a@b", "{name}", &long] {
+        let role = format!("service/{name}");
+        let done = run(&["cert", "issue", &role, "--ca", &ca, "--out", &out]);
+        assert_eq!(done.code, Some(2), "{name}: {}", done.stderr);
+        assert!(done.stderr.contains("[a-z0-9_-]"), "{}", done.stderr);
+    }
+}
