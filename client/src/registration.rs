@@ -99,7 +99,7 @@ impl RegistrationBuilder {
         }
     }
 
-    /// An id that is unique within the service, 1 to 64 characters of `[a-z0-9._-]`. Default: the address.
+    /// An id that is unique within the service, 1 to 253 characters of `[A-Za-z0-9._-]`. Default: the address.
     ///
     /// Use the same id after a restart if an operator's `trimtab instance drain` should stay in effect.
     pub fn id(mut self, id: impl Into<String>) -> Self {
@@ -244,6 +244,20 @@ impl Registration {
     /// Whether the registry has asked the instance to shut down.
     pub fn is_shutdown_requested(&self) -> bool {
         *self.instance.lease.shutdown_requested.borrow()
+    }
+
+    /// Waits until an operator has drained the instance with `trimtab instance drain`. It then gets no new calls. The
+    /// drain can be older than this process. The crate also logs it as a warning.
+    pub async fn drained_by_operator(&self) {
+        let mut drained = self.instance.lease.drained.subscribe();
+        // Fails only when the sender is dropped, but `self` owns it.
+        let _ = drained.wait_for(|drained| *drained).await;
+    }
+
+    /// Waits until no drain by an operator applies to the instance.
+    pub async fn undrained(&self) {
+        let mut drained = self.instance.lease.drained.subscribe();
+        let _ = drained.wait_for(|drained| !drained).await;
     }
 
     /// Waits until no replica of the registry answers keepalives, and returns the last error. Callers continue to call

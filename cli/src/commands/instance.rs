@@ -16,8 +16,9 @@ use crate::replaced;
 pub(crate) const EXAMPLES: &str = "\
 Use these commands if two releases cannot run side by side, and you upgrade one machine after
 another. An instance stays drained until `undrain`, or for the time of --for. A drain belongs to the
-id of the instance, also after a restart. `trimtab status` lists drained instances. A changed
-capacity ends when the instance deregisters or its lease ends.
+id of the instance, also after a restart. It ends if that id registers in another group. `trimtab
+status` lists drained instances. A changed capacity ends when the instance deregisters or its lease
+ends.
 
 To drain the last ready instance of a service, add --force: all calls then fail.
 

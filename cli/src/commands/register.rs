@@ -98,11 +98,23 @@ pub(crate) async fn run(
     if output.is_attended() {
         output.note("sending keepalives; Ctrl-C deregisters it");
     }
-    let mut is_away = false;
+    let (mut is_away, mut is_drained) = (false, false);
     loop {
         tokio::select! {
             () = &mut stopped => break,
             () = registration.shutdown_requested() => break output.note("the group is being torn down"),
+            () = registration.drained_by_operator(), if !is_drained => {
+                is_drained = true;
+                output.warn(&format!(
+                    "an operator has drained this instance: it gets no new calls. To end that: trimtab instance undrain {} {}",
+                    args.service,
+                    registration.id()
+                ));
+            }
+            () = registration.undrained(), if is_drained => {
+                is_drained = false;
+                output.note("this instance is no longer drained");
+            }
             reason = registration.registry_away(), if !is_away => {
                 is_away = true;
                 output.warn(&format!("the registry does not answer, trying again: {reason}"));

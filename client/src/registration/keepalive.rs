@@ -292,6 +292,9 @@ impl<'a> KeepaliveStream<'a> {
                 lease.shutdown_requested.send_replace(true);
             });
         }
+        if let Some(drained) = &response.drained {
+            self.leases.set_drained(&drained.leases);
+        }
         for requested in &response.keepalive_now {
             self.with_lease(requested, |lease| lease.grant().next_keepalive = None);
         }

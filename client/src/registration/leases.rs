@@ -1,6 +1,6 @@
 //! The leases of a process, and the routes that it reports to a registry that lost its data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -61,6 +61,8 @@ pub(crate) struct Lease {
     pub(crate) lost: Notify,
     /// Whether the registry asked the instance to shut down.
     pub(crate) shutdown_requested: watch::Sender<bool>,
+    /// Whether an operator has drained the instance.
+    pub(crate) drained: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -152,6 +154,32 @@ impl Leases {
         }
     }
 
+    /// Sets the instances that an operator has drained, and logs each change.
+    pub(super) fn set_drained(&self, drained: &[wire::LeaseRef]) {
+        let drained: BTreeSet<_> = drained
+            .iter()
+            .map(|lease| (&lease.service, &lease.instance_id))
+            .collect();
+        let leases: Vec<_> = self.lock().values().cloned().collect();
+        for lease in leases {
+            let (service, id) = (&lease.key.service, &lease.key.instance_id);
+            let is_drained = drained.contains(&(service, id));
+            if *lease.drained.borrow() == is_drained {
+                continue;
+            }
+            lease.drained.send_replace(is_drained);
+            // Both have one level, so that a log that shows a drain also shows its end.
+            if is_drained {
+                tracing::warn!(
+                    "an operator has drained instance {id} of {service}: it gets no new calls. \
+                     To end that: trimtab instance undrain {service} {id}"
+                );
+            } else {
+                tracing::warn!("instance {id} of {service} is no longer drained");
+            }
+        }
+    }
+
     /// The newest known route of a service, in the form that an instance reports.
     pub(super) fn known_route(&self, service: &str) -> Option<wire::KnownRoute> {
         let known = self.known_routes().get(service)?.clone();
@@ -219,6 +247,7 @@ impl Lease {
             grant: Mutex::default(),
             lost: Notify::new(),
             shutdown_requested: watch::Sender::new(false),
+            drained: watch::Sender::new(false),
         }
     }
 

@@ -1081,6 +1081,13 @@ pub struct KeepaliveResponse {
     pub allow_plain_text: bool,
     #[prost(message, optional, tag = "9")]
     pub revoked: ::core::option::Option<RevokedIdentities>,
+    #[prost(message, optional, tag = "10")]
+    pub drained: ::core::option::Option<DrainedLeases>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DrainedLeases {
+    #[prost(message, repeated, tag = "1")]
+    pub leases: ::prost::alloc::vec::Vec<LeaseRef>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetStatusRequest {

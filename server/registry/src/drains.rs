@@ -1,8 +1,11 @@
-//! Drains of instances by operators. A drain belongs to an instance id, and stays when the instance registers again.
+//! Drains of instances by operators. A drain belongs to an instance id, and stays when that id registers again in the
+//! same group.
 
 use crate::command::{AdjustInstance, Adjustment, Change};
+use crate::history::ChangeKind;
+use crate::instance::Instance;
 use crate::limits::DRAINS_MAX;
-use crate::name::{InstanceId, ServiceName};
+use crate::name::{GroupName, InstanceId, ServiceName};
 use crate::rejection::Rejection;
 use crate::service::Service;
 use crate::state::Registry;
@@ -11,6 +14,8 @@ use crate::text::{Author, Reason};
 /// An operator's drain of an instance. The instance gets no new calls, whatever status it reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Drain {
+    /// The group of the instance.
+    pub group: GroupName,
     /// The time of the request, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The client that requested the drain.
@@ -29,7 +34,7 @@ impl Service {
 
     /// Drains an instance, for `for_ms` milliseconds if that is given. Returns
     /// false if nothing changes: the instance is already drained, and neither
-    /// drain has an end.
+    /// drain has an end. An instance that is not registered cannot be drained.
     ///
     /// # Errors
     /// The service has the maximum number of drains, and all drained instances are registered.
@@ -39,6 +44,9 @@ impl Service {
         for_ms: Option<u64>,
         change: &Change,
     ) -> Result<bool, Rejection> {
+        let Some(group) = self.instance(id).map(|instance| instance.group().clone()) else {
+            return Ok(false);
+        };
         let before = self.drains.get(id);
         if before.is_some_and(|it| it.until_ms.is_none()) && for_ms.is_none() {
             return Ok(false);
@@ -56,6 +64,7 @@ impl Service {
             })?);
         }
         let drain = Drain {
+            group,
             at_ms: change.at_ms,
             author: change.author.clone(),
             reason: change.reason.clone(),
@@ -64,11 +73,32 @@ impl Service {
         self.drains.insert(id.clone(), drain);
         Ok(true)
     }
+
+    /// Applies the drain of its id to an instance that registers. Ends the drain if the instance has another group: a
+    /// new release must not start without calls because the old one was drained.
+    pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at_ms: u64) {
+        let Some(drain) = self.drains.get(&instance.id) else {
+            return;
+        };
+        if drain.group == *instance.group() {
+            instance.force_drained = true;
+            return;
+        }
+        self.drains.remove(&instance.id);
+        let reason = format!("it registered in group {}", instance.group());
+        let change = Change {
+            reason: Reason::parse(&reason).unwrap_or_default(),
+            at_ms,
+            ..Change::default()
+        };
+        let id = instance.id.to_string();
+        self.note(instance.lease, ChangeKind::Undrain, id, &change);
+    }
 }
 
 impl Registry {
-    /// The command that ends a drain whose time is over. It is refused if an operator drains the instance again before it
-    /// is applied.
+    /// The command that ends a drain whose time is over. It is refused if an operator drains the instance again after this
+    /// state. So call it on the state in which the drain was found to be over.
     pub fn undrain(
         &self,
         service: ServiceName,

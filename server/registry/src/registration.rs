@@ -236,7 +236,7 @@ impl Registry {
                 group: spec.group.clone(),
             }),
             Some(_) => Ok(None),
-            None => room_for_group(service),
+            None => check_distinct(service, &spec.group).and_then(|()| room_for_group(service)),
         }
     }
 
@@ -329,11 +329,12 @@ fn insert_instance(
         addresses.remove(&service.name, before);
         let key = before.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
-        // An operator's capacity belongs to the instance id, so it survives a
-        // new registration.
-        instance.capacity_override = before.capacity_override;
+        // An operator's capacity survives a new registration in the same group.
+        if before.group() == instance.group() {
+            instance.capacity_override = before.capacity_override;
+        }
     }
-    instance.force_drained = service.drains.contains_key(&instance.id);
+    service.inherit_drain(&mut instance, at_ms);
     events.push(Event::LeaseGranted {
         key: instance.lease_key(&service.name),
         ttl: instance.ttl(),
@@ -347,6 +348,17 @@ fn insert_instance(
         service.remove_group_if_unused(before.group());
     }
     instance
+}
+
+/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE` could not tell them apart.
+fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
+    let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
+        return Ok(());
+    };
+    let rule = format!(
+        "must be written as the existing group {known}, or differ from it in more than case"
+    );
+    Err(Invalid::new("instance.group", new, rule).into())
 }
 
 /// The group to remove, if there is no room for another one.

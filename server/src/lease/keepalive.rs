@@ -51,6 +51,8 @@ struct Streams {
     holders: HashMap<LeaseKey, StreamId>,
     retiring: HashSet<LeaseKey>,
     draining: Draining,
+    /// The instances that an operator has drained.
+    drained: HashSet<LeaseKey>,
     takeovers: Takeovers,
     expired: ExpiredInstances,
     /// Number of times that a lease moved to another stream.
@@ -77,6 +79,17 @@ impl Streams {
         self.draining.end(&key);
         self.retiring.extend(leases);
         true
+    }
+
+    /// Records whether an operator has drained the instance of a lease. Returns true if that changed.
+    fn update_drained(&mut self, registry: &Registry, key: &LeaseKey) -> bool {
+        let service = registry.service(&key.service);
+        let instance = service.and_then(|service| service.instance(&key.instance));
+        if instance.is_some_and(|instance| instance.force_drained) {
+            self.drained.insert(key.clone())
+        } else {
+            self.drained.remove(key)
+        }
     }
 
     fn hold<'a>(&mut self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) {
@@ -114,7 +127,7 @@ impl KeepaliveStreams {
     }
 
     /// Changes when [`KeepaliveStreams::retiring`] or [`KeepaliveStreams::reused`] may have new
-    /// leases.
+    /// leases, and when [`KeepaliveStreams::drained`] changes.
     pub fn notices(&self) -> watch::Receiver<u64> {
         self.notices.subscribe()
     }
@@ -159,6 +172,16 @@ impl KeepaliveStreams {
         }
         let retiring = leases.filter(|lease| streams.retiring.contains(*lease));
         retiring.cloned().collect()
+    }
+
+    /// The leases whose instances an operator has drained.
+    pub fn drained<'a>(&self, leases: impl Iterator<Item = &'a LeaseKey>) -> HashSet<LeaseKey> {
+        let streams = self.streams();
+        if streams.drained.is_empty() {
+            return HashSet::new();
+        }
+        let drained = leases.filter(|lease| streams.drained.contains(*lease));
+        drained.cloned().collect()
     }
 
     /// Instance ids that were registered repeatedly within the last minute, with the number of
@@ -214,7 +237,14 @@ impl KeepaliveStreams {
                 Event::GroupRetiring { service, group } => {
                     has_notice |= streams.retire(registry, service, group);
                 }
+                Event::LeaseGranted {
+                    key, leaving: true, ..
+                }
+                | Event::LeaseLeaving { key, .. } => {
+                    has_notice |= streams.update_drained(registry, key);
+                }
                 Event::LeaseEnded { key } => {
+                    streams.drained.remove(key);
                     streams.retiring.remove(key);
                     streams.draining.lease_ended(key);
                     streams.holders.remove(key);
@@ -232,8 +262,12 @@ impl KeepaliveStreams {
     pub fn restored(&self, registry: &Registry) {
         let mut streams = self.streams();
         streams.retiring.clear();
+        streams.drained.clear();
         let mut retiring = HashSet::new();
         for service in registry.services() {
+            let drained = service.drains().filter_map(|(id, _)| service.instance(id));
+            let drained = drained.map(|instance| instance.lease_key(service.name()));
+            streams.drained.extend(drained);
             for group in service.groups().filter(|group| group.retiring) {
                 streams.retire(registry, service.name(), &group.name);
                 retiring.insert((service.name().clone(), group.name.clone()));

@@ -183,6 +183,7 @@ message!(Drain {
     2 author: Option<Wire<Author>> = [message, optional],
     3 reason: String = [string],
     4 until_ms: Option<u64> = [uint64, optional],
+    5 group: String = [string],
 });
 
 message!(AnsweredRequest {

@@ -77,30 +77,39 @@ fn registration_replaces_the_earlier_one_and_keeps_overrides() {
     let held = Adjustment::Capacity(Some(capacity(7)));
     world.ask(&adjust("s", "v1-0", held)).unwrap();
 
-    let mut again = spec("v2", "v1-0");
+    let mut again = spec("v1", "v1-0");
     again.capacity = capacity(300);
     world.ask(&register_spec("s", again)).unwrap();
     let view = world.registry.view(&service("s")).unwrap();
     assert_eq!(view.instances.len(), 2);
     let instance = &view.instances[0];
-    assert_eq!(instance.group(), &group("v2"));
     assert_eq!(instance.declared_capacity().get(), 300);
     assert_eq!(
         (instance.status(), instance.capacity()),
         (Status::Draining, 7)
     );
-    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
 
     // The capacity that an operator set ends with the lease. The drain stays.
     let lease = world.lease("s", "v1-0");
     world.ask(&deregister(lease)).unwrap();
-    world.register("s", "v2", "v1-0");
+    world.register("s", "v1", "v1-0");
     let view = world.registry.view(&service("s")).unwrap();
     let instance = &view.instances[0];
     assert_eq!(
         (instance.status(), instance.capacity()),
         (Status::Draining, 100)
     );
+
+    // Another group inherits neither.
+    world.ask(&adjust("s", "v1-0", held)).unwrap();
+    world.register("s", "v2", "v1-0");
+    let view = world.registry.view(&service("s")).unwrap();
+    let instance = &view.instances[0];
+    assert_eq!(
+        (instance.group(), instance.status(), instance.capacity()),
+        (&group("v2"), Status::Ready, 100)
+    );
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK");
 }
 
 #[test]

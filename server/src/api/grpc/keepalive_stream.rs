@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
-use trimtab_proto::v1::{KeepaliveRequest, KeepaliveResponse, KnownRoute, LeaseRef};
+use trimtab_proto::v1::{DrainedLeases, KeepaliveRequest, KeepaliveResponse, KnownRoute, LeaseRef};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
@@ -49,6 +49,10 @@ pub(super) struct Session {
     /// Whether some routes may have changed.
     has_new_routes: bool,
     routes: watch::Receiver<u64>,
+    /// The drained leases that were sent last. `None` before the first answer.
+    sent_drained: Option<HashSet<LeaseKey>>,
+    /// Whether the drained leases may have changed.
+    has_new_drains: bool,
     revoked: RevokedUpdates,
     ended: bool,
 }
@@ -89,6 +93,8 @@ impl Session {
             routes: context.keepalives.routes(),
             sent_routes: BTreeMap::new(),
             has_new_routes: false,
+            sent_drained: None,
+            has_new_drains: true,
             revoked: RevokedUpdates::new(&context),
             memory: client.memory.hold(0),
             context,
@@ -133,8 +139,10 @@ impl Session {
                     let retire = self.newly_retiring();
                     let reused = self.context.keepalives.reused(self.leases.keys());
                     let keepalive_now: Vec<LeaseRef> = reused.iter().map(convert::lease_ref).collect();
-                    if !retire.is_empty() || !keepalive_now.is_empty() {
-                        return Some(Ok(KeepaliveResponse { retire, keepalive_now, ..self.answer() }));
+                    self.has_new_drains = true;
+                    let drained = self.new_drains();
+                    if !retire.is_empty() || !keepalive_now.is_empty() || drained.is_some() {
+                        return Some(Ok(KeepaliveResponse { retire, keepalive_now, drained, ..self.answer() }));
                     }
                 }
                 Ok(()) = self.routes.changed(), if has_leases => {
@@ -266,6 +274,7 @@ impl Session {
         let served = serving.map(|key| (format!("{}/{}", key.service, key.instance), ends));
         self.client.set_served_certificate(served);
         if !are_held {
+            self.has_new_drains |= !keepalives.drained(keys.iter().skip(begin)).is_empty();
             let moves = keepalives.hold(self.id, keys.iter().skip(begin));
             for lease in &request.leases {
                 let (_, held_as_of) = self.leases.key(lease).map_err(from_invalid)?;
@@ -302,6 +311,7 @@ impl Session {
             let answer = KeepaliveResponse {
                 lost,
                 retire: mem::take(&mut retire),
+                drained: self.new_drains(),
                 ..self.answer()
             };
             self.answers.push_back(Ok(answer));
@@ -351,6 +361,22 @@ impl Session {
             }
         }
         routes
+    }
+
+    /// All drained leases of this stream, if they differ from those that were sent last.
+    fn new_drains(&mut self) -> Option<DrainedLeases> {
+        // A replica that has started may lack the newest drains.
+        if !self.has_new_drains || !self.context.handle.status().borrow().caught_up {
+            return None;
+        }
+        self.has_new_drains = false;
+        let drained = self.context.keepalives.drained(self.leases.keys());
+        if self.sent_drained.as_ref() == Some(&drained) {
+            return None;
+        }
+        let leases = drained.iter().map(convert::lease_ref).collect();
+        self.sent_drained = Some(drained);
+        Some(DrainedLeases { leases })
     }
 
     /// Leases of instances that have to retire. Each is returned once.
