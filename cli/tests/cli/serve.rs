@@ -56,6 +56,22 @@ fn public_listen_address_without_advertise_is_refused() {
 }
 
 #[test]
+fn all_addresses_are_refused_as_the_address_of_a_replica() {
+    for flags in [
+        ["--advertise", "0.0.0.0:7070"],
+        ["--advertise", "[::]:7070"],
+        ["--peers", "1=0.0.0.0:7070"],
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().to_str().unwrap();
+        let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
+        let done = run(&[&serve[..], &["--until-stdin-closes"], &flags].concat());
+        assert_eq!(done.code, Some(3), "{flags:?}: {}", done.stderr);
+        assert!(done.stderr.contains("cannot connect"), "{}", done.stderr);
+    }
+}
+
+#[test]
 fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
     let registry = Registry::start();
     let _held = registry.register("catalog", "v41", "a", "127.0.0.1:9001");

@@ -1,6 +1,7 @@
 //! Checks the addresses of the replicas: `--peers`, `--advertise` and `--join`.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use crate::config::error::{ConfigError, invalid};
 
@@ -43,8 +44,13 @@ fn insert_peer(
     Ok(())
 }
 
-/// Checks that an address has the form HOST:PORT. `setting` names it in the error.
+/// Checks that an address has the form HOST:PORT, and names one host. `setting` names it in the error.
 pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
+    let numeric = address.parse::<SocketAddr>();
+    if numeric.is_ok_and(|numeric| numeric.ip().to_canonical().is_unspecified()) {
+        let rule = "others cannot connect to this address; name one address of the machine, or its host name";
+        return Err(invalid(setting, address, rule));
+    }
     let valid = address
         .rsplit_once(':')
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|p| p > 0));
