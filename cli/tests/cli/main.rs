@@ -16,8 +16,10 @@ mod changes;
 #[cfg(target_os = "linux")]
 mod connection_limit;
 mod demo;
+mod dns_clients;
 mod docs;
 mod environment;
+mod drains;
 mod errors;
 mod failing_replica;
 mod frozen_replica;
@@ -26,6 +28,7 @@ mod help;
 mod hung_caller;
 mod hung_replica;
 mod members;
+mod names;
 mod other_protocols;
 mod process;
 mod read_commands;

@@ -33,12 +33,13 @@ const STREAM: &str =
 
 fn question(name: &str, wanted: RecordType) -> Vec<u8> {
     let mut message = Message::new(7, MessageType::Query, OpCode::Query);
+    message.metadata.recursion_desired = true;
     message.add_query(Query::query(Name::from_ascii(name).unwrap(), wanted));
     message.to_vec().unwrap()
 }
 
 /// Sends a DNS query over UDP. Repeats it if there is no response within 2 seconds.
-fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
+pub(crate) fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let patience = Duration::from_secs(2);
     socket.set_read_timeout(Some(patience)).unwrap();
@@ -52,7 +53,7 @@ fn ask(dns: &str, name: &str, wanted: RecordType) -> Message {
     panic!("no answer about {name}");
 }
 
-fn ask_over_tcp(dns: &str, name: &str, wanted: RecordType) -> Message {
+pub(crate) fn ask_over_tcp(dns: &str, name: &str, wanted: RecordType) -> Message {
     let mut stream = TcpStream::connect(dns).unwrap();
     ask_on(&mut stream, name, wanted).unwrap()
 }
@@ -69,7 +70,7 @@ fn ask_on(stream: &mut TcpStream, name: &str, wanted: RecordType) -> io::Result<
     Ok(Message::from_vec(&answer).unwrap())
 }
 
-fn ports(message: &Message) -> Vec<u16> {
+pub(crate) fn ports(message: &Message) -> Vec<u16> {
     let port = |data: &RData| match data {
         RData::SRV(srv) => Some(srv.port),
         _ => None,

@@ -7,4 +7,6 @@ pub mod query;
 pub mod records;
 pub mod response;
 pub mod server;
+pub mod srv;
 mod tcp;
+mod udp;

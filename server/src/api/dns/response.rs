@@ -11,7 +11,8 @@ use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::api::dns::cached_responses;
 use crate::api::dns::query::{Query, ServiceQuery, ZONE};
-use crate::api::dns::records::{Family, ServiceRecords, Target};
+use crate::api::dns::records::{Family, ServiceRecords};
+use crate::api::dns::srv::{Recipient, Selection, Target};
 
 /// TTL of all records in seconds, also of negative answers.
 const TTL: u32 = cached_responses::TTL.as_secs() as u32;
@@ -27,6 +28,8 @@ pub struct Response {
     pub authorities: Vec<Record>,
     /// Addresses of the hosts in SRV records.
     pub additionals: Vec<Record>,
+    /// Whether a response over TCP would have more answers.
+    pub is_truncated: bool,
 }
 
 /// The zone as served by one replica.
@@ -62,6 +65,7 @@ impl Zone {
         &self,
         name: &Name,
         wanted: RecordType,
+        recipient: Recipient,
         find: impl Fn(&ServiceName) -> Option<Arc<ServiceRecords>>,
         rng: &mut impl Rng,
     ) -> Response {
@@ -81,6 +85,9 @@ impl Zone {
             }),
             Query::Address(address) => respond(address_data(Some(address), wanted)),
             Query::Service(lookup) => match find_service(&lookup, find) {
+                Ok(found) if wanted == RecordType::SRV => {
+                    self.targets(name, found.records.targets(found.group.as_ref(), recipient))
+                }
                 Ok(found) => self.service(name, wanted, &lookup, &found, rng),
                 Err(code) => self.nothing(code),
             },
@@ -99,7 +106,6 @@ impl Zone {
         let family = match wanted {
             RecordType::A => Family::V4,
             RecordType::AAAA => Family::V6,
-            RecordType::SRV => return self.targets(name, found, rng),
             RecordType::ANY => {
                 let refusal = HINFO::new("RFC8482".to_owned(), String::new());
                 return self.respond(name, vec![RData::HINFO(refusal)]);
@@ -113,8 +119,8 @@ impl Zone {
         self.respond(name, addresses.into_iter().map(RData::from).collect())
     }
 
-    fn targets(&self, name: &Name, found: &Match, rng: &mut impl Rng) -> Response {
-        let targets = found.records.targets(found.group.as_ref(), rng);
+    fn targets(&self, name: &Name, selection: Selection) -> Response {
+        let targets = selection.targets;
         let glue = targets.iter().filter_map(|(target, _)| {
             let address = RData::from(target.address?);
             Some(Record::from_rdata(target.host.clone(), TTL, address))
@@ -127,6 +133,7 @@ impl Zone {
         };
         Response {
             additionals,
+            is_truncated: selection.is_truncated,
             ..self.respond(name, targets.into_iter().map(srv).collect())
         }
     }

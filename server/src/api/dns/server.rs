@@ -5,26 +5,26 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use hickory_server::Server;
-use hickory_server::net::runtime::Time;
-use hickory_server::proto::op::{Edns, Metadata, OpCode, ResponseCode};
+use hickory_server::proto::op::{
+    Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode,
+};
 use hickory_server::proto::rr::{DNSClass, RecordType};
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::zone_handler::MessageResponseBuilder;
-use tokio::net::{TcpListener, UdpSocket};
+use hickory_server::proto::serialize::binary::{BinDecodable, BinEncodable, BinEncoder};
+use tokio::net::TcpListener;
 use tokio::time::{MissedTickBehavior, interval};
-use tracing::{info, warn};
+use tracing::info;
 use trimtab_registry::name::ServiceName;
 
 use crate::api::dns::cached_responses::{CachedResponses, TTL};
 use crate::api::dns::records::ServiceRecords;
 use crate::api::dns::response::{Response, Zone};
-use crate::api::dns::tcp;
+use crate::api::dns::srv::Recipient;
+use crate::api::dns::{tcp, udp};
 use crate::api::grpc::context::Context;
 use crate::watch::acks::{ConnectionId, DNS};
 
-/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). Longer ones are
-/// truncated, and the client retries over TCP.
+/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A client that needs
+/// more records retries over TCP.
 const DATAGRAM_BYTES_MAX: u16 = 1_232;
 
 /// Maximum number of TCP connections.
@@ -39,7 +39,7 @@ const PORTS_TRIED_MAX: usize = 16;
 /// Bound sockets that are not served yet.
 #[derive(Debug)]
 pub struct DnsServer {
-    udp: UdpSocket,
+    udp: udp::Socket,
     tcp: TcpListener,
     address: SocketAddr,
 }
@@ -51,7 +51,7 @@ impl DnsServer {
         loop {
             let tcp = TcpListener::bind(address).await?;
             let bound = tcp.local_addr()?;
-            match UdpSocket::bind(bound).await {
+            match udp::Socket::bind(bound).await {
                 Ok(udp) => {
                     return Ok(DnsServer {
                         udp,
@@ -79,22 +79,24 @@ impl DnsServer {
             building: Mutex::default(),
         });
         let connection_limit = handler.context.connection_limit.separate(CONNECTIONS_MAX);
-        let shared = SharedHandler(Arc::clone(&handler));
-        let mut server = Server::new(shared.clone());
-        server.register_socket(self.udp);
+        let answer = |size_max: SizeMax| {
+            let handler = Arc::clone(&handler);
+            move |query: &[u8], from| handler.answer(query, from, size_max)
+        };
+        let datagram: SizeMax = |request| request.max_payload().min(DATAGRAM_BYTES_MAX);
         info!(address = %self.address, "serving DNS");
+        // Open queries need no answer: resolvers ask another replica.
         tokio::select! {
             () = stop.cancelled() => {}
             () = handler.expire_responses() => {}
-            () = tcp::serve(self.tcp, connection_limit, shared) => {}
-            ended = server.block_until_done() => {
-                warn!(?ended, "the DNS server has failed");
-            }
+            () = tcp::serve(self.tcp, connection_limit, answer(|_| u16::MAX)) => {}
+            () = self.udp.serve(answer(datagram)) => {}
         }
-        // Open queries need no answer: resolvers ask another replica.
-        drop(server);
     }
 }
+
+/// The maximum size of the response to a request, in bytes.
+type SizeMax = fn(&Message) -> u16;
 
 #[derive(Debug)]
 struct Handler {
@@ -195,7 +197,7 @@ impl Handler {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn respond(&self, request: &Request) -> Response {
+    fn respond(&self, request: &Message, recipient: Recipient) -> Response {
         let refused = |code| Response {
             code,
             ..Response::default()
@@ -206,10 +208,9 @@ impl Handler {
         if request.metadata.op_code != OpCode::Query {
             return refused(ResponseCode::NotImp);
         }
-        let Ok(info) = request.request_info() else {
+        let [query] = request.queries.as_slice() else {
             return refused(ResponseCode::FormErr);
         };
-        let query = info.query.original();
         let is_transfer = matches!(query.query_type(), RecordType::AXFR | RecordType::IXFR);
         if query.query_class() != DNSClass::IN || is_transfer {
             return refused(ResponseCode::Refused);
@@ -226,45 +227,51 @@ impl Handler {
             revision: self.context.views.revision(),
         };
         let (name, wanted) = (query.name(), query.query_type());
-        zone.answer(name, wanted, |it| self.find(it), &mut rand::rng())
+        let find = |service: &ServiceName| self.find(service);
+        zone.answer(name, wanted, recipient, find, &mut rand::rng())
     }
-}
 
-#[derive(Clone)]
-struct SharedHandler(Arc<Handler>);
-
-#[tonic::async_trait]
-impl RequestHandler for SharedHandler {
-    async fn handle_request<R: ResponseHandler, T: Time>(
-        &self,
-        request: &Request,
-        mut response: R,
-    ) -> ResponseInfo {
-        let answer = self.0.respond(request);
-        let outcome = [("outcome", answer.outcome())];
-        self.0.context.dns_responses.get_or_create(&outcome).inc();
-        let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.response_code = answer.code;
-        metadata.authoritative =
-            matches!(answer.code, ResponseCode::NoError | ResponseCode::NXDomain);
-        let mut edns = Edns::new();
-        edns.set_max_payload(request.max_payload().min(DATAGRAM_BYTES_MAX));
-        let has_edns = request.edns.is_some();
-        let message = MessageResponseBuilder::new(&request.queries, has_edns.then_some(&edns))
-            .build(
-                metadata,
-                &answer.answers,
-                &answer.authorities,
-                [],
-                &answer.additionals,
-            );
-        match response.send_response(message).await {
-            Ok(sent) => sent,
-            // The client is gone, or asks again.
-            Err(_) => ResponseInfo::from(hickory_server::proto::op::Header {
-                metadata,
-                counts: Default::default(),
-            }),
+    /// The encoded response to a query. `None` for other messages: two servers would respond to each other for ever.
+    fn answer(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
+        let asked = Header::from_bytes(query).ok()?.metadata;
+        if asked.message_type != MessageType::Query {
+            return None;
         }
+        // A query that cannot be decoded counts as one without a question.
+        let request = Message::from_vec(query)
+            .unwrap_or_else(|_| Message::new(asked.id, asked.message_type, asked.op_code));
+        let size_max = size_max(&request);
+        let mut message = Message::response(asked.id, asked.op_code);
+        message.metadata = Metadata::response_from_request(&asked);
+        message.add_queries(request.queries.first().cloned());
+        if request.edns.is_some() {
+            let mut edns = Edns::new();
+            edns.set_max_payload(DATAGRAM_BYTES_MAX);
+            message.set_edns(edns);
+        }
+        let recipient = Recipient {
+            address: from,
+            room: usize::from(size_max).saturating_sub(message.to_vec().ok()?.len()),
+        };
+
+        let response = self.respond(&request, recipient);
+        let outcome = [("outcome", response.outcome())];
+        self.context.dns_responses.get_or_create(&outcome).inc();
+        message.metadata.response_code = response.code;
+        message.metadata.truncation = response.is_truncated;
+        message.metadata.authoritative = matches!(
+            response.code,
+            ResponseCode::NoError | ResponseCode::NXDomain
+        );
+        message.answers = response.answers;
+        message.authorities = response.authorities;
+        message.additionals = response.additionals;
+        // The encoder leaves out the additional records that do not fit.
+        let mut bytes = Vec::new();
+        let mut encoder = BinEncoder::new(&mut bytes);
+        encoder.set_max_size(size_max);
+        message.emit(&mut encoder).ok()?;
+        encoder.trim();
+        Some(bytes)
     }
 }

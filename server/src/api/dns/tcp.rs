@@ -1,13 +1,14 @@
 //! Receives DNS queries over TCP. The listener of the DNS library accepts any number of connections.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use hickory_server::net::runtime::TokioTime;
+use hickory_server::net::DnsStreamHandle;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
 use hickory_server::net::tcp::TcpStream;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler, ResponseHandle, TimeoutStream};
+use hickory_server::proto::op::SerialMessage;
+use hickory_server::server::TimeoutStream;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -23,7 +24,7 @@ const RESPONSES_QUEUED_MAX: usize = 16;
 pub(super) async fn serve(
     mut listener: TcpListener,
     connection_limit: ConnectionLimit,
-    handler: impl RequestHandler + Clone,
+    answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>> + Clone + Send + 'static,
 ) {
     let mut connections = JoinSet::new();
     loop {
@@ -32,21 +33,19 @@ pub(super) async fn serve(
         let Some((place, ended)) = connection_limit.place(from.ip()) else {
             continue;
         };
-        let handler = handler.clone();
+        let answer = answer.clone();
         let answered = async move {
             let socket = AsyncIoTokioAsStd(socket);
-            let (queries, responses) =
+            let (queries, mut responses) =
                 TcpStream::from_stream_with_buffer_size(socket, from, RESPONSES_QUEUED_MAX);
             let mut queries = TimeoutStream::new(queries, IDLE_TIMEOUT);
             while let Some(Ok(query)) = queries.next().await {
-                let (query, _) = query.into_parts();
-                let Ok(query) = Request::from_bytes(query, from, Protocol::Tcp) else {
+                let Some(response) = answer(query.bytes(), from.ip()) else {
                     break;
                 };
-                let response = ResponseHandle::new(from, responses.clone(), Protocol::Tcp);
-                handler
-                    .handle_request::<_, TokioTime>(&query, response)
-                    .await;
+                if responses.send(SerialMessage::new(response, from)).is_err() {
+                    break;
+                }
             }
         };
         connections.spawn(async move {

@@ -1,5 +1,8 @@
 //! Records of services in DNS responses.
 
+use std::collections::BTreeSet;
+
+use proptest::prelude::{ProptestConfig, prop_assert, proptest};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use trimtab_registry::instance::DeclaredStatus;
@@ -11,14 +14,18 @@ fn group(name: &str) -> GroupName {
     GroupName::parse(name).expect("a name")
 }
 
-/// The sum of the weights of the targets in each range of ports.
-fn weights_by_port(records: &ServiceRecords, ports: &[std::ops::Range<u16>]) -> Vec<u64> {
-    let targets = records.targets(None, &mut SmallRng::seed_from_u64(1));
-    let of = |range: &std::ops::Range<u16>| {
-        let inside = targets.iter().filter(|it| range.contains(&it.0.port));
-        inside.map(|(_, weight)| u64::from(*weight)).sum()
-    };
-    ports.iter().map(of).collect()
+fn recipient(host: u8, room: usize) -> Recipient {
+    let address = [127, 0, 0, host].into();
+    Recipient { address, room }
+}
+
+/// The weights of the SRV records for a client, by port.
+fn weights(catalog: &Catalog, recipient: Recipient) -> BTreeMap<u16, u64> {
+    let selection = ServiceRecords::of(&catalog.view()).targets(None, recipient);
+    let targets = selection.targets.into_iter();
+    targets
+        .map(|(target, weight)| (target.port, u64::from(weight)))
+        .collect()
 }
 
 #[test]
@@ -26,31 +33,59 @@ fn srv_weights_are_share_times_capacity() {
     let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
     catalog.register("v2", "large", "127.0.0.1:5000", "z1", 300);
     catalog.weigh(&[("v1", 8_000), ("v2", 2_000)]);
-    let records = ServiceRecords::of(&catalog.view());
-    let weights = weights_by_port(
-        &records,
-        &[4_000..4_001, 4_001..4_002, 4_002..4_003, 5_000..5_001],
-    );
-    assert_eq!(weights, [26_214, 26_214, 3_277, 9_830]);
+    let weights = weights(&catalog, recipient(1, 512));
+    assert_eq!(weights.len(), 4);
+    for (weight, exact) in weights.values().zip([65_280, 65_280, 8_160, 24_480]) {
+        assert!(weight.abs_diff(exact) < 256, "{weights:?}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+    #[test]
+    fn each_srv_response_has_the_shares_of_the_groups(
+        (v1, v2) in (1..150_u16, 1..150_u16),
+        share in 1..10_000_u32,
+        room in 100..8_000_usize,
+        host: u8,
+    ) {
+        let mut catalog = Catalog::with(&[("v1", v1), ("v2", v2)]);
+        catalog.weigh(&[("v1", 10_000 - share), ("v2", share)]);
+        let weights = weights(&catalog, recipient(host, room));
+        prop_assert!(weights.len() <= (room / 40).min(srv::TARGETS_MAX));
+        // As they are, and as HAProxy rounds them.
+        for (step, tolerance) in [(1, 0.5), (256, 40.0)] {
+            let sum = |first: u16| -> u64 {
+                weights.range(first..).map(|(_, weight)| weight.div_ceil(step)).sum()
+            };
+            let found = 10_000.0 * sum(4_000 + v1) as f64 / sum(0) as f64;
+            prop_assert!((found - f64::from(share)).abs() < tolerance, "{found}: {weights:?}");
+        }
+    }
 }
 
 #[test]
-fn small_share_of_a_large_group_is_kept_with_fewer_targets() {
-    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 300)]);
-    catalog.weigh(&[("v1", 9_999), ("v2", 1)]);
-    let weights = weights_by_port(
-        &ServiceRecords::of(&catalog.view()),
-        &[4_000..4_001, 4_001..5_000],
-    );
-    assert_eq!(weights, [65_528, 6]);
-    catalog.weigh(&[("v1", 5_000), ("v2", 5_000)]);
-    let records = ServiceRecords::of(&catalog.view());
-    let weights = weights_by_port(&records, &[4_000..4_001, 4_001..5_000]);
-    assert_eq!(weights, [32_767, 32_767]);
-    let mut rng = SmallRng::seed_from_u64(1);
-    let drawn = records.targets(None, &mut rng);
-    assert_eq!(drawn.len(), 1 + TARGETS_MAX / 2);
-    assert_ne!(drawn, records.targets(None, &mut rng), "others each time");
+fn clients_get_different_instances_and_keep_them_when_one_leaves() {
+    let mut catalog = Catalog::with(&[("v1", 50)]);
+    let ports = |catalog: &Catalog, host| -> BTreeSet<u16> {
+        weights(catalog, recipient(host, 400)).into_keys().collect()
+    };
+    let before: Vec<_> = (0..100).map(|host| ports(&catalog, host)).collect();
+    assert_eq!(before.iter().flatten().collect::<BTreeSet<_>>().len(), 50);
+    catalog.declare("v1-0", DeclaredStatus::Draining);
+    for (before, host) in before.iter().zip(0..) {
+        let after = ports(&catalog, host);
+        assert_eq!(after.len(), 10);
+        assert!(before.difference(&after).all(|port| *port == 4_000));
+    }
+}
+
+#[test]
+fn groups_with_the_smallest_shares_are_left_out_if_not_all_fit() {
+    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    catalog.weigh(&[("v1", 4_000), ("v2", 100), ("v3", 5_900)]);
+    let weights = weights(&catalog, recipient(1, 80));
+    assert!(weights.keys().eq(&[4_000, 4_002]), "{weights:?}");
 }
 
 #[test]
@@ -97,7 +132,7 @@ fn instances_of_one_host_have_one_address_and_draining_ones_none() {
         ["127.0.0.1".parse::<IpAddr>().expect("v4")]
     );
     assert_eq!(drawn(Family::V6), ["::1".parse::<IpAddr>().expect("v6")]);
-    let targets = records.targets(None, &mut rng);
+    let targets = records.targets(None, recipient(1, 512)).targets;
     let mut hosts: Vec<String> = targets.iter().map(|it| it.0.host.to_string()).collect();
     hosts.sort();
     hosts.dedup();

@@ -20,7 +20,17 @@ fn ask(name: &Name, wanted: RecordType) -> Response {
         address: "127.0.0.1".parse().ok(),
         revision: 7,
     };
-    zone.answer(name, wanted, find, &mut SmallRng::seed_from_u64(1))
+    let recipient = Recipient {
+        address: [127, 0, 0, 1].into(),
+        room: 512,
+    };
+    zone.answer(
+        name,
+        wanted,
+        recipient,
+        find,
+        &mut SmallRng::seed_from_u64(1),
+    )
 }
 
 /// The response code, and the records of the answer or authority section.
@@ -51,11 +61,11 @@ fn services_and_groups_have_addresses_and_targets() {
         );
     }
     let both =
-        "NoError; SRV 0 58981 4000 ip-127-0-0-1.trimtab.; SRV 0 6553 4001 ip-127-0-0-1.trimtab.";
+        "NoError; SRV 0 65280 4000 ip-127-0-0-1.trimtab.; SRV 0 7253 4001 ip-127-0-0-1.trimtab.";
     for name in ["catalog.trimtab.", "_http._tcp.catalog.trimtab."] {
         assert_eq!(response_to(name, RecordType::SRV), both);
     }
-    let one = "NoError; SRV 0 65535 4001 ip-127-0-0-1.trimtab.";
+    let one = "NoError; SRV 0 65280 4001 ip-127-0-0-1.trimtab.";
     assert_eq!(response_to("v2.catalog.trimtab.", RecordType::SRV), one);
     let name = Name::from_ascii("catalog.trimtab.").expect("a name");
     let glue = ask(&name, RecordType::SRV).additionals;

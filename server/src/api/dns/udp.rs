@@ -1,0 +1,73 @@
+//! Receives DNS queries over UDP.
+//!
+//! Each response has the address as source that the query was sent to. Resolvers ignore any other response. For a socket
+//! on all addresses, the kernel would choose the source by its routing table.
+
+use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
+use std::slice;
+
+use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tracing::debug;
+
+/// A bound socket.
+#[derive(Debug)]
+pub(super) struct Socket {
+    socket: UdpSocket,
+    state: UdpSocketState,
+}
+
+impl Socket {
+    pub(super) async fn bind(address: SocketAddr) -> io::Result<Socket> {
+        let socket = UdpSocket::bind(address).await?;
+        let state = UdpSocketState::new((&socket).into())?;
+        Ok(Socket { socket, state })
+    }
+
+    /// Answers queries until this future is dropped. `answer` gets a query and its sender.
+    pub(super) async fn serve(self, answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>>) {
+        let mut buffer = vec![0; usize::from(u16::MAX)];
+        loop {
+            let received = match self.receive(&mut buffer).await {
+                Ok(received) => received,
+                Err(error) => {
+                    debug!(%error, "cannot receive a DNS query");
+                    continue;
+                }
+            };
+            // The kernel can join several datagrams of one sender.
+            for query in buffer[..received.len].chunks(received.stride.max(1)) {
+                if let Some(response) = answer(query, received.addr.ip())
+                    && let Err(error) = self.send(&response, &received).await
+                {
+                    debug!(%error, to = %received.addr, "cannot send a DNS response");
+                }
+            }
+        }
+    }
+
+    async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
+        let mut received = RecvMeta::default();
+        let receive = || {
+            let buffers = &mut [IoSliceMut::new(buffer)];
+            let received = slice::from_mut(&mut received);
+            self.state.recv((&self.socket).into(), buffers, received)
+        };
+        self.socket.async_io(Interest::READABLE, receive).await?;
+        Ok(received)
+    }
+
+    async fn send(&self, response: &[u8], query: &RecvMeta) -> io::Result<()> {
+        let transmit = Transmit {
+            destination: query.addr,
+            ecn: None,
+            contents: response,
+            segment_size: None,
+            src_ip: query.dst_ip,
+        };
+        let send = || self.state.try_send((&self.socket).into(), &transmit);
+        self.socket.async_io(Interest::WRITABLE, send).await
+    }
+}
