@@ -10,6 +10,9 @@ use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum};
 use crate::output::{Format, Output};
 
+/// The warning about data from a replica without a leader.
+pub(crate) const STALE: &str = "the replica that answered has no leader: this may be old";
+
 /// Prints why a change takes long. The cause may be a wrong address.
 fn tell_retry(error: &Error) {
     let cause = no_quorum(error).unwrap_or_else(|| error.to_string());
@@ -50,8 +53,7 @@ impl Context {
     /// Warns that the output may be old.
     pub(crate) fn note_if_stale(&self, possibly_stale: bool) {
         if possibly_stale {
-            let warning = "the replica that answered has no leader: this may be old";
-            self.output.warnings(&[warning.to_owned()]);
+            self.output.warn(STALE);
         }
     }
 

@@ -205,10 +205,14 @@ impl AckReport {
     }
 
     fn state(&self) -> String {
+        let callers = u64::from(self.progress.watchers) + u64::from(self.progress.absent);
+        if callers == 0 {
+            return "not confirmed; waiting for a replica that may have callers".to_owned();
+        }
         format!(
             "in effect on {} of {} callers after {}{}",
             format_count(self.progress.confirmed.into()),
-            format_count(self.progress.watchers.into()),
+            format_count(callers),
             format_duration(self.followed()),
             self.rest()
         )
@@ -301,17 +305,24 @@ mod tests {
         );
         waits.progress.absent = 12;
         let told = "; waiting for 12 that lost their replica and have not reconnected";
-        assert_eq!(rest(&waits), told);
         assert_eq!(
             waits.failure(),
             format!(
-                "not all callers confirmed revision 8812 within 2.5 s: it is in effect on 3 of 3 callers after 14 ms{told}"
+                "not all callers confirmed revision 8812 within 2.5 s: it is in effect on 3 of 15 callers after 14 ms{told}"
             )
         );
         waits.progress.absent = 0;
         waits.progress.complete = true;
         let told = "; 2.5 s more for callers that reconnected";
         assert_eq!(rest(&waits), told);
+    }
+
+    #[test]
+    fn missing_callers_are_not_reported_as_0_of_0() {
+        let mut waits = report(0, 0, false);
+        assert!(!waits.failure().contains("0 of 0"), "{}", waits.failure());
+        waits.progress.absent = 1;
+        assert!(waits.failure().contains("0 of 1"), "{}", waits.failure());
     }
 
     #[test]

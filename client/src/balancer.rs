@@ -225,7 +225,7 @@ impl BalancerBuilder {
     /// # Errors
     /// [`Error::NotFound`]: the service is not registered. [`Error::Deadline`]: see
     /// [`startup_timeout`](Self::startup_timeout). [`Error::Invalid`]: the name is not valid, or this client watches
-    /// 1,024 services already.
+    /// 1,024 services already. [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
     pub async fn build(self) -> Result<Balancer, Error> {
         let channel = self.ready_channel().await?;
         Ok(Balancer {
@@ -267,12 +267,22 @@ impl BalancerBuilder {
     /// Returns the channel of the service when it has its first view.
     async fn ready_channel(&self) -> Result<Arc<ServiceChannel>, Error> {
         let channel = self.channel()?;
-        let first_view = self.first_view(&channel);
+        let first_view = async {
+            tokio::select! {
+                state = self.first_view(&channel) => state,
+                error = channel.subscription().until_untrusted() => {
+                    self.cached_view(&channel).await.ok_or(error)
+                }
+            }
+        };
         let state = match self.startup_timeout {
             None => first_view.await?,
             Some(limit) => match timeout(limit, first_view).await {
                 Ok(state) => state?,
-                Err(_) => self.cached_view(&channel, limit).await?,
+                Err(_) => {
+                    let cached = self.cached_view(&channel).await;
+                    cached.ok_or_else(|| self.no_view_within(limit))?
+                }
             },
         };
         if let ViewState::Absent { revision, .. } = state
@@ -303,25 +313,22 @@ impl BalancerBuilder {
         known.map(|state| state.clone()).map_err(|_| Error::Closed)
     }
 
-    /// Reads the cache at once, because there is no time left to wait for the registry.
-    async fn cached_view(
-        &self,
-        channel: &ServiceChannel,
-        limit: Duration,
-    ) -> Result<ViewState, Error> {
+    /// Reads the cache at once, because the wait for the registry is over.
+    async fn cached_view(&self, channel: &ServiceChannel) -> Option<ViewState> {
         self.client.use_cached_view(channel.service()).await;
         let state = channel.subscription().view_state().borrow().clone();
-        if matches!(state, ViewState::Unknown) {
-            return Err(Error::Deadline {
-                waiting_for: format!(
-                    "the first view of {} from any of {}",
-                    self.service,
-                    self.endpoints()
-                ),
-                after: limit,
-            });
+        (!matches!(state, ViewState::Unknown)).then_some(state)
+    }
+
+    fn no_view_within(&self, limit: Duration) -> Error {
+        Error::Deadline {
+            waiting_for: format!(
+                "the first view of {} from any of {}",
+                self.service,
+                self.endpoints()
+            ),
+            after: limit,
         }
-        Ok(state)
     }
 
     fn endpoints(&self) -> String {

@@ -368,7 +368,7 @@ impl Call {
         let channel = Arc::clone(&self.channel);
         let mut body = ResponseBody::new(incoming, channel, in_flight, is_grpc, self.limit);
         if let Some(outcome) = outcome {
-            body.end(outcome);
+            body.set_outcome(outcome);
         }
         Response::from_parts(head, Body::new(body))
     }

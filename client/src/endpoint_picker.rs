@@ -38,14 +38,20 @@ pub struct EndpointPicker {
     timeout: Option<Duration>,
 }
 
-/// An endpoint that was picked for one call.
+/// An endpoint that was picked for one call, or for one connection of a pool.
 ///
-/// Report the result with [`success`](Self::success), [`failure`](Self::failure) or [`unreachable`](Self::unreachable).
-/// If it is dropped instead, the call ends without a result.
-#[derive(Debug)]
+/// The call is in flight while this value exists, and a teardown of the group waits for it. So keep it until the last
+/// byte of the call, or until the connection is closed. Then report the result with [`success`](Self::success),
+/// [`failure`](Self::failure) or [`unreachable`](Self::unreachable). If it is dropped instead, the call ends without a
+/// result.
+///
+/// A pool stores it with the connection, calls [`established`](Self::established), and closes the connection when the
+/// endpoint is [`withdrawn`](Self::withdrawn).
 #[must_use = "the call counts as in flight until this is dropped"]
 pub struct PickedEndpoint {
     in_flight: InFlight,
+    /// Also keeps the load reports running until the call has ended.
+    channel: Arc<ServiceChannel>,
 }
 
 // === impl EndpointPicker ===
@@ -100,8 +106,10 @@ impl EndpointPicker {
         let in_flight = self
             .channel
             .pick(None, &[], affinity, self.wait_for_ready, deadline);
-        let in_flight = in_flight.await?;
-        Ok(PickedEndpoint { in_flight })
+        Ok(PickedEndpoint {
+            in_flight: in_flight.await?,
+            channel: Arc::clone(&self.channel),
+        })
     }
 
     /// Reports for each instance whether it takes calls now, and why not. Print the result as a table.
@@ -163,7 +171,32 @@ impl PickedEndpoint {
         &self.in_flight.endpoint().metadata
     }
 
-    /// Reports that the endpoint answered.
+    /// Whether the endpoint gets no new calls: its group lost its weight, or it is draining, removed, ejected or
+    /// unreachable. Finish the current call, then close the connection. This is true before the registry counts this
+    /// process as a caller that uses the new route.
+    pub fn is_withdrawn(&self) -> bool {
+        !self.channel.takes_calls(self.in_flight.endpoint())
+    }
+
+    /// Waits until [`is_withdrawn`](Self::is_withdrawn) is true. Cancel safe.
+    pub async fn withdrawn(&self) {
+        let endpoint = self.in_flight.endpoint();
+        self.channel.until_withdrawn(endpoint).await;
+    }
+
+    /// Reports that the connection is open, or that the response has begun. The call stays in flight. The time after
+    /// this does not count as latency for balancing. If the value is dropped later, the call counts as a success.
+    pub fn established(&mut self) {
+        self.in_flight.response_started();
+        self.set_outcome(Outcome::Success);
+    }
+
+    /// Sets the result that applies when the value is dropped.
+    pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
+        self.in_flight.set_outcome(outcome);
+    }
+
+    /// Reports that the endpoint answered, and ends the call.
     pub fn success(self) {
         self.in_flight.end(Outcome::Success);
     }
@@ -178,5 +211,14 @@ impl PickedEndpoint {
     pub fn unreachable(self) {
         self.in_flight.endpoint().connection.report_unreachable();
         self.in_flight.end(Outcome::Failure);
+    }
+}
+
+impl fmt::Debug for PickedEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PickedEndpoint")
+            .field("address", &self.address())
+            .field("group", &self.group())
+            .finish_non_exhaustive()
     }
 }

@@ -23,8 +23,8 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
 
-    /// A safety check refused the change, because too few instances are ready or a replica is behind. Nothing changed.
-    /// The same request can succeed later.
+    /// A safety check refused the change, because too few instances are ready, a group is still in use, or a replica is
+    /// behind. Nothing changed. The same request can succeed later.
     #[error("{0}")]
     NotReady(String),
 

@@ -28,16 +28,18 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri};
+use http_body::{Body, Frame, SizeHint};
 use tower::{BoxError, Layer, Service};
 use trimtab_client_core::sticky::Affinity;
 
 use crate::balancer::BalancerBuilder;
 use crate::call::PickInfo;
 use crate::client::Client;
+use crate::endpoint::Outcome;
 use crate::endpoint_picker::{EndpointPicker, PickedEndpoint};
 use crate::error::Error;
 
@@ -62,12 +64,24 @@ pub struct ResolveLayer {
 ///
 /// Status codes from 500 count as failures of the endpoint. When the client of hyper-util, or a client built on it such
 /// as reqwest, cannot connect, the endpoint gets no requests until a connection succeeds. Other errors do not count for
-/// the endpoint. The request counts as in flight until the response headers arrive. This layer does not retry. If you
+/// the endpoint. The request counts as in flight until its [`ResponseBody`] has ended. This layer does not retry. If you
 /// put a retry layer around it, an endpoint is picked for each attempt.
 #[derive(Debug, Clone)]
 pub struct Resolve<S> {
     names: Arc<Names>,
     inner: S,
+}
+
+/// The body of a response. The request is in flight until the body has ended or is dropped.
+///
+/// After `101 Switching Protocols`, the request is in flight until the body is dropped. Keep the body as long as the
+/// upgraded connection.
+#[derive(Debug)]
+pub struct ResponseBody<B> {
+    inner: Pin<Box<B>>,
+    /// `None` when the request has ended, or was not for a service.
+    endpoint: Option<PickedEndpoint>,
+    is_upgrade: bool,
 }
 
 /// Changes the settings of a service.
@@ -145,10 +159,11 @@ where
     S::Error: Into<BoxError>,
     S::Future: Send,
     B: Send + 'static,
+    R: Body,
 {
-    type Response = Response<R>;
+    type Response = Response<ResponseBody<R>>;
     type Error = BoxError;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<R>, BoxError>> + Send>>;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
         self.inner.poll_ready(cx).map_err(Into::into)
@@ -161,7 +176,8 @@ where
         let names = Arc::clone(&self.names);
         Box::pin(async move {
             let Some(service) = names.service_of(request.uri()) else {
-                return inner.call(request).await.map_err(Into::into);
+                let response = inner.call(request).await.map_err(Into::into)?;
+                return Ok(ResponseBody::wrap(response, None));
             };
             let picker = names.picker(&service).await?;
             let (mut head, body) = request.into_parts();
@@ -184,19 +200,22 @@ where
     }
 }
 
-fn answered<R>(picked: PickedEndpoint, mut response: Response<R>) -> Response<R> {
+fn answered<R: Body>(
+    mut picked: PickedEndpoint,
+    mut response: Response<R>,
+) -> Response<ResponseBody<R>> {
     response.extensions_mut().insert(PickInfo {
         group: picked.group().into(),
         instance_id: picked.instance_id().into(),
         revision: picked.revision(),
     });
     match response.status() {
-        status if status.is_server_error() => picked.failure(),
+        status if status.is_server_error() => picked.set_outcome(Outcome::Failure),
         // The limit may apply only to this caller, so it does not count for the endpoint.
-        StatusCode::TOO_MANY_REQUESTS => drop(picked),
-        _ => picked.success(),
+        StatusCode::TOO_MANY_REQUESTS => {}
+        _ => picked.established(),
     }
-    response
+    ResponseBody::wrap(response, Some(picked))
 }
 
 /// Whether the HTTP client could not connect. Other errors, such as a timeout or a broken request body, do not show
@@ -218,6 +237,44 @@ fn at(uri: Uri, endpoint: &PickedEndpoint) -> Result<Uri, BoxError> {
         None => drop(parts.scheme.get_or_insert(Scheme::HTTP)),
     }
     Ok(Uri::from_parts(parts)?)
+}
+
+// === impl ResponseBody ===
+
+impl<B: Body> ResponseBody<B> {
+    fn wrap(response: Response<B>, endpoint: Option<PickedEndpoint>) -> Response<Self> {
+        let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+        response.map(|body| Self {
+            endpoint: endpoint.filter(|_| is_upgrade || !body.is_end_stream()),
+            inner: Box::pin(body),
+            is_upgrade,
+        })
+    }
+}
+
+impl<B: Body> Body for ResponseBody<B> {
+    type Data = B::Data;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
+        let frame = ready!(self.inner.as_mut().poll_frame(cx));
+        let has_ended = !matches!(frame, Some(Ok(_))) || self.inner.is_end_stream();
+        if has_ended && !self.is_upgrade {
+            self.endpoint = None;
+        }
+        Poll::Ready(frame)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
 }
 
 // === impl Names ===

@@ -171,6 +171,19 @@ impl ServiceChannel {
         let _ = version.wait_for(|version| *version > 0).await;
     }
 
+    /// Whether new calls can go to this endpoint. It may come from an earlier view.
+    pub(crate) fn takes_calls(&self, endpoint: &Endpoint) -> bool {
+        let is_same = |other: &Arc<Endpoint>| Arc::ptr_eq(&other.connection, &endpoint.connection);
+        self.shared.picker.load().can_pick(&endpoint.group, is_same)
+    }
+
+    /// Waits until no new calls can go to this endpoint.
+    pub(crate) async fn until_withdrawn(&self, endpoint: &Endpoint) {
+        let mut version = self.shared.version.subscribe();
+        // Fails only when the sender is dropped, but `self` owns it.
+        let _ = version.wait_for(|_| !self.takes_calls(endpoint)).await;
+    }
+
     /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier attempts.
     ///
     /// If no endpoint is available, it waits as gRPC does. With `wait_for_ready`, it waits until `deadline`. Without
@@ -223,7 +236,13 @@ impl ServiceChannel {
             Some(deadline) => timeout_at(deadline, picked).await.ok().flatten(),
             None => picked.await,
         };
-        let in_flight = picked.ok_or_else(|| self.shared.no_instance())?;
+        let in_flight = picked.ok_or_else(|| {
+            let no_instance = self.shared.no_instance();
+            let untrusted = self.subscription.untrusted();
+            untrusted
+                .filter(|_| self.revision() == 0)
+                .unwrap_or(no_instance)
+        })?;
         waiting.found();
         Ok(in_flight)
     }

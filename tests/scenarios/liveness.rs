@@ -43,7 +43,9 @@ impl Renewals {
             ..KeepaliveRequest::default()
         };
         self.requests.send(request).await.expect("open");
-        self.next().await
+        let response = self.next().await;
+        assert!(!response.unsolicited, "{response:?}");
+        response
     }
 
     async fn next(&mut self) -> KeepaliveResponse {
@@ -271,7 +273,9 @@ async fn teardown_reaches_instances_at_every_replica() {
         .await
         .expect("torn down");
     for (lease, stream) in &mut leaving {
-        assert_eq!(stream.next().await.retire, vec![lease.clone()]);
+        let notice = stream.next().await;
+        assert_eq!(notice.retire, vec![lease.clone()]);
+        assert!(notice.unsolicited);
         let leave = DeregisterRequest {
             lease: Some(lease.clone()),
             ..DeregisterRequest::default()

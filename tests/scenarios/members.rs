@@ -119,7 +119,7 @@ impl Follower {
                     Ok(Ok(WatchEvent::Absent { .. })) => assert_eq!(last, 0, "service missing"),
                     // For some time, no replica was available.
                     Ok(Err(error)) => assert!(error.is_transient(), "{error}"),
-                    Err(_) => {}
+                    Ok(Ok(WatchEvent::Staleness { .. })) | Err(_) => {}
                 }
             }
             (instances, last)

@@ -16,6 +16,7 @@ pub mod history;
 pub mod instance;
 pub mod operations;
 pub mod process;
+pub mod proxy;
 pub mod replica_processes;
 pub mod server;
 pub mod simulated_caller;

@@ -90,6 +90,7 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             let status = admin.cluster_status().await?;
             context.output.result(&status, screen::text)?;
             if status.has_quorum {
+                context.note_if_stale(status.possibly_stale);
                 return Ok(());
             }
             let error = CliError::new(ExitCode::Unavailable, "no quorum: nothing can be changed");
@@ -97,7 +98,9 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             Err(error.hint(hint))
         }
         Verb::History => {
-            let changes = admin.cluster_status().await?.changes;
+            let status = admin.cluster_status().await?;
+            context.note_if_stale(status.possibly_stale);
+            let changes = status.changes;
             context
                 .output
                 .result(&changes, |changes| history(changes, context.uses_tls))

@@ -51,7 +51,9 @@ pub(crate) async fn run(args: &ForgetArgs, context: &Context) -> Result<(), CliE
     let services = match args.unused {
         None => args.services.clone(),
         Some(unused) => {
-            let mut all = context.admin.describe_all().await?.services;
+            let overview = context.admin.describe_all().await?;
+            context.note_if_stale(overview.possibly_stale);
+            let mut all = overview.services;
             all.retain(|status| status.gone_for().is_some_and(|gone_for| gone_for >= unused));
             all.into_iter().map(|status| status.service).collect()
         }

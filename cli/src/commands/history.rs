@@ -28,10 +28,11 @@ pub(crate) struct HistoryArgs {
 }
 
 pub(crate) async fn run(args: &HistoryArgs, context: &Context) -> Result<(), CliError> {
-    let changes = context.admin.history(&args.service, args.limit).await?;
+    let history = context.admin.history(&args.service, args.limit).await?;
+    context.note_if_stale(history.possibly_stale);
     context
         .output
-        .result(&changes, |changes| text(changes, context.uses_tls))
+        .result(&history.changes, |changes| text(changes, context.uses_tls))
 }
 
 /// Two lines for each change: the routes before and after, then the time, author and reason.

@@ -125,6 +125,7 @@ struct WholePercent(u32);
 pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliError> {
     if !args.settings.are_given() {
         let route = context.admin.route(&args.service).await?;
+        context.note_if_stale(route.possibly_stale);
         return context.output.result(&route, shown);
     }
     let expected = args.change.expected_revision(&args.service)?;

@@ -93,6 +93,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
             statuses
         }
     };
+    context.note_if_stale(statuses.iter().any(|status| status.possibly_stale));
     if let Some(left) = statuses.iter().filter_map(|it| it.registers_within).max() {
         let message = "instances are still registering after the restore; nothing was changed";
         let hint = format!("repeat the command in {}", format_duration(left));

@@ -19,9 +19,19 @@ use crate::output::table::Table;
 /// The interval between checks whether the instances are gone.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The interval between requests while the group is still in use.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// No request is repeated with less time than this. Its outcome could be unknown at the time limit.
+const REQUEST_TIME: Duration = Duration::from_secs(1);
+
+/// The default of `--quiet` in the registry.
+const QUIET_DEFAULT: Duration = Duration::from_secs(30);
+
 pub(crate) const EXAMPLES: &str = "\
 The instances of the group drain, deregister and exit. A rollback to the group is then impossible.
-With --wait, the command returns when the instances are gone.
+With --wait, the command first waits until the group is no longer in use, and returns when the
+instances are gone. Without --timeout, it waits for the group 30s longer than --quiet.
 
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
 or if the group was called within --quiet. --force overrules these checks, except the one for
@@ -74,31 +84,69 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         end_streams_after: args.end_streams_after,
         expected_route_revision: args.change.expected_revision(&args.service)?,
     };
-    let send = async |options: &ChangeOptions| context.admin.teardown(&request, options).await;
+    let (started, mut waited) = (Instant::now(), Duration::ZERO);
+    let send = async |options: &ChangeOptions| {
+        let outcome = send_when_unused(args, context, &request, options).await;
+        waited = started.elapsed();
+        outcome
+    };
     let made = change::make(context, &args.change, send, |outcome| {
         sentence(args, outcome)
     })
     .await?;
     match made.waits {
-        true => for_retirement(args, context, made.sent)
+        true => for_retirement(args, context, made.sent, waited)
             .await?
             .conclude(args, context),
         false => Ok(()),
     }
 }
 
-/// Waits until the registry has deleted the group, at most for the time limit of the command.
+/// Sends the teardown. If the command waits, it repeats the request while the group is still in use.
+async fn send_when_unused(
+    args: &TeardownArgs,
+    context: &Context,
+    request: &Teardown,
+    options: &ChangeOptions,
+) -> Result<TeardownOutcome, Error> {
+    let waits = args.change.waits(context.output.is_attended());
+    let quiet = args.quiet.unwrap_or(QUIET_DEFAULT);
+    let mut is_told = false;
+    loop {
+        let reason = match context.admin.teardown(request, options).await {
+            Err(Error::NotReady(reason)) => reason,
+            answer => return answer,
+        };
+        if !waits || context.wait_left_beyond(quiet) < RETRY_INTERVAL + REQUEST_TIME {
+            // All checks of a teardown have the same exit code.
+            return Err(Error::Refused(reason));
+        }
+        if !std::mem::replace(&mut is_told, true) {
+            // The advice after the first sentence is for a command that does not wait.
+            let cause = reason.split(". ").next().unwrap_or_default();
+            context.output.note(&format!("waiting: {cause}"));
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Waits until the registry has deleted the group, at most for the time limit of the command. `waited` is the time until
+/// the registry accepted the teardown.
 async fn for_retirement(
     args: &TeardownArgs,
     context: &Context,
     sent: Instant,
+    waited: Duration,
 ) -> Result<Retirement, CliError> {
     let mut remaining = Vec::new();
     let mut complete = false;
     let mut in_flight = 0;
-    let time_left = || context.wait_left_beyond(args.end_streams_after.unwrap_or_default());
+    let extra = waited.saturating_add(args.end_streams_after.unwrap_or_default());
+    let time_left = || context.wait_left_beyond(extra);
     loop {
         match context.admin.describe(&args.service).await {
+            // A replica without a leader may not know the group yet.
+            Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 let group = status.group(&args.group);
                 complete = group.is_none();

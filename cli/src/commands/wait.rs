@@ -47,11 +47,15 @@ struct Readiness<'a> {
 pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let (output, started) = (context.output, Instant::now());
     let (mut ready, mut unheard) = (None, None);
+    let mut possibly_stale = false;
     loop {
         let is_over = context.wait_left().is_zero();
         match context.admin.resolve(&args.service, false).await {
-            Ok(view) => ready = Some(ready_in(&view, &args.group)),
-            Err(Error::NotFound(_)) => ready = Some(0),
+            Ok(view) => {
+                ready = Some(ready_in(&view, &args.group));
+                possibly_stale = view.possibly_stale;
+            }
+            Err(Error::NotFound(_)) => (ready, possibly_stale) = (Some(0), false),
             Err(error) if !error.is_transient() => return Err(error.into()),
             // The last error of a replica is more useful than the timeout.
             Err(error) if is_over && ready.is_none() => {
@@ -67,10 +71,12 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
         let sentence = format!("{} of {}: {} ready", now.group, now.service, now.ready);
         if now.ready >= args.ready {
             output.clear_progress();
+            context.note_if_stale(possibly_stale);
             return output.result(&now, |_| format!("{sentence}\n"));
         }
         if is_over {
             output.clear_progress();
+            context.note_if_stale(possibly_stale);
             let after = format_duration(started.elapsed());
             let message = format!("{sentence} after {after}, {} must be", args.ready);
             let hint = format!("`trimtab resolve {}` lists its instances", args.service);

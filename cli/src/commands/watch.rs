@@ -5,14 +5,15 @@ use trimtab_admin::service_status::{InstanceStatus, ServiceView};
 use trimtab_admin::watch::WatchEvent;
 
 use crate::actor::default_actor;
-use crate::context::Context;
+use crate::context::{Context, STALE};
 use crate::error::CliError;
 use crate::output::route;
 use crate::output::route::route_line;
 
 pub(crate) const EXAMPLES: &str = "\
-Prints one line for the present state and one for each change, until Ctrl-C. If its replica fails,
-the command uses another one. With --timeout, it ends when no replica answers for this time.
+Prints one line for the present state and one for each change, until Ctrl-C. If its replica fails
+or has no leader, the command uses another one. A line says when no replica has a leader. With
+--timeout, it ends when no replica answers for this time.
 
 Examples:
   trimtab watch catalog
@@ -52,6 +53,12 @@ fn line(event: &WatchEvent) -> String {
         WatchEvent::Absent { service, revision } => {
             format!("{revision}  {service} is not registered\n")
         }
+        WatchEvent::Staleness {
+            possibly_stale: true,
+        } => format!("{STALE}\n"),
+        WatchEvent::Staleness {
+            possibly_stale: false,
+        } => "a replica with a leader answers again\n".to_owned(),
     }
 }
 

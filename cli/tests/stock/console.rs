@@ -122,7 +122,7 @@ impl Console {
         wait_until("the end of calls in flight", || {
             let torn_down = self.operator.teardown(&teardown, &options);
             match self.runtime.block_on(torn_down) {
-                Err(Error::Refused(_)) => None,
+                Err(Error::NotReady(_)) => None,
                 torn_down => Some(torn_down.expect("torn down")),
             }
         });

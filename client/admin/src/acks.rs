@@ -9,7 +9,7 @@ use trimtab_proto::v1 as wire;
 use crate::convert;
 use crate::stubs::routing;
 use trimtab_client::Error;
-use trimtab_client::registry::{Replicas, Retry};
+use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
 pub use crate::progress::{AckProgress, Laggard};
 
@@ -17,7 +17,7 @@ pub use crate::progress::{AckProgress, Laggard};
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The pause before a broken stream is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(50);
+const REOPEN_PAUSE: Duration = Duration::from_millis(100);
 
 /// Reports how many callers have acknowledged a revision. Fails over to other replicas.
 #[derive(Debug)]
@@ -25,7 +25,7 @@ pub struct Acks {
     cluster: Replicas,
     deadline: Duration,
     request: wire::AcksRequest,
-    answers: Option<Streaming<wire::AcksResponse>>,
+    answers: Option<(Streaming<wire::AcksResponse>, ConnectionId)>,
     complete: bool,
 }
 
@@ -74,26 +74,33 @@ impl Acks {
 
     /// Returns the next message, or `None` if the stream broke.
     async fn ask(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
-        let mut answers = match self.answers.take() {
+        let (mut answers, connection) = match self.answers.take() {
             Some(answers) => answers,
             None => self.open().await?,
         };
         match timeout(SILENCE_MAX, answers.message()).await {
             Ok(Ok(Some(answer))) => {
-                self.answers = Some(answers);
-                Ok(Some(answer))
+                self.answers = Some((answers, connection));
+                return Ok(Some(answer));
             }
-            Ok(Err(status)) => match Error::from_status("Acks", status) {
-                error @ (Error::Invalid(_) | Error::NotFound(_) | Error::Refused(_)) => Err(error),
-                _ => Ok(None),
-            },
-            Ok(Ok(None)) | Err(_) => Ok(None),
+            Ok(Err(status)) => {
+                let error = Error::from_status("Acks", status);
+                if matches!(
+                    error,
+                    Error::Invalid(_) | Error::NotFound(_) | Error::Refused(_)
+                ) {
+                    return Err(error);
+                }
+            }
+            Ok(Ok(None)) | Err(_) => {}
         }
+        self.cluster.fail_over(connection);
+        Ok(None)
     }
 
-    async fn open(&self) -> Result<Streaming<wire::AcksResponse>, Error> {
+    async fn open(&self) -> Result<(Streaming<wire::AcksResponse>, ConnectionId), Error> {
         self.cluster
-            .call("Acks", Retry::ReadOnly, self.deadline, |channel| {
+            .open("Acks", Retry::ReadOnly, self.deadline, |channel| {
                 let request = self.request.clone();
                 async move { routing(channel).acks(request).await }
             })

@@ -8,11 +8,12 @@ use trimtab_proto::v1 as wire;
 
 use crate::acks::Acks;
 use crate::change::{
-    AdjustmentOutcome, ChangeOptions, InstanceAdjustment, RollbackTarget, RouteChange,
-    ServiceShift, ShiftOutcome, Teardown, TeardownOutcome, Undo,
+    AdjustmentOutcome, ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift,
+    ShiftOutcome, Teardown, TeardownOutcome, Undo,
 };
 use crate::cluster_status::ClusterStatus;
 use crate::convert;
+use crate::history::History;
 use crate::route::CurrentRoute;
 use crate::service_status::{Overview, ServiceList, ServiceStatus, ServiceView};
 use crate::snapshot::{self, SnapshotDownload};
@@ -31,7 +32,8 @@ const PAGES_MAX: usize = 200;
 /// Sends admin requests to a registry. Cheap to clone.
 ///
 /// Each method sends its request to one replica. If that fails, it tries the next replicas, until the deadline. A
-/// change is sent again with the same request id, so it is made once.
+/// change is sent again with the same request id, so it is made once. A read returns the answer of a replica without a
+/// leader only if it finds no other. The result then has `possibly_stale` set.
 ///
 /// # Errors
 /// After these errors, nothing changed:
@@ -39,7 +41,8 @@ const PAGES_MAX: usize = 200;
 /// - [`Error::Invalid`]: the message names the field, its value and the rule.
 /// - [`Error::NotFound`]: the service, group or instance does not exist.
 /// - [`Error::Refused`]: a safety check refused the change. The message has the numbers.
-/// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready.
+/// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or a group is
+///   still in use.
 /// - [`Error::Conflict`]: another request changed the route or the instance first.
 /// - [`Error::Unavailable`]: no replica processed the request in time.
 ///
@@ -251,7 +254,7 @@ impl AdminClient {
     /// The state of a service.
     pub async fn describe(&self, service: &str) -> Result<ServiceStatus, Error> {
         let answer = self
-            .read("Describe", |channel| {
+            .read_fresh("Describe", |channel| {
                 let request = wire::DescribeRequest {
                     service: service.to_owned(),
                 };
@@ -273,7 +276,7 @@ impl AdminClient {
             let after = all.services.last().map(|last| last.service.clone());
             let after = after.unwrap_or_default();
             let page = self
-                .read("DescribeAll", |channel| {
+                .read_fresh("DescribeAll", |channel| {
                     let (after, limit) = (after.clone(), PAGE_SERVICES);
                     let request = wire::DescribeAllRequest { after, limit };
                     async move { routing(channel).describe_all(request).await }
@@ -293,13 +296,9 @@ impl AdminClient {
     }
 
     /// The changes of a service, newest first. Without a limit, these are all changes that the registry keeps.
-    pub async fn history(
-        &self,
-        service: &str,
-        limit: Option<u32>,
-    ) -> Result<Vec<RouteChange>, Error> {
+    pub async fn history(&self, service: &str, limit: Option<u32>) -> Result<History, Error> {
         let answer = self
-            .read("History", |channel| {
+            .read_fresh("History", |channel| {
                 let request = wire::HistoryRequest {
                     service: service.to_owned(),
                     limit: limit.unwrap_or(0),
@@ -307,13 +306,16 @@ impl AdminClient {
                 async move { routing(channel).history(request).await }
             })
             .await?;
-        Ok(convert::route_changes(answer.changes))
+        Ok(History {
+            changes: convert::route_changes(answer.changes),
+            possibly_stale: answer.possibly_stale,
+        })
     }
 
     /// The route of a service and its revision.
     pub async fn route(&self, service: &str) -> Result<CurrentRoute, Error> {
         let answer = self
-            .read("GetRoute", |channel| {
+            .read_fresh("GetRoute", |channel| {
                 let request = wire::GetRouteRequest {
                     service: service.to_owned(),
                 };
@@ -344,7 +346,7 @@ impl AdminClient {
     }
 
     async fn service_page(&self, after: String) -> Result<wire::ListServicesResponse, Error> {
-        self.read("ListServices", |channel| {
+        self.read_fresh("ListServices", |channel| {
             let request = wire::ListServicesRequest {
                 after: after.clone(),
                 limit: PAGE_SERVICES,
@@ -358,7 +360,7 @@ impl AdminClient {
     /// acknowledged before. A registry without a quorum then does not answer.
     pub async fn resolve(&self, service: &str, linearizable: bool) -> Result<ServiceView, Error> {
         let answer = self
-            .read("Resolve", |channel| {
+            .read_fresh("Resolve", |channel| {
                 let request = wire::ResolveRequest {
                     service: service.to_owned(),
                     linearizable,
@@ -388,7 +390,7 @@ impl AdminClient {
     /// The state of the registry. Each replica reports its own state.
     pub async fn cluster_status(&self) -> Result<ClusterStatus, Error> {
         let answer = self
-            .read("Status", |channel| async move {
+            .read_fresh("Status", |channel| async move {
                 cluster(channel).status(wire::StatusRequest {}).await
             })
             .await?;

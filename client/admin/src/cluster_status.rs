@@ -42,6 +42,8 @@ pub struct ClusterStatus {
     pub has_quorum: bool,
     /// The replica that answered.
     pub answered_by: u64,
+    /// Whether that replica has no leader. The list of replicas and the changes may then be old.
+    pub possibly_stale: bool,
     /// The version of the log format that the replicas write. It rises when all replicas run a release that supports
     /// the next version.
     pub cluster_version: u32,

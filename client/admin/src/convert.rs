@@ -147,6 +147,7 @@ pub(crate) fn current_route(service: &str, wire: wire::GetRouteResponse) -> Curr
         service: service.to_owned(),
         route_revision: wire.route_revision,
         route: route(wire.route.unwrap_or_default()),
+        possibly_stale: wire.possibly_stale,
     }
 }
 

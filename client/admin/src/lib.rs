@@ -22,6 +22,7 @@
 mod admin_client;
 mod attempts;
 mod convert;
+mod fresh_reads;
 mod progress;
 mod route;
 mod serde_helpers;
@@ -31,6 +32,7 @@ pub mod acks;
 pub mod change;
 pub mod clients;
 pub mod cluster_status;
+pub mod history;
 pub mod mass_expiry;
 pub mod members;
 pub mod revocation;

@@ -37,4 +37,6 @@ pub struct CurrentRoute {
     /// The route.
     #[serde(flatten)]
     pub route: Route,
+    /// Whether the replica that answered has no leader. The route may then be old.
+    pub possibly_stale: bool,
 }

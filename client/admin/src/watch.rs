@@ -1,12 +1,14 @@
 //! Watches the view of a service, as callers receive it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::Serialize;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use trimtab_client_core::watch::protocol::DisconnectReason;
+use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
@@ -15,13 +17,13 @@ use crate::convert;
 use crate::service_status::ServiceView;
 use crate::stubs::discovery;
 use trimtab_client::Error;
-use trimtab_client::registry::{Replicas, Retry};
+use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
 /// The maximum number of queued requests: hello, subscribe, and another subscribe after a change of the registry.
 const REQUESTS_QUEUED_MAX: usize = 4;
 
-/// The pause before a broken stream is opened again.
-const REOPEN_PAUSE: Duration = Duration::from_millis(100);
+/// How long to use a replica without a leader before the other replicas are tried again.
+const STALE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A change of the watched service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -36,6 +38,11 @@ pub enum WatchEvent {
         /// The revision of the registry.
         revision: u64,
     },
+    /// No replica with a leader was found, or one was found again.
+    Staleness {
+        /// Whether the last view may be old from now on.
+        possibly_stale: bool,
+    },
 }
 
 /// Watches one service. It does not count as a caller, so no change waits for its ack.
@@ -49,6 +56,11 @@ pub struct ServiceWatch {
     /// The id of the cluster that `known` came from; 0: nothing is known.
     cluster_id: u64,
     stream: Option<OpenStream>,
+    reconnect: Reconnect,
+    /// Whether the last message that was used came from a replica without a leader.
+    is_stale: bool,
+    /// The value of the last [`WatchEvent::Staleness`].
+    reported_stale: bool,
 }
 
 /// The newest view.
@@ -63,6 +75,9 @@ struct Known {
 struct OpenStream {
     requests: mpsc::Sender<wire::WatchRequest>,
     answers: Streaming<wire::WatchResponse>,
+    connection: ConnectionId,
+    /// Whether the replica had a leader at some time during this stream.
+    had_leader: bool,
 }
 
 impl ServiceWatch {
@@ -73,6 +88,9 @@ impl ServiceWatch {
         name: String,
     ) -> Self {
         Self {
+            reconnect: Reconnect::new(cluster.endpoints().count()),
+            is_stale: false,
+            reported_stale: false,
             cluster,
             deadline,
             service,
@@ -96,38 +114,77 @@ impl ServiceWatch {
     /// again after an error.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
+            if self.is_stale != self.reported_stale {
+                self.reported_stale = self.is_stale;
+                let possibly_stale = self.is_stale;
+                return Ok(WatchEvent::Staleness { possibly_stale });
+            }
             let mut stream = match self.stream.take() {
                 Some(stream) => stream,
                 None => self.open().await?,
             };
-            match stream.answers.message().await {
-                Ok(Some(answer)) => {
-                    if !matches!(answer.kind, Some(Answer::GoingAway(_))) {
-                        let event = self.take(answer, &stream)?;
-                        self.stream = Some(stream);
-                        if let Some(event) = event {
-                            return Ok(event);
-                        }
-                        continue;
+            match self.receive(&mut stream).await? {
+                Ok(answer) => {
+                    self.is_stale = answer.possibly_stale;
+                    let event = self.take(answer, &stream)?;
+                    self.stream = Some(stream);
+                    if let Some(event) = event {
+                        return Ok(event);
                     }
                 }
-                Ok(None) => {}
-                Err(status) => {
-                    let error = Error::from_status("Watch", status);
-                    if matches!(error, Error::Invalid(_) | Error::Refused(_)) {
-                        return Err(error);
-                    }
+                Err(reason) => {
+                    self.cluster.fail_over(stream.connection);
+                    drop(stream);
+                    let at = (0, Instant::now());
+                    let delay = self
+                        .reconnect
+                        .on_disconnect(at, &reason, true, &mut rand::rng());
+                    sleep(delay.unwrap_or_default()).await;
                 }
             }
-            sleep(REOPEN_PAUSE).await;
         }
+    }
+
+    /// Returns the next message of a stream, or the reason to use another replica.
+    async fn receive(
+        &self,
+        stream: &mut OpenStream,
+    ) -> Result<Result<wire::WatchResponse, DisconnectReason>, Error> {
+        let patience = if self.is_stale {
+            STALE_PATIENCE
+        } else {
+            Duration::MAX
+        };
+        let answer = match timeout(patience, stream.answers.message()).await {
+            Ok(Ok(Some(answer))) => answer,
+            Ok(Ok(None)) => return Ok(Err(DisconnectReason::GoingAway(None))),
+            Ok(Err(status)) => {
+                return match Error::from_status("Watch", status) {
+                    error @ (Error::Invalid(_) | Error::Refused(_)) => Err(error),
+                    error => Ok(Err(DisconnectReason::Broken(error.to_string()))),
+                };
+            }
+            Err(_) => return Ok(Err(DisconnectReason::Stale)),
+        };
+        stream.had_leader |= !answer.possibly_stale;
+        Ok(if matches!(answer.kind, Some(Answer::GoingAway(_))) {
+            Err(DisconnectReason::GoingAway(None))
+        } else if !answer.possibly_stale {
+            Ok(answer)
+        } else if stream.had_leader {
+            Err(DisconnectReason::LostLeader)
+        } else if self.reconnect.accepted(Instant::now()).stale {
+            Ok(answer)
+        } else {
+            Err(DisconnectReason::Stale)
+        })
     }
 
     async fn open(&self) -> Result<OpenStream, Error> {
         let mut requests = None;
-        let answers = self
+        let (answers, connection) = self
             .cluster
-            .call("Watch", Retry::ReadOnly, self.deadline, |channel| {
+            .open("Watch", Retry::ReadOnly, self.deadline, |channel| {
                 let (sender, receiver) = mpsc::channel(REQUESTS_QUEUED_MAX);
                 for ask in self.greeting() {
                     // The queue is empty, so it has space for both requests.
@@ -142,7 +199,12 @@ impl ServiceWatch {
             })
             .await?;
         match requests {
-            Some(requests) => Ok(OpenStream { requests, answers }),
+            Some(requests) => Ok(OpenStream {
+                requests,
+                answers,
+                connection,
+                had_leader: false,
+            }),
             None => Err(Error::Closed),
         }
     }

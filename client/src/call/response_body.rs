@@ -27,6 +27,8 @@ pub(crate) struct ResponseBody {
     channel: Arc<ServiceChannel>,
     /// `None` when the call has ended.
     in_flight: Option<InFlight>,
+    /// The outcome that the response headers have decided.
+    outcome: Option<Outcome>,
     /// Whether this is a gRPC response, which ends with a status in its trailers.
     is_grpc: bool,
     limit: Option<Limit>,
@@ -46,16 +48,27 @@ impl ResponseBody {
             inner,
             channel,
             in_flight: Some(in_flight),
+            outcome: None,
             is_grpc,
             limit,
             deadline: None,
         }
     }
 
+    /// Sets the outcome from the response headers. The call stays in flight while a body follows.
+    pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
+        self.outcome = Some(outcome);
+        if self.inner.is_end_stream() {
+            self.end(outcome);
+        } else if let Some(in_flight) = &mut self.in_flight {
+            in_flight.set_outcome(outcome);
+        }
+    }
+
     /// Ends the call. The rest of the body can still be read.
-    pub(crate) fn end(&mut self, outcome: Outcome) {
+    fn end(&mut self, outcome: Outcome) {
         if let Some(in_flight) = self.in_flight.take() {
-            in_flight.end(outcome);
+            in_flight.end(self.outcome.unwrap_or(outcome));
         }
     }
 
@@ -149,7 +162,7 @@ impl Body for ResponseBody {
                 Some(Err(this.broken(outcome, with_causes(&error))))
             }
             // If the server breaks off without an error, hyper ends the body as if it were complete.
-            None if this.is_grpc && this.in_flight.is_some() => {
+            None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
                 Some(Err(this.broken(Outcome::Failure, reason)))
             }

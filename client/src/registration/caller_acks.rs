@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
+use tonic::Streaming;
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::routing_client::RoutingClient;
 
@@ -49,11 +50,19 @@ async fn read_acks(
         services: vec![service.to_owned()],
         revision,
     };
-    let stream = replicas.call("Acks", Retry::ReadOnly, DEFAULT_DEADLINE, |channel| {
+    let stream = replicas.open("Acks", Retry::ReadOnly, DEFAULT_DEADLINE, |channel| {
         let request = request.clone();
         async move { RoutingClient::new(channel).acks(request).await }
     });
-    let mut stream = stream.await?;
+    let (stream, connection) = stream.await?;
+    let read = read_until_complete(stream, laggards).await;
+    read.inspect_err(|_| replicas.fail_over(connection))
+}
+
+async fn read_until_complete(
+    mut stream: Streaming<wire::AcksResponse>,
+    laggards: &mut Vec<String>,
+) -> Result<(), Error> {
     loop {
         let silence = || Error::Deadline {
             waiting_for: "the acks of callers".to_owned(),

@@ -77,7 +77,8 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
             if let Some(position) = other.position().filter(|_| accepts_other) {
                 replicas.set_current(position);
             }
-            let (position, channel) = replicas.channel();
+            let (connection, channel) = replicas.channel();
+            let position = connection.position;
             let replica = replicas.endpoint_at(position);
             let opened = Instant::now();
             let stream = KeepaliveStream::run(&replicas, &leases, accepts_other, channel);
@@ -106,9 +107,9 @@ pub(crate) async fn run(replicas: Replicas, leases: Arc<Leases>, stop: Cancellat
                 reason,
                 "keepalive stream ended, trying another replica"
             );
-            replicas.fail_over(position);
+            replicas.fail_over(connection);
             unanswered = if was_answered { 0 } else { unanswered + 1 };
-            if unanswered >= replicas.len() {
+            if unanswered >= replicas.attempts_for_all() {
                 set_away(&leases, Some(format!("{replica}: {reason}")));
             }
             // The wait grows after all replicas were tried.
@@ -262,7 +263,10 @@ impl<'a> KeepaliveStream<'a> {
 
     fn on_response(&mut self, response: wire::KeepaliveResponse) -> Result<(), Ended> {
         self.was_answered = true;
-        self.unanswered_since = None;
+        // A replica without a leader can send notices although it renews no lease.
+        if !response.unsolicited {
+            self.unanswered_since = None;
+        }
         let (cluster, known) = (response.cluster_id, self.leases.cluster());
         if cluster != 0 && cluster != known {
             if known != 0 && !self.accepts_other {

@@ -1,6 +1,7 @@
 //! Decides from the error of a request whether another replica may get it.
 
 use std::error::Error as StdError;
+use std::io;
 use std::time::Duration;
 
 use tonic::{Code, ConnectError, Status};
@@ -38,6 +39,10 @@ pub(crate) enum Disposition {
 }
 
 pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
+    // A replica that is slow to accept may answer later, unlike a closed port.
+    if has_cause(status, is_connect_timeout) {
+        return Disposition::NextReplica;
+    }
     if has_cause(status, |error| {
         error.is::<ConnectError>() || needs_tls(error)
     }) {
@@ -67,6 +72,14 @@ pub(crate) fn was_not_processed(status: &Status) -> bool {
     };
     (status.code() == Code::Unavailable && status.source().is_none())
         || has_cause(status, was_not_sent)
+        || has_cause(status, is_connect_timeout)
+}
+
+fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
+    matches!(
+        error.downcast_ref(),
+        Some(TlsConnectError::Io(error)) if error.kind() == io::ErrorKind::TimedOut
+    )
 }
 
 /// Whether the replica and this process did not accept each other's certificates, or only one of them uses TLS.

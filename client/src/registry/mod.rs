@@ -1,7 +1,9 @@
 //! Follows the views of the registry, and sends requests to its replicas.
 
 pub(crate) mod cache;
+mod connector;
 pub(crate) mod failed_attempt;
+mod replica;
 pub(crate) mod replica_channel;
 pub(crate) mod replicas;
 pub(crate) mod subscriptions;
@@ -10,4 +12,4 @@ pub(crate) mod watch_task;
 
 pub use failed_attempt::Retry;
 pub use replica_channel::ReplicaChannel;
-pub use replicas::{DEFAULT_DEADLINE, DEFAULT_ENDPOINT, MESSAGE_BYTES_MAX, Replicas};
+pub use replicas::{ConnectionId, DEFAULT_DEADLINE, DEFAULT_ENDPOINT, MESSAGE_BYTES_MAX, Replicas};

@@ -5,18 +5,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tonic::transport::Endpoint;
 use tonic::{Code, Response, Status};
 use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1 as wire;
-use trimtab_tls::connect::Connector;
-use trimtab_tls::{Credentials, Expected, RoleMapping};
+use trimtab_tls::Credentials;
 
 use crate::error::{AttemptError, AttemptErrors, Error};
 use crate::registry::failed_attempt::{
     Disposition, Retry, classify, describe, is_unauthenticated, was_not_processed,
 };
-use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
+use crate::registry::replica::Replica;
+use crate::registry::replica_channel::ReplicaChannel;
 
 /// The endpoint of a replica that was started with default settings.
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7070";
@@ -29,18 +28,6 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
-
-/// The maximum number of requests that wait for a replica. After a much larger burst, the replica may close the connection.
-const REQUESTS_MAX: usize = 512;
-
-/// The maximum time to open a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A replica that disappears without closing its connections is noticed within the sum of these two times. The replicas
-/// rely on it: they wait 8 seconds for the callers of a lost replica (`CLIENTS_RETURN_WITHIN` in the server). That
-/// leaves 4 seconds to find another replica.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between two rounds over all replicas. It grows, so that waiting clients do not overload a registry that is
 /// starting.
@@ -63,7 +50,8 @@ const FORGET_REVOKED_AFTER: Duration = Duration::from_secs(30);
 
 /// The replicas of one registry. Cheap to clone; clones share the connections and the current replica.
 ///
-/// Connects with the first request.
+/// Connects with the first request. Each failover opens a new connection, to the next address of a name. So one
+/// endpoint can stand for all replicas: a name with several addresses, or a TCP load balancer.
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
@@ -84,11 +72,12 @@ struct Inner {
     away_since: Mutex<Option<Instant>>,
 }
 
-#[derive(Debug)]
-struct Replica {
-    endpoint: String,
-    settings: Endpoint,
-    channel: ReplicaChannel,
+/// Identifies a connection to a replica, for [`Replicas::fail_over`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConnectionId {
+    /// The position of its endpoint.
+    pub(crate) position: usize,
+    turn: usize,
 }
 
 /// One request, with all its attempts.
@@ -131,7 +120,12 @@ impl Replicas {
     {
         let mut replicas = Vec::new();
         for endpoint in endpoints {
-            replicas.push(Replica::new(endpoint.as_ref())?);
+            let endpoint = endpoint.as_ref();
+            replicas.push(Replica::parse(endpoint).map_err(|rule| {
+                Error::Invalid(format!(
+                    "endpoint {endpoint:?} {rule}; write host:port, for example {DEFAULT_ENDPOINT}"
+                ))
+            })?);
         }
         if replicas.is_empty() || replicas.len() > ENDPOINTS_MAX {
             return Err(Error::Invalid(format!(
@@ -196,10 +190,7 @@ impl Replicas {
 
     /// The configured endpoints.
     pub fn endpoints(&self) -> impl Iterator<Item = &str> {
-        self.inner
-            .replicas
-            .iter()
-            .map(|replica| replica.endpoint.as_str())
+        self.inner.replicas.iter().map(Replica::endpoint)
     }
 
     /// Starts with the replica at this position of the list. Processes with the same list should use different
@@ -226,8 +217,28 @@ impl Replicas {
         request: &'static str,
         retry: Retry,
         deadline: Duration,
-        mut attempt: F,
+        attempt: F,
     ) -> Result<T, Error>
+    where
+        F: FnMut(ReplicaChannel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let answer = self.open(request, retry, deadline, attempt).await;
+        answer.map(|(response, _)| response)
+    }
+
+    /// Like [`Replicas::call`], and also returns the connection that answered. Pass it to [`Replicas::fail_over`] when
+    /// the response is stale, or is a stream that breaks.
+    ///
+    /// # Errors
+    /// As [`Replicas::call`].
+    pub async fn open<T, F, Fut>(
+        &self,
+        request: &'static str,
+        retry: Retry,
+        deadline: Duration,
+        mut attempt: F,
+    ) -> Result<(T, ConnectionId), Error>
     where
         F: FnMut(ReplicaChannel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
@@ -245,7 +256,8 @@ impl Replicas {
         loop {
             let mut all_refused = true;
             for _ in 0..self.len() {
-                let (position, remaining) = (self.current(), request.remaining());
+                let (connection, channel) = self.channel();
+                let (position, remaining) = (connection.position, request.remaining());
                 let is_repeated = request.errors[position].is_some();
                 let is_late = retry == Retry::Idempotent && remaining < CHANGE_ATTEMPT_MIN;
                 if remaining.is_zero() || (is_repeated && is_late) {
@@ -255,15 +267,13 @@ impl Replicas {
                 if self.on_retry.is_some() {
                     timeout = timeout.min(CHANGE_ATTEMPT_MIN);
                 }
-                let Replica {
-                    endpoint, channel, ..
-                } = &self.inner.replicas[position];
-                let response = tokio::time::timeout(timeout, attempt(channel.clone())).await;
+                let endpoint = self.endpoint_at(position);
+                let response = tokio::time::timeout(timeout, attempt(channel)).await;
                 let status = match response {
                     Ok(Ok(response)) => {
                         self.inner.is_away.store(false, Ordering::Relaxed);
                         *self.away_since() = None;
-                        return Ok(response.into_inner());
+                        return Ok((response.into_inner(), connection));
                     }
                     Ok(Err(status)) => status,
                     Err(_) => {
@@ -289,7 +299,7 @@ impl Replicas {
                     }
                     Disposition::Final => return Err(Error::from_status(request.name, status)),
                     Disposition::Unknown => {
-                        self.fail_over(position);
+                        self.fail_over(connection);
                         return Err(Error::UnknownOutcome {
                             request: request.name,
                             reason: format!("{endpoint}: {error}"),
@@ -300,7 +310,11 @@ impl Replicas {
                 if !is_repeated || status.code() != Code::DeadlineExceeded {
                     request.errors[position] = Some(error);
                 }
-                self.fail_over(position);
+                match disposition {
+                    // The connection is good, and new handshakes would add to the load.
+                    Disposition::Overloaded(_) => self.advance(position),
+                    _ => self.fail_over(connection),
+                }
             }
             let was_away = self.inner.is_away.load(Ordering::Relaxed);
             let is_late = request.started.elapsed() >= REFUSED_PATIENCE.min(deadline);
@@ -325,19 +339,29 @@ impl Replicas {
         }
     }
 
-    /// The position and the channel of the current replica.
-    pub(crate) fn channel(&self) -> (usize, ReplicaChannel) {
+    /// The connection for new requests, and its channel.
+    pub(crate) fn channel(&self) -> (ConnectionId, ReplicaChannel) {
         let position = self.current();
-        (position, self.inner.replicas[position].channel.clone())
+        let (turn, channel) = self.inner.replicas[position].channel();
+        (ConnectionId { position, turn }, channel)
     }
 
-    /// Makes the next replica the current one, unless another request has done that already.
-    pub(crate) fn fail_over(&self, from: usize) {
+    /// Sends no more requests on a connection, and makes the next endpoint the current one. Does nothing if another
+    /// request has left this connection already. Call it within a Tokio runtime.
+    pub fn fail_over(&self, from: ConnectionId) {
         let since = *self.away_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
             // A replica with a stolen key may have said that all others are revoked.
             self.set_revoked(&wire::RevokedIdentities::default());
         }
+        let replica = self.inner.replicas.get(from.position);
+        if replica.is_some_and(|replica| replica.replace_channel(from.turn)) {
+            self.advance(from.position);
+        }
+    }
+
+    /// Makes the endpoint after `from` the current one, if `from` still is the current one.
+    fn advance(&self, from: usize) {
         let next = (from + 1) % self.len();
         let _ =
             self.inner
@@ -352,12 +376,17 @@ impl Replicas {
 
     /// The endpoint at this position.
     pub(crate) fn endpoint_at(&self, position: usize) -> &str {
-        &self.inner.replicas[position].endpoint
+        self.inner.replicas[position].endpoint()
     }
 
-    /// The number of replicas, at least 1.
+    /// The number of endpoints, at least 1.
     pub(crate) fn len(&self) -> usize {
         self.inner.replicas.len()
+    }
+
+    /// The number of attempts after which all replicas count as tried. One endpoint can lead to several replicas.
+    pub(crate) fn attempts_for_all(&self) -> usize {
+        self.len().max(3)
     }
 
     fn current(&self) -> usize {
@@ -396,57 +425,6 @@ impl Replicas {
 impl Request {
     fn remaining(&self) -> Duration {
         self.deadline.saturating_sub(self.started.elapsed())
-    }
-}
-
-// === impl Replica ===
-
-impl Replica {
-    fn new(endpoint: &str) -> Result<Self, Error> {
-        let invalid = |rule: &str| {
-            Error::Invalid(format!(
-                "endpoint {endpoint:?} {rule}; write host:port, for example {DEFAULT_ENDPOINT}"
-            ))
-        };
-        let authority = endpoint.strip_prefix("http://").unwrap_or(endpoint);
-        let authority = authority.strip_suffix('/').unwrap_or(authority);
-        if authority.contains("://") {
-            return Err(invalid("has a scheme other than http"));
-        }
-        let authority: http::uri::Authority =
-            authority.parse().map_err(|_| invalid("is not host:port"))?;
-        if authority.port_u16().is_none() {
-            return Err(invalid("has no port"));
-        }
-        let settings = Endpoint::from_shared(format!("http://{authority}"))
-            .map_err(|_| invalid("is not host:port"))?
-            .connect_timeout(CONNECT_TIMEOUT)
-            .concurrency_limit(REQUESTS_MAX)
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true);
-        Ok(Self {
-            endpoint: authority.to_string(),
-            channel: replica_channel(settings.connect_lazy()),
-            settings,
-        })
-    }
-
-    fn with_tls(&self, credentials: &Credentials) -> Self {
-        // Without mappings, which belong to the replicas. They are always valid.
-        let roles = RoleMapping::new(credentials.current().identity(), &[]);
-        let expected = Expected::Replica {
-            roles: roles.unwrap_or_default(),
-            id: None,
-        };
-        let connector = Connector::new(credentials.clone(), expected, false);
-        let channel = self.settings.connect_with_connector_lazy(connector);
-        Self {
-            endpoint: self.endpoint.clone(),
-            settings: self.settings.clone(),
-            channel: replica_channel(channel),
-        }
     }
 }
 

@@ -10,7 +10,7 @@ use trimtab_client_core::watch::protocol::{DisconnectReason, Event, WatchProtoco
 use trimtab_client_core::watch::subscriptions::{Source, Subscriptions, UserId, ViewState};
 use trimtab_proto::v1::WatchResponse;
 
-use crate::error::Error;
+use crate::error::{AttemptErrors, Error};
 
 /// All watched services of one client. The watch stream updates them, and balancers read them.
 #[derive(Debug, Default)]
@@ -18,6 +18,8 @@ pub(crate) struct SharedSubscriptions {
     state: Mutex<State>,
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
+    /// Set while TLS prevents a connection to the registry. It is sent again after each failed attempt.
+    untrusted: watch::Sender<Option<AttemptErrors>>,
 }
 
 #[derive(Debug, Default)]
@@ -85,6 +87,15 @@ impl SharedSubscriptions {
         Ok(None)
     }
 
+    /// Sets whether TLS prevents a connection to the registry, and logs the start of that state.
+    pub(crate) fn set_untrusted(&self, errors: Option<AttemptErrors>) {
+        if self.untrusted.send_replace(errors.clone()).is_none()
+            && let Some(errors) = errors
+        {
+            tracing::warn!("no trusted connection to the registry, trying again{errors}");
+        }
+    }
+
     /// Uses a cached view if the registry has sent nothing yet. Returns whether it does.
     pub(crate) fn use_cached_view(&self, service: &str, cached: ViewState) -> bool {
         let mut state = self.lock();
@@ -121,6 +132,24 @@ impl Subscription {
     /// The known state of the service. The channel closes when the last balancer of the service is dropped.
     pub(crate) fn view_state(&self) -> watch::Receiver<ViewState> {
         self.view_state.clone()
+    }
+
+    /// The error, while TLS prevents a connection to the registry.
+    pub(crate) fn untrusted(&self) -> Option<Error> {
+        let errors = self.all.untrusted.borrow().clone()?;
+        let request = "Watch";
+        Some(Error::Unauthenticated { request, errors })
+    }
+
+    /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the files may have changed.
+    pub(crate) async fn until_untrusted(&self) -> Error {
+        let mut attempts = self.all.untrusted.subscribe();
+        while attempts.changed().await.is_ok() {
+            if let Some(error) = self.untrusted() {
+                return error;
+            }
+        }
+        Error::Closed
     }
 
     pub(crate) fn loads(&self) -> &Arc<Loads> {

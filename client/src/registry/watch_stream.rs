@@ -7,7 +7,7 @@ use futures_util::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 use trimtab_client_core::watch::backlog::merge_deltas;
 use trimtab_client_core::watch::protocol::{DisconnectReason, OPEN_TIMEOUT, WatchProtocol};
 use trimtab_proto::v1 as wire;
@@ -27,12 +27,15 @@ const UNSENT_MAX: usize = 64;
 const RESPONSES_AT_ONCE: usize = 4_096;
 
 /// Runs a stream to its end.
+///
+/// # Errors
+/// The stream could not be opened.
 pub(crate) async fn run(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
     replicas: &Replicas,
     channel: ReplicaChannel,
-) -> DisconnectReason {
+) -> Result<DisconnectReason, Status> {
     let (sender, receiver) = mpsc::channel(UNSENT_MAX);
     // Sends the first messages with the request that opens the stream.
     while protocol.has_requests()
@@ -45,6 +48,7 @@ pub(crate) async fn run(
     let opened = timeout(OPEN_TIMEOUT, client.watch(ReceiverStream::new(receiver))).await;
     match opened {
         Ok(Ok(responses)) => {
+            subscriptions.set_untrusted(None);
             let ended = exchange(
                 protocol,
                 subscriptions,
@@ -52,10 +56,12 @@ pub(crate) async fn run(
                 responses.into_inner(),
                 sender,
             );
-            ended.await.unwrap_or_else(|reason| reason)
+            Ok(ended.await.unwrap_or_else(|reason| reason))
         }
-        Ok(Err(status)) => DisconnectReason::Broken(describe(&status)),
-        Err(_) => DisconnectReason::Broken(format!("no answer within {OPEN_TIMEOUT:.1?}")),
+        Ok(Err(status)) => Err(status),
+        Err(_) => Err(Status::deadline_exceeded(format!(
+            "no answer within {OPEN_TIMEOUT:.1?}"
+        ))),
     }
 }
 

@@ -1,18 +1,30 @@
 //! Keeps a watch stream open to one replica. Without a stream, the last views stay in use.
 
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_client_core::watch::protocol::{DisconnectReason, WatchProtocol};
 use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_client_core::watch::subscriptions::Subscriptions;
 
+use crate::error::{AttemptError, AttemptErrors};
+use crate::registry::failed_attempt::{describe, is_unauthenticated};
 use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_stream;
+
+/// Consecutive connections that failed before a replica could answer.
+#[derive(Default)]
+struct FailedConnections {
+    count: usize,
+    /// The last error about TLS of each endpoint that had one.
+    untrusted: Vec<AttemptError>,
+}
 
 /// Runs until `stop`. There is no stream while no service is watched.
 pub(crate) async fn run(
@@ -22,24 +34,29 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) {
     let mut reconnect = Reconnect::new(replicas.len());
+    let mut failed = FailedConnections::default();
     let work = async {
         loop {
             while subscriptions.read(Subscriptions::is_empty) {
                 subscriptions.changed.notified().await;
             }
-            let (position, channel) = replicas.channel();
+            let (connection, channel) = replicas.channel();
+            let position = connection.position;
+            let endpoint = replicas.endpoint_at(position);
             let accepted = reconnect.accepted(Instant::now());
             let mut protocol = subscriptions.read(|all| WatchProtocol::new(&caller, all, accepted));
-            let reason = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel);
-            let reason = reason.await;
+            let ended = watch_stream::run(&mut protocol, &subscriptions, &replicas, channel).await;
+            failed.record(endpoint, ended.as_ref().err());
+            subscriptions.set_untrusted(failed.untrusted(&replicas));
+            let reason = ended.unwrap_or_else(|status| DisconnectReason::Broken(describe(&status)));
             let was_established = protocol.is_established();
-            log(&reason, was_established, replicas.endpoint_at(position));
+            log(&reason, was_established, endpoint);
             let at = (position, Instant::now());
             let delay = reconnect.on_disconnect(at, &reason, was_established, &mut rand::rng());
             let Some(delay) = delay else {
                 continue;
             };
-            replicas.fail_over(position);
+            replicas.fail_over(connection);
             sleep(delay).await;
         }
     };
@@ -49,12 +66,39 @@ pub(crate) async fn run(
     }
 }
 
+impl FailedConnections {
+    /// Records the end of a stream. `error` is set if it could not be opened.
+    fn record(&mut self, endpoint: &str, error: Option<&Status>) {
+        // Only errors of the transport have a source.
+        let Some(status) = error.filter(|status| status.source().is_some()) else {
+            *self = Self::default();
+            return;
+        };
+        self.count += 1;
+        if is_unauthenticated(status) {
+            self.untrusted.retain(|known| known.endpoint != endpoint);
+            self.untrusted.push(AttemptError {
+                endpoint: endpoint.to_owned(),
+                error: describe(status),
+            });
+        }
+    }
+
+    /// The errors about TLS, if there are any and all endpoints have failed.
+    fn untrusted(&self, replicas: &Replicas) -> Option<AttemptErrors> {
+        let all_failed = self.count >= replicas.attempts_for_all();
+        (all_failed && !self.untrusted.is_empty()).then(|| AttemptErrors(self.untrusted.clone()))
+    }
+}
+
 fn log(reason: &DisconnectReason, was_established: bool, replica: &str) {
     match reason {
         DisconnectReason::Idle => {}
         DisconnectReason::GoingAway(_) => tracing::debug!(%replica, "the replica is stopping"),
         DisconnectReason::Moving => tracing::debug!(%replica, "moving to another replica"),
-        DisconnectReason::Stale => tracing::debug!(%replica, "the replica has no leader"),
+        DisconnectReason::Stale | DisconnectReason::LostLeader => {
+            tracing::debug!(%replica, "the replica has no leader")
+        }
         DisconnectReason::OtherRegistry => {
             tracing::info!(%replica, "another cluster answers here, searching the known one");
         }

@@ -114,7 +114,7 @@ fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
     caller.open(Duration::ZERO);
     let is_accepted = accepts(&mut caller, Duration::ZERO, welcome(2, 1));
     assert!(!is_accepted, "another endpoint may have cluster 1");
-    caller.open(Duration::ZERO);
+    caller.open(Duration::from_secs(1));
     receive(&mut caller, Duration::ZERO, welcome(2, 1));
     receive(&mut caller, Duration::ZERO, whole(1));
     // Calls still use revision 5 of the earlier cluster.

@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tower::{Layer, ServiceExt};
-use trimtab_client::layer::{Resolve, ResolveLayer};
+use trimtab_client::layer::{Resolve, ResolveLayer, ResponseBody};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, Error, PickInfo};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
@@ -80,7 +80,7 @@ fn get(uri: &str) -> Request<Empty<Bytes>> {
     Request::get(uri).body(Empty::new()).unwrap()
 }
 
-async fn text(response: Response<hyper::body::Incoming>) -> String {
+async fn text(response: Response<ResponseBody<hyper::body::Incoming>>) -> String {
     let bytes = response.into_body().collect().await.unwrap().to_bytes();
     String::from_utf8(bytes.to_vec()).unwrap()
 }

@@ -1083,6 +1083,8 @@ pub struct KeepaliveResponse {
     pub revoked: ::core::option::Option<RevokedIdentities>,
     #[prost(message, optional, tag = "10")]
     pub drained: ::core::option::Option<DrainedLeases>,
+    #[prost(bool, tag = "11")]
+    pub unsolicited: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrainedLeases {
@@ -1973,6 +1975,8 @@ pub struct GetRouteResponse {
     pub route: ::core::option::Option<Route>,
     #[prost(uint64, tag = "2")]
     pub route_revision: u64,
+    #[prost(bool, tag = "3")]
+    pub possibly_stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HistoryRequest {
@@ -1985,6 +1989,8 @@ pub struct HistoryRequest {
 pub struct HistoryResponse {
     #[prost(message, repeated, tag = "1")]
     pub changes: ::prost::alloc::vec::Vec<RouteChange>,
+    #[prost(bool, tag = "2")]
+    pub possibly_stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DescribeRequest {
@@ -3416,6 +3422,8 @@ pub struct StatusResponse {
     pub changes: ::prost::alloc::vec::Vec<ClusterChange>,
     #[prost(uint32, tag = "7")]
     pub cluster_version: u32,
+    #[prost(bool, tag = "8")]
+    pub possibly_stale: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterChange {

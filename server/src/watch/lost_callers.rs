@@ -21,7 +21,7 @@ use crate::watch::callers_file::KeptCallers;
 pub const RETURN_WITHIN: Duration = Duration::from_secs(150);
 
 /// Maximum time for a caller with the client crate to reconnect. It finds a dead connection within
-/// 4 seconds (`KEEPALIVE_INTERVAL` in its `client/src/registry/replicas.rs`), and needs as long to find another replica.
+/// 4 seconds (`KEEPALIVE_INTERVAL` in its `client/src/registry/replica.rs`), and needs as long to find another replica.
 pub const CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(8);
 
 /// Time to wait for callers that connected just before their replica was lost. No other replica

@@ -125,7 +125,7 @@ async fn tear_down(
         match admin.teardown(&teardown, &options(&what)).await {
             Ok(_) => break,
             // The registry refuses it if the last call was too recent.
-            Err(Error::Refused(_)) if Instant::now() < deadline => sleep(LOOK_INTERVAL).await,
+            Err(Error::NotReady(_)) if Instant::now() < deadline => sleep(LOOK_INTERVAL).await,
             Err(error) => return Err(error.into()),
         }
     }

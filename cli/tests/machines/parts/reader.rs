@@ -64,7 +64,7 @@ async fn watch(replica: u64, operator: AdminClient) {
     loop {
         match watch.next().await {
             Ok(WatchEvent::View(view)) => Recorder.note(&Event::Shown(shown(replica, view))),
-            Ok(WatchEvent::Absent { .. }) => {}
+            Ok(WatchEvent::Absent { .. } | WatchEvent::Staleness { .. }) => {}
             Err(_) => sleep(INTERVAL).await,
         }
     }

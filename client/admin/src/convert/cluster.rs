@@ -13,6 +13,7 @@ pub(crate) fn cluster_status(wire: wire::StatusResponse) -> ClusterStatus {
         leader_id: (wire.leader_id != 0).then_some(wire.leader_id),
         has_quorum: wire.has_quorum,
         answered_by: wire.answered_by,
+        possibly_stale: wire.possibly_stale,
         cluster_version: wire.cluster_version,
         replicas: replicas
             .map(|replica| replica_status(replica, newest))

@@ -133,6 +133,15 @@ impl<T> Picker<T> {
         &self.source.endpoints
     }
 
+    /// Whether an endpoint of this group that satisfies `is_meant` takes calls.
+    pub fn can_pick(&self, group: &str, is_meant: impl Fn(&T) -> bool) -> bool {
+        let group = self.position(group);
+        group.is_some_and(|group| {
+            self.localities(group)
+                .any(|(endpoint, _)| is_meant(endpoint))
+        })
+    }
+
     /// The group that has the next turn. `None` if no group takes calls.
     pub(crate) fn next_group(&self) -> Option<usize> {
         self.round_robin.as_ref()?.next()

@@ -6,4 +6,5 @@ pub mod other_registry;
 pub mod protocol;
 pub mod received_view;
 pub mod reconnect;
+mod search;
 pub mod subscriptions;

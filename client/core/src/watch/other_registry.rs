@@ -6,6 +6,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::watch::search::search_min;
+
 /// How long callers search for the known registry.
 pub const CALLERS_SEARCH: Duration = Duration::from_secs(10);
 
@@ -65,7 +67,9 @@ impl OtherRegistry {
             return false;
         };
         let answers_everywhere = self.answered.iter().all(|answered| *answered);
-        answers_everywhere || now.saturating_duration_since(since) >= self.search
+        let searched = now.saturating_duration_since(since);
+        (answers_everywhere && searched >= search_min(self.answered.len()))
+            || searched >= self.search
     }
 }
 
@@ -78,12 +82,21 @@ mod tests {
     #[test]
     fn other_registry_is_used_at_once_if_it_answers_at_all_endpoints() {
         let now = Instant::now();
-        let mut other = OtherRegistry::new(2, CALLERS_SEARCH);
-        assert!(!other.may_use(now));
+        let mut other = OtherRegistry::new(3, CALLERS_SEARCH);
+        for position in 0..3 {
+            assert!(!other.may_use(now));
+            other.found_other(position, now);
+        }
+        assert!(other.may_use(now));
+    }
+
+    #[test]
+    fn known_registry_is_searched_behind_a_single_endpoint() {
+        let now = Instant::now();
+        let mut other = OtherRegistry::new(1, CALLERS_SEARCH);
         other.found_other(0, now);
         assert!(!other.may_use(now));
-        other.found_other(1, now);
-        assert!(other.may_use(now));
+        assert!(other.may_use(now + SECOND));
     }
 
     #[test]

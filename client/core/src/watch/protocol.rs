@@ -68,6 +68,8 @@ pub enum DisconnectReason {
     Moving,
     /// The replica has no leader. Another replica may have a leader.
     Stale,
+    /// The replica had a leader during this stream, and has none now. Earlier searches for a leader are outdated.
+    LostLeader,
     /// The replica does not belong to the known registry.
     OtherRegistry,
     /// Another error.
@@ -93,6 +95,8 @@ pub struct WatchProtocol {
     accepted: AcceptedReplicas,
     /// When to try other replicas, because this replica has no leader.
     leave_stale_at: Option<Duration>,
+    /// Whether the replica had a leader at some time during this stream.
+    had_leader: bool,
     is_established: bool,
     /// The id of the replica's cluster; 0 before the welcome.
     cluster: u64,
@@ -146,6 +150,7 @@ impl WatchProtocol {
             is_behind: false,
             accepted,
             leave_stale_at: None,
+            had_leader: false,
             is_established: false,
             cluster: 0,
             restored_from: 0,
@@ -240,6 +245,9 @@ impl WatchProtocol {
         }
         if !response.possibly_stale {
             self.leave_stale_at = None;
+            self.had_leader = true;
+        } else if self.had_leader {
+            return Err(DisconnectReason::LostLeader);
         } else if !self.accepted.stale {
             return Err(DisconnectReason::Stale);
         } else if self.leave_stale_at.is_none() {

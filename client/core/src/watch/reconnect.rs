@@ -7,6 +7,7 @@ use rand::{Rng, RngExt};
 use crate::backoff::Backoff;
 use crate::watch::other_registry::{CALLERS_SEARCH, OtherRegistry};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
+use crate::watch::search::search_min;
 
 /// The first delay spreads the reconnects of the clients of a lost replica. The maximum delay limits how late they
 /// notice that the registry is back.
@@ -24,24 +25,28 @@ pub struct Reconnect {
     /// The number of consecutive replicas without a leader. If no replica has a leader, the quorum is lost, and their
     /// views are used.
     stale: usize,
+    /// When the first of these replicas was left.
+    stale_since: Option<Instant>,
     other: OtherRegistry,
 }
 
 impl Reconnect {
-    /// `replicas`: the number of configured replicas.
+    /// `replicas`: the number of configured endpoints.
     pub fn new(replicas: usize) -> Self {
         Self {
             replicas,
             backoff: Backoff::new(DELAY_FIRST, DELAY_MAX),
             stale: 0,
+            stale_since: None,
             other: OtherRegistry::new(replicas, CALLERS_SEARCH),
         }
     }
 
     /// Which replicas the next stream may use.
     pub fn accepted(&self, now: Instant) -> AcceptedReplicas {
+        let searched = now.saturating_duration_since(self.stale_since.unwrap_or(now));
         AcceptedReplicas {
-            stale: self.stale + 1 >= self.replicas,
+            stale: self.stale + 1 >= self.replicas && searched >= search_min(self.replicas),
             other_registry: self.other.may_use(now),
         }
     }
@@ -57,11 +62,17 @@ impl Reconnect {
     ) -> Option<Duration> {
         self.stale = match reason {
             DisconnectReason::Stale => self.stale + 1,
+            DisconnectReason::LostLeader => 1,
             // An unreachable replica cannot have a newer view either.
             DisconnectReason::Broken(_) | DisconnectReason::OtherRegistry if !was_established => {
                 self.stale + usize::from(self.stale > 0)
             }
             _ => 0,
+        };
+        self.stale_since = match self.stale {
+            0 => None,
+            1 => Some(now),
+            _ => self.stale_since,
         };
         match reason {
             DisconnectReason::OtherRegistry => self.other.found_other(position, now),
@@ -104,6 +115,21 @@ mod tests {
         assert!(reconnect.accepted(Instant::now()).stale);
         reconnect.on_disconnect(at(), &DisconnectReason::GoingAway(None), true, &mut rng);
         assert!(!reconnect.accepted(Instant::now()).stale);
+    }
+
+    #[test]
+    fn single_endpoint_is_searched_for_a_leader_each_time_one_is_lost() {
+        let mut rng = SmallRng::seed_from_u64(4);
+        let mut reconnect = Reconnect::new(1);
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        assert!(!reconnect.accepted(start).stale);
+        for lost in [start, start + 60 * second] {
+            reconnect.on_disconnect((0, lost), &DisconnectReason::LostLeader, true, &mut rng);
+            let soon = lost + second / 2;
+            reconnect.on_disconnect((0, soon), &DisconnectReason::Stale, true, &mut rng);
+            assert!(!reconnect.accepted(soon).stale);
+            assert!(reconnect.accepted(lost + second).stale);
+        }
     }
 
     #[test]

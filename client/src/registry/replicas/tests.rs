@@ -28,11 +28,11 @@ async fn a_bad_endpoint_is_named() {
 #[tokio::test]
 async fn requests_that_fail_at_the_same_replica_fail_over_once() {
     let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2,127.0.0.1:3").unwrap();
-    let (position, _) = replicas.channel();
-    replicas.fail_over(position);
-    replicas.fail_over(position);
-    assert_eq!(replicas.channel().0, 1);
-    assert_eq!(replicas.clone().starting_at(5).channel().0, 2);
+    let (connection, _) = replicas.channel();
+    replicas.fail_over(connection);
+    replicas.fail_over(connection);
+    assert_eq!(replicas.current(), 1);
+    assert_eq!(replicas.clone().starting_at(5).current(), 2);
 }
 
 #[tokio::test]
@@ -45,7 +45,7 @@ async fn refusal_of_a_replica_is_final() {
         .await
         .unwrap_err();
     assert!(matches!(&error, Error::Refused(text) if text == "2 ready, 10 needed"));
-    assert_eq!(replicas.channel().0, 0);
+    assert_eq!(replicas.current(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,12 +162,12 @@ async fn revoked_identities_are_forgotten_when_no_replica_answers_for_long() {
     for _ in 0..2 {
         let identities = vec![one.to_owned()];
         replicas.set_revoked(&wire::RevokedIdentities { identities });
-        replicas.fail_over(0);
+        replicas.fail_over(replicas.channel().0);
         sleep(FORGET_REVOKED_AFTER / 2).await;
-        replicas.fail_over(1);
+        replicas.fail_over(replicas.channel().0);
         assert!(is_revoked());
     }
     sleep(FORGET_REVOKED_AFTER / 2).await;
-    replicas.fail_over(0);
+    replicas.fail_over(replicas.channel().0);
     assert!(!is_revoked());
 }

@@ -95,6 +95,12 @@ impl Following {
             return None;
         }
         loop {
+            // A replica that is cut off would never see the acks of callers that have left it.
+            if self.last.is_some() && self.context.server_state.has_no_leader() {
+                self.ended = true;
+                let words = "the replica has no leader; use another one";
+                return Some(Err(Status::unavailable(words)));
+            }
             let began = Instant::now();
             let acks = self.collect();
             let Some(acks) = self.context.stop.run_until_cancelled(acks).await else {

@@ -127,6 +127,7 @@ impl Cluster for ClusterService {
         _request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         let context = &self.context;
+        let possibly_stale = context.possibly_stale();
         let consensus = context.handle.status().borrow().clone();
         let others = context.peers.ids();
         let asked = others.iter().map(|id| async move {
@@ -162,6 +163,7 @@ impl Cluster for ClusterService {
             .concat(),
             replicas,
             answered_by: context.id,
+            possibly_stale,
             cluster_version: registry.cluster_version(),
             changes: registry
                 .cluster_changes()

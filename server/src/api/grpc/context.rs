@@ -9,8 +9,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::rejection::{Missing, Rejection};
 
 use crate::api::connection_limit::ConnectionLimit;
+use crate::api::grpc::errors::from_rejection;
 use crate::api::grpc::quota::{self, Quota};
 use crate::api::grpc::server_state::ServerState;
 use crate::auth::client_connection::ClientConnection;
@@ -123,6 +126,17 @@ impl Context {
     /// Whether data read from now on may be stale. Call it before the read.
     pub(crate) fn possibly_stale(&self) -> bool {
         self.handle.may_be_stale()
+    }
+
+    /// The error for a service that this replica does not have. Only a replica with a leader knows that it does not exist.
+    pub(crate) fn unknown_service(&self, service: &ServiceName) -> Status {
+        if self.possibly_stale() {
+            return Status::unavailable(format!(
+                "replica {} does not know service {service}, but it has no leader and may be behind; use another replica",
+                self.id
+            ));
+        }
+        from_rejection(Rejection::NotFound(Missing::Service(service.clone())))
     }
 
     /// The alarm about another cluster that knows this replica.

@@ -23,10 +23,9 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::instance::Status as InstanceStatus;
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::rejection::{Missing, Rejection};
 
 use super::context::Context;
-use super::errors::{from_invalid, from_rejection};
+use super::errors::from_invalid;
 use super::watch_session::Session;
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
 use crate::auth::client_connection::ClientConnection;
@@ -74,9 +73,7 @@ impl DiscoveryService {
         let published = newest.as_ref().unwrap_or(&first);
         let possibly_stale = self.context.possibly_stale();
         let Some(present) = published.present() else {
-            return Err(from_rejection(Rejection::NotFound(Missing::Service(
-                service,
-            ))));
+            return Err(self.context.unknown_service(&service));
         };
         let revision = published.revision();
         if request.known_revision == revision && revision > 0 {

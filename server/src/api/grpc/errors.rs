@@ -38,7 +38,7 @@ pub(crate) fn from_rejection(rejection: Rejection) -> Status {
 }
 
 /// Adds the trailer that tells the client that the same request can succeed later.
-fn not_ready(mut status: Status) -> Status {
+pub(super) fn not_ready(mut status: Status) -> Status {
     let reason = MetadataValue::from_static(trimtab_proto::NOT_READY);
     status.metadata_mut().insert(trimtab_proto::REASON, reason);
     status

@@ -127,7 +127,7 @@ impl Session {
                     self.ended = true;
                     // The last answer also has routes that changed just now.
                     self.has_new_routes = true;
-                    return Some(Ok(KeepaliveResponse { going_away: true, ..self.answer() }));
+                    return Some(Ok(KeepaliveResponse { going_away: true, ..self.notice() }));
                 }
                 request = self.requests.message() => {
                     let Ok(Some(request)) = request else { return None };
@@ -142,12 +142,12 @@ impl Session {
                     self.has_new_drains = true;
                     let drained = self.new_drains();
                     if !retire.is_empty() || !keepalive_now.is_empty() || drained.is_some() {
-                        return Some(Ok(KeepaliveResponse { retire, keepalive_now, drained, ..self.answer() }));
+                        return Some(Ok(KeepaliveResponse { retire, keepalive_now, drained, ..self.notice() }));
                     }
                 }
                 Ok(()) = self.routes.changed(), if has_leases => {
                     self.has_new_routes = true;
-                    let answer = self.answer();
+                    let answer = self.notice();
                     if !answer.routes.is_empty() {
                         return Some(Ok(answer));
                     }
@@ -330,6 +330,14 @@ impl Session {
             restored_from: self.context.restored_from(),
             routes: self.new_routes(),
             ..KeepaliveResponse::default()
+        }
+    }
+
+    /// A response that answers no request.
+    fn notice(&mut self) -> KeepaliveResponse {
+        KeepaliveResponse {
+            unsolicited: true,
+            ..self.answer()
         }
     }
 

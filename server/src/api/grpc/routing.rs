@@ -19,14 +19,14 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::{Command, SERVICES_PER_CHANGE_MAX, Shift, Teardown};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::{Effect, Outcome, Routed};
-use trimtab_registry::rejection::{Invalid, Missing, Rejection};
+use trimtab_registry::rejection::Invalid;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use super::context::Context;
 use super::describe::{ServiceDetails, describe};
-use super::errors::{from_invalid, from_rejection, unexpected_outcome};
-use super::teardown_guard::{QUIET_DEFAULT, TeardownCheck};
+use super::errors::{from_invalid, not_ready, unexpected_outcome};
+use super::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use super::{describe_all, error_rate_guard, mass_expiry};
 use crate::api::grpc::acks;
 use crate::api::grpc::stored_state::StoredState;
@@ -74,9 +74,7 @@ impl RoutingService {
         let published = self.context.views.latest(service);
         match published.present() {
             Some(present) => Ok(present.view.clone()),
-            None => Err(from_rejection(Rejection::NotFound(Missing::Service(
-                service.clone(),
-            )))),
+            None => Err(self.context.unknown_service(service)),
         }
     }
 
@@ -143,9 +141,10 @@ impl RoutingService {
         let mut services = vec![teardown.service.clone()];
         services.extend(teardown.service.of_group(&teardown.group));
         let observation = self.context.ack_collector.collect(&services).await;
-        guard
-            .check(&observation)
-            .map_err(Status::failed_precondition)
+        guard.check(&observation).map_err(|in_use| match in_use {
+            InUse::ForNow(reason) => not_ready(Status::failed_precondition(reason)),
+            InUse::ByName(reason) => Status::failed_precondition(reason),
+        })
     }
 }
 
@@ -308,8 +307,10 @@ impl Routing for RoutingService {
     ) -> Result<Response<GetRouteResponse>, Status> {
         let service = ServiceName::parse(&request.get_ref().service).map_err(from_invalid)?;
         self.context.require_caught_up()?;
+        let possibly_stale = self.context.possibly_stale();
         let view = self.applied(&service)?;
         Ok(Response::new(GetRouteResponse {
+            possibly_stale,
             route: Some(convert::route(&view.route)),
             route_revision: view.route_revision.0,
         }))
@@ -326,6 +327,7 @@ impl Routing for RoutingService {
             0 => usize::MAX,
             limit => limit as usize,
         };
+        let possibly_stale = self.context.possibly_stale();
         let name = service.clone();
         let changes = self
             .context
@@ -339,8 +341,9 @@ impl Routing for RoutingService {
                 Some(changes)
             })
             .await?
-            .ok_or_else(|| from_rejection(Rejection::NotFound(Missing::Service(service))))?;
+            .ok_or_else(|| self.context.unknown_service(&service))?;
         Ok(Response::new(HistoryResponse {
+            possibly_stale,
             changes: changes
                 .iter()
                 .map(|change| convert::change(change))

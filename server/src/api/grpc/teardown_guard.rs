@@ -24,13 +24,22 @@ pub(super) struct TeardownCheck<'a> {
     pub(super) end_streams_after: Duration,
 }
 
+/// Why a group may still be in use, with the message for the operator.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum InUse {
+    /// The reason can end without an action of the operator.
+    ForNow(String),
+    /// Callers use the group by its name.
+    ByName(String),
+}
+
 impl TeardownCheck<'_> {
     /// Returns warnings if the teardown is allowed.
-    pub(super) fn check(&self, observation: &Observation) -> Result<Vec<String>, String> {
+    pub(super) fn check(&self, observation: &Observation) -> Result<Vec<String>, InUse> {
         let (service, group) = (self.service, self.group);
         let acks = observation.acks(std::slice::from_ref(self.service), self.route_revision);
         if let Some(laggard) = acks.laggards.first() {
-            return Err(format!(
+            return Err(InUse::ForNow(format!(
                 "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them, or use --force",
                 acks.laggards.len(),
                 acks.watchers,
@@ -38,43 +47,43 @@ impl TeardownCheck<'_> {
                 quoted(&laggard.name),
                 laggard.replica,
                 laggard.revision,
-            ));
+            )));
         }
         if !acks.complete() {
-            return Err(format!(
+            return Err(InUse::ForNow(format!(
                 "callers of service {service} that are not connected now may still call group {group}: {}. Try again later, or use --force",
                 acks.warnings().join("; ")
-            ));
+            )));
         }
         let by_name = service.of_group(group);
         let by_name = by_name.iter().flat_map(|it| observation.watchers_of(it));
         let by_name: Vec<_> = by_name.collect();
         if let Some(caller) = by_name.first() {
-            return Err(format!(
+            return Err(InUse::ByName(format!(
                 "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them, or use --force",
                 by_name.len(),
                 quoted(&caller.name),
                 caller.replica,
-            ));
+            )));
         }
         let in_flight = calls_in_flight(&observation.in_flight(service, group));
         if let Some(in_flight) = &in_flight
             && self.end_streams_after.is_zero()
         {
-            return Err(format!(
+            return Err(InUse::ForNow(format!(
                 "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
-            ));
+            )));
         }
         let load = observation.loads.get(service);
         let load = load.and_then(|loads| loads.get(&Some(group.clone())));
         if let Some(age) = load.and_then(|load| load.last_call_age)
             && age < self.quiet
         {
-            return Err(format!(
-                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Wait, or use --quiet or --force",
+            return Err(InUse::ForNow(format!(
+                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Use --wait, --quiet or --force",
                 age.as_secs_f64(),
                 self.quiet.as_secs_f64(),
-            ));
+            )));
         }
         let warning = in_flight.map(|in_flight| {
             format!(
@@ -138,7 +147,10 @@ mod tests {
             quiet: QUIET_DEFAULT,
             end_streams_after: Duration::from_secs(end_streams_after),
         };
-        guard.check(&observation)
+        guard.check(&observation).map_err(|in_use| match in_use {
+            InUse::ForNow(reason) => reason,
+            InUse::ByName(reason) => panic!("{reason}"),
+        })
     }
 
     #[test]

@@ -1,0 +1,152 @@
+//! Clients with one endpoint, a TCP load balancer, leave a replica that is cut off from the others.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::instance::Instance;
+use trimtab_tests::process::Process;
+use trimtab_tests::proxy::Proxy;
+use trimtab_tests::replica_processes::ReplicaProcesses;
+
+use crate::process::{Done, run, start, trimtab};
+
+/// Three replicas behind a load balancer.
+struct Balanced {
+    balancer: Proxy,
+    /// The address of each replica for clients.
+    addresses: Vec<String>,
+    /// The replicas reach each other through these proxies.
+    links: Vec<Proxy>,
+    /// The position of the follower that gets the first connection of each command.
+    follower: usize,
+    _processes: ReplicaProcesses,
+    _directory: TempDir,
+}
+
+impl Balanced {
+    fn start() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let addresses: Vec<String> = (0..3).map(|_| unused_address().to_string()).collect();
+        let link = |address: &String| Proxy::start(&[address]);
+        let links: Vec<Proxy> = addresses.iter().map(link).collect();
+        let peers = links.iter().map(Proxy::address).collect();
+        let mut processes = ReplicaProcesses::new(peers, directory.path());
+        for (id, address) in (1..).zip(&addresses) {
+            processes.start(id, trimtab(&[]), &["--listen", address]);
+        }
+        for id in 1..=3 {
+            assert!(processes.process(id).line().contains("ready"));
+        }
+        let leader = wait_until("a leader", || {
+            let status = run(&["cluster", "status", "--output=json", "-e", &addresses[0]]);
+            serde_json::from_str::<Value>(&status.stdout).ok()?["leader_id"].as_u64()
+        });
+        let follower = leader as usize % 3;
+        Self {
+            balancer: Proxy::start(&[&addresses[follower]]),
+            addresses,
+            links,
+            follower,
+            _processes: processes,
+            _directory: directory,
+        }
+    }
+
+    /// Lets the balancer use all replicas, the follower first.
+    fn use_all_replicas(&self) {
+        let mut targets: Vec<&str> = self.addresses.iter().map(String::as_str).collect();
+        targets.rotate_left(self.follower);
+        self.balancer.set_targets(&targets);
+    }
+
+    fn start_command(&self, arguments: &[&str]) -> Process {
+        start(&[arguments, &["-e", &self.balancer.address()]].concat())
+    }
+
+    fn run(&self, arguments: &[&str]) -> Done {
+        self.use_all_replicas();
+        run(&[arguments, &["-e", &self.balancer.address()]].concat())
+    }
+
+    fn run_at_follower(&self, arguments: &[&str]) -> Done {
+        run(&[arguments, &["-e", &self.addresses[self.follower]]].concat())
+    }
+}
+
+#[test]
+fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
+    let mut registry = Balanced::start();
+    let instances = ["v1", "v2"].map(|group| Instance::start(group, group));
+    let _registered = instances.each_ref().map(|instance| {
+        let (group, address) = (&instance.group, instance.address());
+        let held = registry.start_command(&["register", "catalog", group, &address, "--id", group]);
+        assert!(held.line().contains(group));
+        held
+    });
+    let caller = ["demo", "caller", "catalog", "--name=web", "--rate=10"];
+    let _caller = registry.start_command(&caller);
+    let watch = registry.start_command(&["watch", "catalog"]);
+    assert!(watch.line().contains("v1 100%"));
+    wait_until("the caller", || {
+        let status = registry.run_at_follower(&["status", "catalog", "--output=json"]);
+        (status.json()["watchers"] == 1).then_some(())
+    });
+    let switched = registry.run_at_follower(&["switch", "catalog", "v2", "--wait"]);
+    assert_eq!(switched.code, Some(0), "{}", switched.stderr);
+    while !watch.line().contains("v2 100%") {}
+    let waits = registry.start_command(&["wait", "catalog", "v3", "--timeout=100s"]);
+
+    // All clients are connected to the follower.
+    registry.links.remove(registry.follower);
+    let rollback = registry.run(&["rollback", "catalog", "v2", "--wait"]);
+    assert_eq!(rollback.code, Some(0), "{}", rollback.stderr);
+    let report = &rollback.stderr;
+    assert!(report.contains("on 1 of 1 callers"), "{report}");
+    while !watch.line().contains("v1 100%") {}
+
+    let address = unused_address().to_string();
+    let _v3 = registry.start_command(&["register", "catalog", "v3", &address]);
+    assert!(waits.line().contains("1 ready"));
+
+    // The keepalives have moved, too.
+    wait_until("keepalive streams at the other replicas", || {
+        let status = registry.run(&["cluster", "status", "--output=json"]).json();
+        let replicas = status["replicas"].as_array().unwrap().iter();
+        let streams = replicas.filter_map(|replica| replica["keepalive_streams"].as_u64());
+        (streams.sum::<u64>() == 3).then_some(())
+    });
+    let view = registry
+        .run(&["resolve", "catalog", "--output=json"])
+        .json();
+    assert_eq!(view["route"]["weights"], json!({"v1": 10_000}));
+    assert_eq!(view["instances"].as_array().unwrap().len(), 3);
+}
+
+#[test]
+fn commands_say_when_their_only_replica_is_cut_off() {
+    let mut registry = Balanced::start();
+    let address = unused_address().to_string();
+    let held = registry.start_command(&["register", "catalog", "v1", &address]);
+    held.line();
+    registry.links.remove(registry.follower);
+    let commands: [&[&str]; 6] = [
+        &["resolve", "catalog"],
+        &["history", "catalog"],
+        &["policy", "catalog"],
+        &["wait", "catalog", "v1"],
+        &["cluster", "history"],
+        &["resolve", "unknown", "--timeout=1s"],
+    ];
+    let says_so = |command: &[&str]| {
+        let stderr = registry.run_at_follower(command).stderr;
+        let says_so = stderr.contains("no leader") || stderr.contains("no quorum");
+        says_so.then_some(()).ok_or(stderr)
+    };
+    wait_until("no leader", || says_so(commands[0]).ok());
+    for command in commands {
+        assert_eq!(says_so(command), Ok(()), "{command:?}");
+    }
+    let watch = registry.start_command(&["watch", "catalog"]);
+    while !watch.line().contains("no leader") {}
+}

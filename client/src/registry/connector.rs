@@ -1,0 +1,115 @@
+//! Opens a connection to one of the addresses of an endpoint.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use http::uri::Authority;
+use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
+use tokio_util::either::Either;
+use trimtab_tls::connect::{ClientStream, ConnectError, connect};
+use trimtab_tls::{Credentials, Expected, RoleMapping};
+
+/// The maximum time to open a connection to one address, including the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// After this time without an answer from DNS, the addresses of the last lookup are used.
+const LOOKUP_PATIENCE: Duration = Duration::from_millis(300);
+
+/// Connects to one endpoint. Its host can be a name with an address for each replica.
+#[derive(Debug)]
+pub(super) struct Connector {
+    pub(super) authority: Authority,
+    /// `None`: connections have no TLS.
+    credentials: Option<Credentials>,
+    /// The result of the last lookup that succeeded. A failover must also work while DNS is down.
+    known: Mutex<Vec<SocketAddr>>,
+}
+
+impl Connector {
+    pub(super) fn new(authority: Authority, credentials: Option<Credentials>) -> Self {
+        Self {
+            authority,
+            credentials,
+            known: Mutex::default(),
+        }
+    }
+
+    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `turn` start at consecutive
+    /// addresses.
+    pub(super) async fn connect(&self, turn: usize) -> Result<ClientStream, ConnectError> {
+        let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
+        for address in in_turn(self.addresses().await?, turn) {
+            let error = match timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
+                Ok(Ok(stream)) => return Ok(stream),
+                Ok(Err(error)) => error,
+                Err(_) => {
+                    let reason = format!("no connection within {CONNECT_TIMEOUT:.1?}");
+                    ConnectError::Io(io::Error::new(io::ErrorKind::TimedOut, reason))
+                }
+            };
+            // An error about certificates is more useful than an error of the network.
+            if matches!(failure, ConnectError::Io(_)) {
+                failure = error;
+            }
+        }
+        Err(failure)
+    }
+
+    async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = known().clone();
+        let lookup = lookup_host(self.authority.as_str());
+        let found: Vec<SocketAddr> = if before.is_empty() {
+            lookup.await?.collect()
+        } else if let Ok(Ok(found)) = timeout(LOOKUP_PATIENCE, lookup).await {
+            found.collect()
+        } else {
+            before
+        };
+        known().clone_from(&found);
+        Ok(found)
+    }
+
+    async fn connect_to(&self, address: SocketAddr) -> Result<ClientStream, ConnectError> {
+        let stream = TcpStream::connect(address).await?;
+        stream.set_nodelay(true)?;
+        let Some(credentials) = &self.credentials else {
+            return Ok(Either::Right(stream));
+        };
+        // Without mappings, which belong to the replicas. They are always valid.
+        let roles = RoleMapping::new(credentials.current().identity(), &[]);
+        let expected = Expected::Replica {
+            roles: roles.unwrap_or_default(),
+            id: None,
+        };
+        let stream = connect(stream, self.authority.host(), credentials, expected).await?;
+        Ok(Either::Left(stream))
+    }
+}
+
+/// The addresses in the order in which they are tried. They are sorted, because DNS servers change their order.
+fn in_turn(mut addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
+    addresses.sort_unstable();
+    addresses.dedup();
+    let first = turn.checked_rem(addresses.len()).unwrap_or(0);
+    addresses.rotate_left(first);
+    addresses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consecutive_turns_start_at_each_address_whatever_order_dns_returns() {
+        let address = |host| SocketAddr::from(([127, 0, 0, host], 7070));
+        let order = |hosts: [u8; 3], turn| in_turn(hosts.map(address).into(), turn);
+        assert_eq!(order([3, 1, 2], 0), [1, 2, 3].map(address));
+        assert_eq!(order([2, 3, 1], 1), [2, 3, 1].map(address));
+        assert_eq!(order([1, 3, 2], 2), [3, 1, 2].map(address));
+        assert_eq!(in_turn(Vec::new(), 7), []);
+    }
+}

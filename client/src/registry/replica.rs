@@ -1,0 +1,106 @@
+//! One configured endpoint of the registry, and its current connection.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use http::Uri;
+use http::uri::Authority;
+use hyper_util::rt::TokioIo;
+use tonic::transport::Endpoint;
+use trimtab_tls::Credentials;
+
+use crate::registry::connector::Connector;
+use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
+
+/// The maximum number of requests that wait for a replica. After a much larger burst, the replica may close the connection.
+const REQUESTS_MAX: usize = 512;
+
+/// A replica that disappears without closing its connections is noticed within the sum of these two times. The replicas
+/// rely on it: they wait 8 seconds for the callers of a lost replica (`CLIENTS_RETURN_WITHIN` in the server). That
+/// leaves 4 seconds to find another replica.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An endpoint of the registry. Behind a load balancer or a name, each connection can lead to another replica.
+#[derive(Debug)]
+pub(super) struct Replica {
+    settings: Endpoint,
+    connector: Arc<Connector>,
+    /// The channel for new requests, with its turn. The turn increases with each new channel.
+    current: Mutex<(usize, ReplicaChannel)>,
+}
+
+impl Replica {
+    /// Reads `host:port` or `http://host:port`. The error is the rule that the endpoint breaks.
+    pub(super) fn parse(endpoint: &str) -> Result<Self, &'static str> {
+        let authority = endpoint.strip_prefix("http://").unwrap_or(endpoint);
+        let authority = authority.strip_suffix('/').unwrap_or(authority);
+        if authority.contains("://") {
+            return Err("has a scheme other than http");
+        }
+        let authority: Authority = authority.parse().map_err(|_| "is not host:port")?;
+        if authority.port_u16().is_none() {
+            return Err("has no port");
+        }
+        let settings = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|_| "is not host:port")?
+            .concurrency_limit(REQUESTS_MAX)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(true);
+        Ok(Self::new(settings, Connector::new(authority, None)))
+    }
+
+    pub(super) fn with_tls(&self, credentials: &Credentials) -> Self {
+        let authority = self.connector.authority.clone();
+        let connector = Connector::new(authority, Some(credentials.clone()));
+        Self::new(self.settings.clone(), connector)
+    }
+
+    fn new(settings: Endpoint, connector: Connector) -> Self {
+        let connector = Arc::new(connector);
+        // Random, so that processes spread over the addresses of a name.
+        let turn = usize::from(rand::random::<u16>());
+        Self {
+            current: Mutex::new((turn, lazy_channel(&settings, &connector, turn))),
+            settings,
+            connector,
+        }
+    }
+
+    /// The endpoint as `host:port`.
+    pub(super) fn endpoint(&self) -> &str {
+        self.connector.authority.as_str()
+    }
+
+    /// The channel for new requests, with its turn.
+    pub(super) fn channel(&self) -> (usize, ReplicaChannel) {
+        self.current().clone()
+    }
+
+    /// Replaces the channel of `turn`, so that the next request opens a new connection. The old connection closes when
+    /// its requests have ended. Returns false if that channel was replaced before.
+    pub(super) fn replace_channel(&self, turn: usize) -> bool {
+        let mut current = self.current();
+        let is_current = current.0 == turn;
+        if is_current {
+            let next = turn.wrapping_add(1);
+            *current = (next, lazy_channel(&self.settings, &self.connector, next));
+        }
+        is_current
+    }
+
+    fn current(&self) -> MutexGuard<'_, (usize, ReplicaChannel)> {
+        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Creates a channel that connects with its first request.
+fn lazy_channel(settings: &Endpoint, connector: &Arc<Connector>, turn: usize) -> ReplicaChannel {
+    let connector = Arc::clone(connector);
+    let connect = tower::service_fn(move |_: Uri| {
+        let connector = Arc::clone(&connector);
+        async move { connector.connect(turn).await.map(TokioIo::new) }
+    });
+    replica_channel(settings.connect_with_connector_lazy(connect))
+}

@@ -1,0 +1,142 @@
+//! A call is in flight until its last byte, or until its connection is given back.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use http::{Request, Response, StatusCode};
+use http_body::{Body, Frame};
+use http_body_util::{BodyExt, Empty, StreamBody};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::client::legacy::Client as Http;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::TcpListener;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+use tower::{Layer, ServiceExt};
+use trimtab_admin::change::Adjustment;
+use trimtab_client::Client;
+use trimtab_client::layer::ResolveLayer;
+use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::instance::Instance;
+
+/// A registry with one instance of `catalog`. The instance sends response headers at once, and the body after `finish`.
+struct Download {
+    cluster: Cluster,
+    client: Client,
+    finish: Arc<Notify>,
+}
+
+impl Download {
+    async fn start(status: StatusCode) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let finish = Arc::new(Notify::new());
+        let finished = Arc::clone(&finish);
+        let service = service_fn(move |_| {
+            let finished = Arc::clone(&finished);
+            let body = futures_util::stream::once(async move {
+                finished.notified().await;
+                Ok::<_, Infallible>(Frame::data(Bytes::from("last byte")))
+            });
+            let response = Response::builder().status(status);
+            std::future::ready(response.body(StreamBody::new(body)))
+        });
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let server = http2::Builder::new(TokioExecutor::new());
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+            }
+        });
+        let cluster = Cluster::start(1).await;
+        cluster.register_at(1, "catalog", "v1", "a", &address).await;
+        Self {
+            client: Client::new(&cluster.endpoints()).unwrap(),
+            cluster,
+            finish,
+        }
+    }
+
+    async fn assert_in_flight_until_read(&self, mut body: impl Body + Unpin) {
+        until_in_flight(&self.cluster, 1).await;
+        self.finish.notify_one();
+        while body.frame().await.is_some() {}
+        until_in_flight(&self.cluster, 0).await;
+    }
+}
+
+async fn until_in_flight(cluster: &Cluster, calls: u64) {
+    let operator = cluster.operator();
+    let in_flight = async || {
+        let status = operator.describe("catalog").await.unwrap();
+        status.group("v1").unwrap().in_flight
+    };
+    eventually("the calls in flight", in_flight, |found| *found == calls).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_through_the_layer_is_in_flight_until_its_last_byte() {
+    let download = Download::start(StatusCode::OK).await;
+    let mut http = Http::builder(TokioExecutor::new());
+    let http = http.http2_only(true).build_http::<Empty<Bytes>>();
+    let http = ResolveLayer::new(download.client.clone()).layer(http);
+    let request = Request::get("http://catalog.trimtab/").body(Empty::new());
+    // This drops the layer. The response alone must keep the reports running.
+    let body = http.oneshot(request.unwrap()).await.unwrap().into_body();
+    download.assert_in_flight_until_read(body).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn error_response_of_a_balancer_is_in_flight_until_its_last_byte() {
+    let download = Download::start(StatusCode::INTERNAL_SERVER_ERROR).await;
+    let balancer = download.client.service("catalog").await.unwrap();
+    let request = Request::new(tonic::body::Body::empty());
+    let body = balancer.oneshot(request).await.unwrap().into_body();
+    download.assert_in_flight_until_read(body).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn picked_endpoint_is_in_flight_after_its_picker_was_dropped() {
+    let download = Download::start(StatusCode::OK).await;
+    let picker = download.client.service("catalog").build_picker();
+    let endpoint = picker.await.unwrap().pick().await.unwrap();
+    until_in_flight(&download.cluster, 1).await;
+    endpoint.success();
+    until_in_flight(&download.cluster, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pool_learns_that_its_endpoint_is_withdrawn_before_the_change_is_confirmed() {
+    let cluster = Cluster::start(1).await;
+    let instances = [("v1", "a"), ("v2", "b"), ("v2", "c")];
+    let instances = instances.map(|(group, id)| Instance::start(group, id));
+    for instance in &instances {
+        let (group, id, address) = (&instance.group, &instance.id, instance.address());
+        cluster.register_at(1, "catalog", group, id, &address).await;
+    }
+    let client = Client::new(&cluster.endpoints()).unwrap();
+    let picker = client.service("catalog").build_picker().await.unwrap();
+    let mut old = picker.pick().await.unwrap();
+    old.established();
+    cluster.shift("catalog", &[("v1", 10), ("v2", 9_990)]).await;
+    assert!(!old.is_withdrawn());
+
+    let switch = async {
+        cluster.shift("catalog", &[("v2", 10_000)]).await;
+        assert!(old.is_withdrawn());
+    };
+    let (woken, ()) = tokio::join!(timeout(PATIENCE, old.withdrawn()), switch);
+    woken.unwrap();
+    until_in_flight(&cluster, 1).await;
+    drop(old);
+    until_in_flight(&cluster, 0).await;
+
+    let new = picker.pick().await.unwrap();
+    assert!(!new.is_withdrawn());
+    cluster
+        .adjust("catalog", new.instance_id(), Adjustment::Drain(None))
+        .await;
+    assert!(new.is_withdrawn());
+}
