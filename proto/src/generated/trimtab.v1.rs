@@ -3510,6 +3510,10 @@ pub struct ReplicaStatus {
     pub accepts_plain_text: bool,
     #[prost(string, tag = "34")]
     pub audit_problem: ::prost::alloc::string::String,
+    #[prost(string, tag = "35")]
+    pub divergence: ::prost::alloc::string::String,
+    #[prost(uint64, repeated, tag = "36")]
+    pub stuck_followers: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CertificateStatus {

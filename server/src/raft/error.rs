@@ -5,6 +5,7 @@ use trimtab_registry::rejection::Rejection;
 use super::entry::EntryError;
 use super::message::MessageError;
 use crate::raft::conf_change::ChangeError;
+use crate::raft::storage::error::REPLACE_REPLICA;
 
 /// Why a command or a read has no result.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -69,13 +70,17 @@ pub enum FatalError {
     #[error("the snapshot of entry {index} cannot be used: {reason}")]
     Snapshot { index: u64, reason: String },
     #[error(
-        "this replica lost entries that it had confirmed: its log ends at {last}, and it had confirmed entries up to {acknowledged}. Its data directory was emptied or replaced. Start it with the right directory, or remove it from the cluster"
+        "this replica lost entries that it had confirmed: its log ends at {last}, and it had confirmed entries up to {acknowledged}. Its data directory was emptied or replaced. Start it with the right directory. If that is lost, {REPLACE_REPLICA}"
     )]
     LostEntries { last: u64, acknowledged: u64 },
     #[error(
-        "the data directory does not hold what this replica had written before its disk failed (term {term}, entries up to {index}): it was emptied or replaced. Start this replica with the right directory, or remove it from the cluster"
+        "the data directory does not hold what this replica had written before its disk failed (term {term}, entries up to {index}): it was emptied or replaced. Start this replica with the right directory. If that is lost, {REPLACE_REPLICA}"
     )]
     Forgotten { term: u64, index: u64 },
+    #[error(
+        "replica {id} has stopped: its committed entries, up to {commit}, contradict the log of the leader, replica {leader}. It may have the only copy of changes that the others lost. Keep it stopped, and first save its data: `trimtab snapshot save diverged.snap --data-dir DIR`. docs/recovery.md says how to get the changes back. Then {REPLACE_REPLICA}"
+    )]
+    Diverged { id: u64, commit: u64, leader: u64 },
     #[error("{0}")]
     Storage(String),
     /// The Raft library refused its configuration or state.

@@ -17,6 +17,7 @@ pub mod error;
 pub mod handle;
 pub mod initial_state;
 pub mod log;
+mod log_hashes;
 mod logger;
 pub mod membership;
 pub mod message;

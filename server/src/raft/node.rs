@@ -20,6 +20,7 @@ use super::config::{ReplicaConfig, raft_config};
 use super::entry::{EntryError, ProposalId, State, command_of, decode_state, malformed};
 use super::error::FatalError;
 use super::log::{Log, size_of};
+use super::log_hashes::LogHashes;
 use super::logger;
 use super::membership::{Member, Members, Membership, conf_state_flaw};
 use super::message::MessageError;
@@ -44,11 +45,15 @@ const TERM_STEP_MAX: u64 = 1 << 32;
 
 mod apply;
 mod conf_change;
+mod divergence;
 mod fast_election;
+mod follower_progress;
 mod snapshots;
 
 use conf_change::UnconfirmedChange;
+use divergence::Divergence;
 use fast_election::FastElection;
+use follower_progress::FollowerProgress;
 pub(super) use snapshots::read_message;
 use snapshots::read_snapshot;
 
@@ -59,6 +64,9 @@ pub struct Replica {
     incarnation: u64,
     registry: Registry,
     members: Arc<Members>,
+    log_hashes: LogHashes,
+    divergence: Divergence,
+    follower_progress: FollowerProgress,
     /// When messages from the other members arrived last.
     peer_activity: PeerActivity,
     snapshot_every: u64,
@@ -100,6 +108,7 @@ impl Replica {
         };
         let state = read_snapshot(&restored.snapshot).map_err(unusable)?;
         let hard_state = restored.hard_state;
+        let log_hashes = LogHashes::after(restored.snapshot.get_metadata());
         let log = Log::new(
             restored.hard_state,
             restored.snapshot,
@@ -120,6 +129,9 @@ impl Replica {
             incarnation: config.incarnation,
             registry: state.registry,
             members: Arc::default(),
+            log_hashes,
+            divergence: Divergence::new(config.election_ticks),
+            follower_progress: FollowerProgress::new(config.election_ticks),
             peer_activity: PeerActivity::new(config.election_ticks),
             snapshot_every: config.snapshot_every.max(1),
             trailing_entries: config.trailing_entries,
@@ -144,6 +156,8 @@ impl Replica {
         self.peer_activity.tick();
         self.node.tick();
         self.tick_fast_election();
+        self.divergence.tick();
+        self.tick_follower_progress();
     }
 
     pub fn campaign(&mut self) {
@@ -169,6 +183,9 @@ impl Replica {
     /// When the message is refused, or proves that this replica must stop.
     pub fn step(&mut self, disk_id: u64, mut message: Message) -> Result<(), StepError> {
         self.check_sender(disk_id, &message)?;
+        if !self.compare_logs(&message)? {
+            return Ok(());
+        }
         match message.get_msg_type() {
             MessageType::MsgHeartbeat if message.commit > self.last_index() => {
                 self.check_acknowledged(&message)?;

@@ -173,6 +173,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             term: replica.term(),
             leader_id: replica.leader_id(),
             followers: replica.followers(),
+            stuck_followers: replica.stuck_followers(),
+            contradicted_by: replica.contradicted_by(),
             leads_up_to_date: replica.leads_up_to_date(),
             commit: replica.commit().max(applied),
             applied,
@@ -191,6 +193,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             status.role = Role::Follower;
             status.leader_id = halt.leader_id;
             status.followers.clear();
+            status.stuck_followers.clear();
             status.leads_up_to_date = false;
             status.halted = Some(halt.reason.clone());
         }

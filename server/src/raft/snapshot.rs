@@ -18,6 +18,7 @@ use crate::raft::storage::snapshot_files::SnapshotFiles;
 pub struct SnapshotJob {
     pub(super) members: Arc<Members>,
     pub(super) registry: Registry,
+    pub(super) log_hash: u64,
 }
 
 impl SnapshotJob {
@@ -29,7 +30,9 @@ impl SnapshotJob {
     pub fn run(self) -> Snapshot {
         let Members { membership, roles } = self.members.as_ref();
         let data = encode_state(membership, &self.registry);
-        snapshot_of(self.registry.applied(), roles.clone(), data)
+        let mut snapshot = snapshot_of(self.registry.applied(), roles.clone(), data);
+        snapshot.mut_metadata().log_hash = self.log_hash;
+        snapshot
     }
 }
 

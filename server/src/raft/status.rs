@@ -24,6 +24,10 @@ pub struct ConsensusStatus {
     pub leader_id: u64,
     /// Members that answered this leader within two election timeouts. Empty on other replicas.
     pub followers: Vec<u64>,
+    /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other replicas.
+    pub stuck_followers: Vec<u64>,
+    /// The leader whose log contradicted the committed entries of this replica within the last minute.
+    pub contradicted_by: Option<u64>,
     /// This replica leads and has applied everything that was committed before its term.
     pub leads_up_to_date: bool,
     /// The last index known to be committed.
@@ -64,6 +68,16 @@ impl ConsensusStatus {
     /// date.
     pub fn has_leader(&self) -> bool {
         self.leader().is_some() && self.halted.is_none() && !self.was_stalled
+    }
+
+    /// The alarm for operators while [`ConsensusStatus::contradicted_by`] is set.
+    pub fn divergence_alarm(&self) -> Option<String> {
+        let (id, other) = (self.id, self.contradicted_by?);
+        Some(format!(
+            "replicas {id} and {other} have different committed entries, so they may serve different \
+             routes. Delete no data directory: one of them may have the only copy of some changes. \
+             The replica that differs from the majority stops, and its log has the next steps"
+        ))
     }
 
     /// The current leader, if one is known.

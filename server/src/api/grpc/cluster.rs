@@ -71,6 +71,8 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         address,
         reachable: true,
         role: role(&status).into(),
+        divergence: status.divergence_alarm().unwrap_or_default(),
+        stuck_followers: status.stuck_followers,
         term: status.term,
         commit_index: status.commit,
         applied_index: status.applied,
@@ -309,11 +311,22 @@ fn alarms(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Vec<String
             alarms.push(format!("replica {id} has stopped: {}", replica.error));
         } else if !replica.halted.is_empty() {
             alarms.push(format!("replica {id} is halted: {}", replica.halted));
+        } else if let Some(leader) = replicas
+            .iter()
+            .find(|other| other.stuck_followers.contains(&id))
+        {
+            alarms.push(format!(
+                "replica {id} makes no progress: it has stored no entry of the leader, replica {}, for 10 s or more, and may serve old routes. Look at its log, its disk and the network between the two",
+                leader.id
+            ));
         } else if !replica.caught_up {
             alarms.push(format!("replica {id} has not caught up since it started"));
         } else if newest.saturating_sub(replica.applied_index) > LAG_ALARM_ENTRIES {
             let behind = newest - replica.applied_index;
             alarms.push(format!("replica {id} is {behind} entries behind"));
+        }
+        if !replica.divergence.is_empty() {
+            alarms.push(replica.divergence.clone());
         }
         if !replica.audit_problem.is_empty() {
             alarms.push(format!(
@@ -365,6 +378,8 @@ mod tests {
             term: 2,
             leader_id,
             followers: Vec::new(),
+            stuck_followers: Vec::new(),
+            contradicted_by: None,
             leads_up_to_date: false,
             commit: 9,
             applied: 9,
@@ -413,6 +428,17 @@ mod tests {
         }
         let enough = [short(None, 0), short(Some(64 << 20), 0)];
         assert_eq!(alarms_with(2, &enough), [""; 0]);
+    }
+
+    #[test]
+    fn follower_without_progress_raises_an_alarm() {
+        let leader = ReplicaStatus {
+            stuck_followers: vec![3],
+            ..healthy(2)
+        };
+        let found = alarms_with(2, &[healthy(1), leader, healthy(3)]);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("replica 3 makes no progress"));
     }
 
     #[test]

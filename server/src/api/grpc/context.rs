@@ -157,7 +157,9 @@ impl Context {
         });
         let other = self.other_cluster_alarm();
         let quota = quota::alarm(self.handle.status().borrow().snapshot_bytes);
-        stale.into_iter().chain(other).chain(quota).collect()
+        let divergence = self.handle.status().borrow().divergence_alarm();
+        let alarms = [stale, divergence, other, quota];
+        alarms.into_iter().flatten().collect()
     }
 
     /// After a restore: the time left for instances that are not in the snapshot to register. `None` afterwards.

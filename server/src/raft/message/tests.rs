@@ -48,6 +48,7 @@ fn snapshot() -> Message {
                 index: 8,
                 term: 5,
                 conf_state: Some(voters(&[1, 2, 3])),
+                log_hash: 0,
             }),
         })),
         ..Message::default()
@@ -242,6 +243,7 @@ fn stored_encoding_of_raft_values_does_not_change() {
         conf_state: Some(voters(&[1, 2, 300])),
         index: 8,
         term: 5,
+        log_hash: 0,
     };
     assert_eq!(hex(&metadata), "0a070801080208ac0210081805");
 }

@@ -32,6 +32,8 @@ impl Replica {
         }
         let mut messages = ready.take_messages();
         let mut messages_after_save = ready.take_persisted_messages();
+        self.describe_log(&mut messages);
+        self.describe_log(&mut messages_after_save);
         if commits_member_change {
             let first = mem::take(&mut self.messages_awaiting_commit)
                 .into_iter()
@@ -91,6 +93,7 @@ impl Replica {
             self.hard_state.commit = commit;
         }
         effects.messages = light.take_messages();
+        self.describe_log(&mut effects.messages);
         committed.append(&mut light.take_committed_entries());
         if self.commits_member_change(&committed) {
             self.owes_commit = true;
@@ -98,6 +101,7 @@ impl Replica {
         }
         for entry in committed {
             applied = Some(entry.index);
+            self.log_hashes.push(&entry);
             self.apply(entry, &mut effects)?;
         }
         if let Some(applied) = applied {

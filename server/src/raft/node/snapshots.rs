@@ -26,6 +26,7 @@ impl Replica {
         Some(SnapshotJob {
             members: Arc::clone(&self.members),
             registry: self.registry.clone(),
+            log_hash: self.log_hashes.latest(),
         })
     }
 
@@ -65,8 +66,10 @@ impl Replica {
         state: State,
     ) -> Result<(), StepError> {
         self.check_sender(disk_id, &message)?;
-        self.received = Some(state);
-        self.step_raft(message);
+        if self.compare_logs(&message)? {
+            self.received = Some(state);
+            self.step_raft(message);
+        }
         Ok(())
     }
 
@@ -81,6 +84,7 @@ impl Replica {
             })?,
         };
         self.registry = state.registry;
+        self.log_hashes = LogHashes::after(snapshot.get_metadata());
         self.log_bytes_since_snapshot = 0;
         self.node.mut_store().install(snapshot);
         self.set_membership(state.membership);

@@ -2,6 +2,7 @@
 
 mod cadence;
 mod cluster;
+mod divergence;
 mod members;
 mod orphaned;
 

@@ -5,6 +5,11 @@ use std::path::{Path, PathBuf};
 
 use crate::raft::storage::records::Identity;
 
+/// The steps that replace a replica whose data cannot be used. They continue a sentence.
+pub(crate) const REPLACE_REPLICA: &str = "replace this replica: run `trimtab cluster remove ID`, start it with \
+    an empty data directory and with --join instead of --peers, run `trimtab cluster add` with its address, and \
+    then `trimtab cluster promote ID`";
+
 /// Why the data directory could not be opened, read or written.
 ///
 /// Every message names the file, the problem and the next step. After a failed write, nothing may be assumed to be on
@@ -45,7 +50,7 @@ pub enum StorageError {
     },
     #[error("{path} lost {name} while this replica ran: it was deleted or moved. Put the files back. If they are lost, save the registry before you stop this replica: `trimtab snapshot save FILE --allow-stale`", path = .path.display())]
     Deleted { path: PathBuf, name: String },
-    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If other replicas run, add this one again with an empty directory and a new id. If there are none, restore a backup", path = .path.display())]
+    #[error("{path} is damaged ({reason}). Stop this replica and keep the directory. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save what can be read, with `trimtab snapshot save FILE --data-dir DIR --allow-stale`, and restore that file as docs/recovery.md says. If nothing can be read, restore a backup", path = .path.display())]
     Damaged { path: PathBuf, reason: String },
     #[error("refused to write to {path}: {reason}", path = .path.display())]
     Inconsistent { path: PathBuf, reason: String },

@@ -43,6 +43,7 @@ fn snapshot(index: u64, term: u64, length: usize) -> Snapshot {
                 voters: vec![1, 2, 3],
                 ..ConfState::default()
             }),
+            log_hash: 0,
         }),
     }
 }

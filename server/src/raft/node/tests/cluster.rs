@@ -269,6 +269,9 @@ impl Cluster {
                 // Ignored, as between processes: a replica that was away may
                 // not know yet which process has an id now.
                 Ok(()) | Err(StepError::Refused(MessageError::Impostor { .. })) => {}
+                Err(StepError::Fatal(error @ FatalError::Diverged { .. })) => {
+                    self.members.get_mut(&to).expect("a member").ended = Some(error);
+                }
                 Err(error) => panic!("not taken: {error}"),
             }
         } else {

@@ -1,0 +1,181 @@
+//! Detects that the committed entries of this replica contradict the log of a leader.
+//!
+//! Raft assumes that disks keep what they acknowledged. After a start from an old copy of a data directory, a leader may
+//! lack committed entries. The `raft` crate does not notice that. So each message of a leader describes its log
+//! ([`LeaderLog`]), and the receiver compares that with its own.
+//!
+//! A difference does not show which of the two has the majority. So the receiver first only ignores that leader, which
+//! is always safe in Raft. A leader that the majority ignores steps down within two election timeouts. If it goes on
+//! for twice that time, it has a quorum without this replica, and this replica stops.
+
+use raft::eraftpb::LeaderLog;
+
+use super::*;
+
+/// A replica stops after it has ignored one leader for this number of election timeouts.
+const STOP_AFTER_TIMEOUTS: usize = 4;
+
+/// A difference is forgotten after this number of election timeouts without a message of that leader: a minute.
+const FORGET_AFTER_TIMEOUTS: usize = 120;
+
+/// A log that is too short is reported after messages in this number of ticks. One message may just be late.
+const REPORT_AFTER_TICKS: usize = 3;
+
+/// A leader and its term.
+type Leadership = (u64, u64);
+
+/// The results of comparing this log with those of leaders.
+#[derive(Debug)]
+pub(super) struct Divergence {
+    election_ticks: usize,
+    /// The last leader from which a message was accepted.
+    accepted: Option<Leadership>,
+    ignored: Option<Ignored>,
+}
+
+/// A leader whose messages are ignored.
+#[derive(Debug)]
+struct Ignored {
+    leadership: Leadership,
+    difference: Difference,
+    /// The number of ticks in which it sent messages. Time without messages says nothing about its quorum.
+    active_ticks: usize,
+    /// Ticks since its last message.
+    silent_ticks: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Difference {
+    /// The leader has other entries than those that are committed here. This holds for its whole term.
+    OtherEntries,
+    /// The leader's log ends before the entries that are committed here. Its next message may show more.
+    ShortLog,
+}
+
+impl Divergence {
+    pub(super) fn new(election_ticks: usize) -> Self {
+        Self {
+            election_ticks,
+            accepted: None,
+            ignored: None,
+        }
+    }
+
+    pub(super) fn tick(&mut self) {
+        if let Some(ignored) = &mut self.ignored {
+            ignored.silent_ticks += 1;
+        }
+        let limit = FORGET_AFTER_TIMEOUTS * self.election_ticks;
+        self.ignored.take_if(|ignored| ignored.silent_ticks > limit);
+    }
+
+    fn accept(&mut self, leadership: Leadership) {
+        self.accepted = Some(leadership);
+        self.ignored
+            .take_if(|ignored| ignored.leadership == leadership);
+    }
+
+    /// Records an ignored message. Returns whether its sender has kept a quorum without this replica.
+    fn ignore(&mut self, leadership: Leadership, difference: Difference) -> bool {
+        self.ignored
+            .take_if(|ignored| ignored.leadership != leadership);
+        let ignored = self.ignored.get_or_insert(Ignored {
+            leadership,
+            difference,
+            active_ticks: 1,
+            silent_ticks: 0,
+        });
+        ignored.difference = difference;
+        ignored.active_ticks += usize::from(ignored.silent_ticks > 0);
+        ignored.silent_ticks = 0;
+        ignored.active_ticks > STOP_AFTER_TIMEOUTS * self.election_ticks
+    }
+
+    fn has_other_entries(&self, leadership: Leadership) -> bool {
+        self.ignored.as_ref().is_some_and(|ignored| {
+            (ignored.leadership, ignored.difference) == (leadership, Difference::OtherEntries)
+        })
+    }
+}
+
+impl Replica {
+    /// The leader whose log contradicted the committed entries of this replica within the last minute.
+    pub fn contradicted_by(&self) -> Option<u64> {
+        let ignored = self.divergence.ignored.as_ref()?;
+        let is_certain = ignored.difference == Difference::OtherEntries
+            || ignored.active_ticks >= REPORT_AFTER_TICKS;
+        is_certain.then_some(ignored.leadership.0)
+    }
+
+    /// Adds the description of this log to the messages that this replica sends as a leader.
+    pub(super) fn describe_log(&self, messages: &mut [Message]) {
+        for message in messages {
+            // An entry that the receiver probably has.
+            let index = match message.get_msg_type() {
+                MessageType::MsgAppend | MessageType::MsgSnapshot => message.index,
+                MessageType::MsgHeartbeat => message.commit,
+                _ => continue,
+            };
+            let hash_index = index.min(self.applied());
+            message.leader_log = Some(LeaderLog {
+                last_index: self.last_index(),
+                hash_index,
+                hash: self.log_hashes.at(hash_index),
+            });
+        }
+    }
+
+    /// Compares the log of a message's sender with this one. Returns whether Raft may take the message.
+    ///
+    /// # Errors
+    ///
+    /// When this replica must stop.
+    pub(super) fn compare_logs(&mut self, message: &Message) -> Result<bool, FatalError> {
+        // A leader of an earlier term may lack committed entries. Raft refuses its messages.
+        let Some(log) = message.leader_log.filter(|_| message.term >= self.term()) else {
+            return Ok(true);
+        };
+        let leadership = (message.from, message.term);
+        let Some(difference) = self.difference(message, log) else {
+            self.divergence.accept(leadership);
+            return Ok(true);
+        };
+        let reported = self.contradicted_by();
+        if self.divergence.ignore(leadership, difference) {
+            return Err(FatalError::Diverged {
+                id: self.id(),
+                commit: self.commit(),
+                leader: message.from,
+            });
+        }
+        if let Some(leader) = self.contradicted_by()
+            && reported != Some(leader)
+        {
+            tracing::error!(
+                leader,
+                commit = self.commit(),
+                "the leader's log contradicts the committed entries of this replica; it ignores that leader"
+            );
+        }
+        Ok(false)
+    }
+
+    fn difference(&self, message: &Message, log: LeaderLog) -> Option<Difference> {
+        let leadership = (message.from, message.term);
+        let hashes = log.hash.zip(self.log_hashes.at(log.hash_index));
+        // The term is known for some entries whose hash is not.
+        let follows_other_term = message.get_msg_type() == MessageType::MsgAppend
+            && message.index <= self.applied()
+            && (self.node.store().term_at(message.index))
+                .is_some_and(|term| term != message.log_term);
+        if hashes.is_some_and(|(theirs, own)| theirs != own)
+            || follows_other_term
+            || self.divergence.has_other_entries(leadership)
+        {
+            return Some(Difference::OtherEntries);
+        }
+        // After the first accepted message, a short log only means that the message was overtaken.
+        let is_new = self.divergence.accepted != Some(leadership);
+        (is_new && log.last_index < self.commit()).then_some(Difference::ShortLog)
+    }
+}

@@ -1,0 +1,115 @@
+//! Tests of replicas whose committed entries contradict each other, and of followers without progress.
+
+use super::*;
+
+/// More ticks than a replica ignores a leader before it stops.
+const LONG: usize = 300;
+
+/// Replica 1 is isolated, and alone has 5 committed changes. Replica 2 leads the others. It was started from an old copy
+/// of its disk. With `reuses_term`, the copy is older than the election of replica 1, so both lead in the same term.
+fn after_a_loss(reuses_term: bool) -> Cluster {
+    let mut cluster = Cluster::new(3, 1_000, 100);
+    if !reuses_term {
+        cluster.elect(1);
+        cluster.agree();
+    }
+    let copy = cluster.members[&2].disk.clone();
+    cluster.isolate(3);
+    if reuses_term {
+        cluster.elect(1);
+    }
+    cluster.propose_all(1, 1..=5);
+    cluster.heal();
+    cluster.isolate(1);
+    cluster.start(2, copy);
+    cluster.restart(3);
+    cluster.elect(2);
+    assert_eq!(cluster.at(1).term() == cluster.at(2).term(), reuses_term);
+    cluster
+}
+
+fn diverged(cluster: &Cluster) -> Vec<u64> {
+    let members = cluster.members.iter();
+    let ended = members.filter(|(_, seat)| matches!(seat.ended, Some(FatalError::Diverged { .. })));
+    ended.map(|(id, _)| *id).collect()
+}
+
+#[test]
+fn only_the_replica_that_contradicts_the_majority_stops_and_it_keeps_its_entries() {
+    for reuses_term in [false, true] {
+        // The new log is shorter than the old one, as long, or longer.
+        for changes in [0, 2, 4, 5, 6, 20] {
+            for restarts in [false, true] {
+                let case = format!("{reuses_term}, {changes}, {restarts}");
+                let mut cluster = after_a_loss(reuses_term);
+                cluster.propose_all(2, 101..=100 + changes);
+                let entries = cluster.members[&1].disk.entries.clone();
+                if restarts {
+                    cluster.restart(1);
+                } else {
+                    cluster.tick(30);
+                }
+                cluster.heal();
+                cluster.tick(LONG);
+                assert_eq!(diverged(&cluster), [1], "{case}");
+                let kept = &cluster.members[&1].disk.entries;
+                assert!(kept.starts_with(&entries[..entries.len() - 1]), "{case}");
+                cluster.propose_all(2, 201..=201);
+                cluster.agree();
+            }
+        }
+    }
+}
+
+#[test]
+fn leader_that_contradicts_its_followers_stops_and_they_go_on() {
+    let mut cluster = Cluster::new(3, 1_000, 100);
+    cluster.elect(1);
+    cluster.propose_all(1, 1..=3);
+    cluster.agree();
+    let other = Entry {
+        index: cluster.at(1).applied(),
+        ..Entry::default()
+    };
+    cluster.at(1).log_hashes.push(&other);
+    cluster.tick(3);
+    assert_eq!(cluster.at(2).contradicted_by(), Some(1));
+    assert_eq!(cluster.at(3).contradicted_by(), Some(1));
+    cluster.tick(TICKS_MAX);
+    assert_eq!(diverged(&cluster), [1]);
+    let leader = cluster.tick_until_led_by(&[2, 3]);
+    cluster.propose_all(leader, 4..=4);
+    cluster.agree();
+}
+
+#[test]
+fn hashes_agree_after_snapshots_and_restarts() {
+    let mut cluster = Cluster::new(3, 10, 2);
+    cluster.elect(1);
+    cluster.isolate(3);
+    cluster.propose_all(1, 1..=35);
+    cluster.restart(2);
+    cluster.heal();
+    cluster.tick(LONG);
+    assert_eq!(cluster.members[&3].restorations, 1);
+    let hashes = [1, 2, 3].map(|id| cluster.at(id).log_hashes.latest());
+    assert_eq!(hashes, [hashes[0]; 3]);
+    assert_ne!(hashes[0], 0);
+}
+
+#[test]
+fn follower_that_stores_nothing_is_reported_until_it_does() {
+    let mut cluster = Cluster::new(3, 1_000, 100);
+    cluster.elect(1);
+    cluster.isolate(3);
+    cluster.tick(LONG);
+    assert_eq!(cluster.at(1).stuck_followers(), [0; 0], "it lacks nothing");
+    cluster.propose_all(1, 1..=1);
+    cluster.tick(100);
+    assert_eq!(cluster.at(1).stuck_followers(), [0; 0]);
+    cluster.tick(LONG);
+    assert_eq!(cluster.at(1).stuck_followers(), [3]);
+    cluster.heal();
+    cluster.tick(10);
+    assert_eq!(cluster.at(1).stuck_followers(), [0; 0]);
+}
