@@ -369,11 +369,11 @@ impl World {
     }
 }
 
-/// Changes one bit in a byte that is not 0.
+/// Changes one bit in a byte that is neither 0 nor unused space of the log.
 fn flip_bit(disk: &Disk, chance: &mut Chance) {
     let mut files = disk.files();
     let bytes = files.values_mut().flatten();
-    let mut written: Vec<&mut u8> = bytes.filter(|byte| **byte != 0).collect();
+    let mut written: Vec<&mut u8> = bytes.filter(|byte| ![0, 0xfe].contains(*byte)).collect();
     if !written.is_empty() {
         let place = chance.index(written.len());
         *written[place] ^= 1 << chance.between(0, 7);

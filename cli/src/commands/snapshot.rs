@@ -4,9 +4,14 @@ mod described;
 mod inspect;
 mod restore;
 mod save;
+mod target;
+
+use std::io;
+use std::path::Path;
 
 use clap::{Args, Subcommand};
 use trimtab_server::backup::error::BackupError;
+use trimtab_server::backup::file::SnapshotFile;
 use trimtab_server::raft::storage::error::StorageError;
 
 use self::inspect::InspectArgs;
@@ -45,12 +50,29 @@ enum Verb {
     Restore(RestoreArgs),
 }
 
+impl SnapshotArgs {
+    /// Whether the command sends requests to the registry.
+    pub(crate) fn uses_registry(&self) -> bool {
+        matches!(&self.verb, Verb::Save(args) if args.data_dir.is_none())
+    }
+}
+
 pub(crate) async fn run(args: &SnapshotArgs, context: &Context) -> Result<(), CliError> {
     match &args.verb {
         Verb::Save(args) => save::run(args, context).await,
         Verb::Inspect(args) => inspect::run(args, context.output),
         Verb::Restore(args) => restore::run(args, context.output),
     }
+}
+
+/// Reads and checks a snapshot file. `-` is stdin.
+fn read_file(path: &Path) -> Result<SnapshotFile, CliError> {
+    let read = if path == Path::new("-") {
+        SnapshotFile::read_from(io::stdin().lock(), 0, Path::new("stdin"))
+    } else {
+        SnapshotFile::read(path)
+    };
+    read.map_err(failure)
 }
 
 /// Converts an error. Refusals have their own exit code.

@@ -1,6 +1,8 @@
 //! `trimtab snapshot`: saves, inspects and restores the state of a registry.
 
+mod damaged_log;
 mod faults;
+mod unix_habits;
 
 use std::fs;
 use std::path::Path;

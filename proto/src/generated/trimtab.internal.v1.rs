@@ -1055,6 +1055,7 @@ pub enum SnapshotFileSource {
     Quorum = 1,
     Replica = 2,
     Directory = 3,
+    DamagedDirectory = 4,
 }
 impl SnapshotFileSource {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1067,6 +1068,7 @@ impl SnapshotFileSource {
             Self::Quorum => "SNAPSHOT_FILE_SOURCE_QUORUM",
             Self::Replica => "SNAPSHOT_FILE_SOURCE_REPLICA",
             Self::Directory => "SNAPSHOT_FILE_SOURCE_DIRECTORY",
+            Self::DamagedDirectory => "SNAPSHOT_FILE_SOURCE_DAMAGED_DIRECTORY",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1076,6 +1078,7 @@ impl SnapshotFileSource {
             "SNAPSHOT_FILE_SOURCE_QUORUM" => Some(Self::Quorum),
             "SNAPSHOT_FILE_SOURCE_REPLICA" => Some(Self::Replica),
             "SNAPSHOT_FILE_SOURCE_DIRECTORY" => Some(Self::Directory),
+            "SNAPSHOT_FILE_SOURCE_DAMAGED_DIRECTORY" => Some(Self::DamagedDirectory),
             _ => None,
         }
     }

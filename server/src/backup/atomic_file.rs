@@ -4,10 +4,12 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use tempfile::NamedTempFile;
 
 use super::error::BackupError;
+
+/// Maximum length of a chain of links, as in Linux.
+const LINKS_MAX: usize = 40;
 
 /// A file that is written under a temporary name in the target directory. If dropped before
 /// [`AtomicFile::finish`], it is deleted.
@@ -19,11 +21,12 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates the temporary file for `path`.
+    /// Creates the temporary file for `path`. If that is a link, the link stays and its target is replaced.
     pub fn begin(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));
         }
+        let path = &link_target(path).map_err(failed("follow the link", path))?;
         // In the same directory, because a rename cannot cross file systems.
         let file = tempfile::Builder::new()
             .prefix(".trimtab-")
@@ -37,7 +40,7 @@ impl AtomicFile {
     }
 
     /// Appends a chunk.
-    pub fn write(&mut self, chunk: &Bytes) -> Result<(), BackupError> {
+    pub fn write(&mut self, chunk: &[u8]) -> Result<(), BackupError> {
         let written = self.file.write_all(chunk);
         written.map_err(failed("write", &self.path))
     }
@@ -66,6 +69,22 @@ impl AtomicFile {
     }
 }
 
+/// The file that `path` leads to. It need not exist.
+fn link_target(path: &Path) -> io::Result<PathBuf> {
+    // The system refuses loops, and links of other users in shared directories.
+    if path.is_symlink() {
+        path.try_exists()?;
+    }
+    let mut path = path.to_owned();
+    for _ in 0..LINKS_MAX {
+        if !path.is_symlink() {
+            return Ok(path);
+        }
+        path = parent(&path).join(fs::read_link(&path)?);
+    }
+    Err(io::Error::other("too many links"))
+}
+
 fn parent(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -89,6 +108,8 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Backup
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     fn names(directory: &Path) -> Vec<String> {

@@ -1,6 +1,6 @@
 //! Reads the data directory of a stopped replica, including uncommitted log entries.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use raft::eraftpb::Entry;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
@@ -11,8 +11,10 @@ use super::error::BackupError;
 use crate::raft::entry::{State, command_of, decode_state};
 use crate::raft::message::check_entries;
 use crate::raft::start::StartError;
+use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::read_stopped;
+use crate::raft::storage::salvage::salvage;
 
 #[derive(Debug)]
 pub struct StoppedReplica {
@@ -23,6 +25,17 @@ pub struct StoppedReplica {
     pub snapshot: Position,
     /// Commit index known to this replica. The cluster's may be higher.
     pub commit: u64,
+    /// Set if a replica cannot start from the directory.
+    pub damage: Option<Damage>,
+}
+
+/// A damaged file of a data directory.
+#[derive(Debug)]
+pub struct Damage {
+    pub path: PathBuf,
+    pub reason: String,
+    /// Whether entries after the snapshot may be missing from the state.
+    pub loses_entries: bool,
 }
 
 impl StoppedReplica {
@@ -30,8 +43,37 @@ impl StoppedReplica {
     ///
     /// The last entries may not have been committed. Without the other replicas this is unknown. Keeping them
     /// loses no acknowledged change that reached this disk, but may apply changes whose outcome was unknown.
+    ///
+    /// Damage in entries that the snapshot covers is no error.
     pub fn read(directory: &Path) -> Result<Self, BackupError> {
-        let (identity, saved) = read_stopped(directory)?;
+        let replica = Self::read_up_to_damage(directory)?;
+        match replica.damage {
+            Some(Damage {
+                path,
+                reason,
+                loses_entries: true,
+            }) => Err(StorageError::Damaged { path, reason }.into()),
+            _ => Ok(replica),
+        }
+    }
+
+    /// As [`StoppedReplica::read`], but the log ends before the first damaged entry.
+    pub fn read_up_to_damage(directory: &Path) -> Result<Self, BackupError> {
+        let (identity, saved, damage) = match read_stopped(directory) {
+            Ok((identity, saved)) => (identity, saved, None),
+            Err(StorageError::Damaged { path, reason }) => {
+                let Some(found) = salvage(directory) else {
+                    return Err(BackupError::NothingReadable { path, reason });
+                };
+                let damage = Damage {
+                    path,
+                    reason,
+                    loses_entries: !found.is_complete,
+                };
+                (found.identity, Some(found.saved), Some(damage))
+            }
+            Err(error) => return Err(error.into()),
+        };
         let saved = saved.ok_or_else(|| BackupError::NothingFounded {
             directory: directory.to_owned(),
         })?;
@@ -50,6 +92,7 @@ impl StoppedReplica {
             state,
             snapshot,
             commit,
+            damage,
         })
     }
 
@@ -66,12 +109,16 @@ impl StoppedReplica {
 
     /// Header for a snapshot file with this data.
     pub fn header(&self, saved_at_ms: u64) -> SnapshotFileHeader {
+        let source = match &self.damage {
+            Some(damage) if damage.loses_entries => SnapshotFileSource::DamagedDirectory,
+            _ => SnapshotFileSource::Directory,
+        };
         SnapshotFileHeader {
             cluster_id: self.identity.cluster_id,
             saved_at_ms,
             saved_by: self.identity.replica_id,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            source: SnapshotFileSource::Directory.into(),
+            source: source.into(),
             unconfirmed_entries: self.unconfirmed_entries(),
         }
     }

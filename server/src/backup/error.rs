@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::format::FormatError;
 use crate::raft::start::StartError;
-use crate::raft::storage::error::StorageError;
+use crate::raft::storage::error::{REPLACE_REPLICA, StorageError};
 
 /// Why a snapshot could not be saved, read or restored. Nothing was written under the requested name.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +31,8 @@ pub enum BackupError {
     },
     #[error("the state in {path} cannot be used: {reason}", path = .path.display())]
     State { path: PathBuf, reason: String },
+    #[error("{path} is damaged ({reason}), and no state can be read without it. If the other replicas have a quorum, {REPLACE_REPLICA}. Otherwise save the data directory of another replica, or restore a backup: see docs/recovery.md", path = .path.display())]
+    NothingReadable { path: PathBuf, reason: String },
     #[error("{directory} has no state yet: its replica was never part of a cluster", directory = .directory.display())]
     NothingFounded { directory: PathBuf },
     #[error("{directory} is not empty: it has {found:?}; choose a new or empty directory", directory = .directory.display())]

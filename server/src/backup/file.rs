@@ -1,7 +1,7 @@
 //! Reads a snapshot file and checks it before the contents are used.
 
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
@@ -22,7 +22,14 @@ pub struct SnapshotFile {
 impl SnapshotFile {
     /// Reads and checks a file.
     pub fn read(path: &Path) -> Result<Self, BackupError> {
-        let content = read_bounded(path)?;
+        let file = File::open(path).map_err(failed(path))?;
+        let length = file.metadata().map_err(failed(path))?.len();
+        Self::read_from(file, length, path)
+    }
+
+    /// Reads and checks a stream. `length` is 0 if it is unknown. `path` is used in messages only.
+    pub fn read_from(source: impl Read, length: u64, path: &Path) -> Result<Self, BackupError> {
+        let content = read_bounded(source, length, path)?;
         let bytes = content.len() as u64;
         let (mut header, state) = decode(&content).map_err(|source| {
             let path = path.to_owned();
@@ -45,14 +52,15 @@ impl SnapshotFile {
     }
 }
 
-fn read_bounded(path: &Path) -> Result<Bytes, BackupError> {
-    let failed = |source| BackupError::File {
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
+    move |source| BackupError::File {
         action: "read",
         path: path.to_owned(),
         source,
-    };
-    let file = File::open(path).map_err(failed)?;
-    let length = file.metadata().map_err(failed)?.len();
+    }
+}
+
+fn read_bounded(source: impl Read, length: u64, path: &Path) -> Result<Bytes, BackupError> {
     let too_large = |found| BackupError::TooLarge {
         path: path.to_owned(),
         found,
@@ -63,8 +71,8 @@ fn read_bounded(path: &Path) -> Result<Bytes, BackupError> {
     }
     let mut content = Vec::with_capacity(usize::try_from(length).unwrap_or(0));
     // Pipes and devices report no length.
-    let mut bounded = file.take(FILE_BYTES_MAX + 1);
-    bounded.read_to_end(&mut content).map_err(failed)?;
+    let mut bounded = source.take(FILE_BYTES_MAX + 1);
+    bounded.read_to_end(&mut content).map_err(failed(path))?;
     if content.len() as u64 > FILE_BYTES_MAX {
         return Err(too_large(content.len() as u64));
     }

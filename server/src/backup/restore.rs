@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fs::DirEntry;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -120,12 +119,12 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
         Err(error) => return Err(failed(error)),
     };
     // The list of callers of a replica whose log was removed may stay: the same callers connect to the new replica.
-    let is_kept = |entry: &io::Result<DirEntry>| {
-        !entry
-            .as_ref()
-            .is_ok_and(|it| it.file_name() == callers_file::FILE_NAME)
+    // A new ext4 volume has `lost+found`.
+    let may_stay = |entry: &DirEntry| {
+        let name = entry.file_name();
+        name == callers_file::FILE_NAME || name == "lost+found"
     };
-    let Some(entry) = entries.find(is_kept) else {
+    let Some(entry) = entries.find(|entry| !entry.as_ref().is_ok_and(may_stay)) else {
         return Ok(());
     };
     let found = entry.map_err(failed)?.file_name();

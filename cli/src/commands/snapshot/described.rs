@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
-use trimtab_server::backup::data_dir::StoppedReplica;
+use trimtab_server::backup::data_dir::{Damage, StoppedReplica};
 use trimtab_server::backup::file::SnapshotFile;
 use trimtab_server::backup::summary::summarize;
 use trimtab_server::raft::entry::State;
@@ -39,6 +39,9 @@ pub(super) struct Described {
     services: u64,
     groups: u64,
     instances: u64,
+    /// Only for a data directory: the damaged file, and the damage.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    damage: Option<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,6 +67,17 @@ impl Described {
             snapshot_index: Some(directory.snapshot.index),
             ..Self::state(path, &directory.header(0), &directory.state)
         }
+        .with_damage(directory.damage.as_ref())
+    }
+
+    /// Adds the damage of the data directory that the state was read from.
+    pub(super) fn with_damage(self, damage: Option<&Damage>) -> Self {
+        let text =
+            |damage: &Damage| format!("{} is damaged ({})", damage.path.display(), damage.reason);
+        Self {
+            damage: damage.map(text),
+            ..self
+        }
     }
 
     fn state(path: String, header: &SnapshotFileHeader, state: &State) -> Self {
@@ -71,6 +85,7 @@ impl Described {
             SnapshotFileSource::Quorum => "quorum",
             SnapshotFileSource::Replica => "replica",
             SnapshotFileSource::Directory => "directory",
+            SnapshotFileSource::DamagedDirectory => "damaged_directory",
             SnapshotFileSource::Unspecified => "unknown",
         };
         let members = state.membership.iter().map(|(id, member)| Member {
@@ -96,12 +111,19 @@ impl Described {
             services: counts.services,
             groups: counts.groups,
             instances: counts.instances,
+            damage: None,
         }
     }
 
     /// Returns warnings about changes that may be missing, or that may be present without a confirmation.
     pub(super) fn warnings(&self) -> Vec<String> {
-        match (self.source, self.unconfirmed_entries) {
+        let damage = (self.damage.iter())
+            .map(|damage| format!("{damage}: no replica starts from this directory"));
+        let state = match (self.source, self.unconfirmed_entries) {
+            ("damaged_directory", _) => vec![format!(
+                "the log is damaged after entry {}: the changes after it are missing",
+                self.index
+            )],
             ("replica", _) => {
                 vec!["no quorum confirmed this state: the latest changes may be missing".to_owned()]
             }
@@ -113,7 +135,8 @@ impl Described {
                 if unconfirmed == 1 { "was" } else { "were" },
                 if unconfirmed == 1 { "is" } else { "are" },
             )],
-        }
+        };
+        damage.chain(state).collect()
     }
 
     /// Returns the size of the state, for example `2 services, 3 groups, 120 instances`.

@@ -4,10 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use trimtab_server::backup::data_dir::StoppedReplica;
-use trimtab_server::backup::file::SnapshotFile;
 
 use super::described::Described;
-use super::failure;
+use super::{failure, read_file};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -22,7 +21,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct InspectArgs {
-    /// The snapshot file
+    /// The snapshot file, or - for stdin
     #[arg(required_unless_present = "data_dir", conflicts_with = "data_dir")]
     file: Option<PathBuf>,
 
@@ -34,7 +33,7 @@ pub(super) struct InspectArgs {
 pub(super) fn run(args: &InspectArgs, output: Output) -> Result<(), CliError> {
     let described = match (&args.file, &args.data_dir) {
         (Some(file), _) => {
-            let snapshot = SnapshotFile::read(file).map_err(failure)?;
+            let snapshot = read_file(file)?;
             Described::file(file.display().to_string(), &snapshot)
         }
         (None, directory) => {

@@ -5,20 +5,22 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use trimtab_server::backup::file::SnapshotFile;
 use trimtab_server::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
 use trimtab_server::backup::summary::{Summary, summarize};
 use trimtab_server::config::DEFAULT_LISTEN;
 use trimtab_server::config::addresses::check_address;
 
 use super::described::{Described, contents};
-use super::failure;
+use super::{failure, read_file};
 use crate::error::{CliError, ExitCode};
 use crate::output::Output;
 
 pub(super) const EXAMPLES: &str = "\
 The new cluster has one replica. Start it with `trimtab serve`. Never start replicas of the old
 cluster again: the two clusters refuse each other.
+
+Restore on one machine only: each restore creates another cluster. Start the other replicas with
+empty directories and --join, and add them with `trimtab cluster add`.
 
 Callers accept the restored routes because their revisions are increased by --jump. To restore the
 same file a second time, use a larger --jump.
@@ -30,7 +32,7 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(super) struct RestoreArgs {
-    /// The snapshot file
+    /// The snapshot file, or - for stdin
     file: PathBuf,
 
     /// The directory to create: new or empty
@@ -74,7 +76,7 @@ struct Restored {
 pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
     check_address("--advertise", &args.advertise)
         .map_err(|error| CliError::new(ExitCode::InvalidArgument, error.to_string()))?;
-    let snapshot = SnapshotFile::read(&args.file).map_err(failure)?;
+    let snapshot = read_file(&args.file)?;
     let described = Described::file(args.file.display().to_string(), &snapshot);
     let Summary {
         services,
@@ -112,6 +114,9 @@ pub(super) fn run(args: &RestoreArgs, output: Output) -> Result<(), CliError> {
         "start it: trimtab serve --id {} --advertise {} --data-dir {}",
         restored.replica, args.advertise, restored.data_dir
     ));
+    output.note(
+        "do not restore on the other machines: each restore creates another cluster. Start them with empty directories and --join",
+    );
     output.note(
         "with TLS, identities that were revoked after the snapshot have their rights again. Then revoke them: trimtab auth revoke IDENTITY. Old audit files list them: grep '\"revoke ' FILE",
     );

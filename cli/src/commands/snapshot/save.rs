@@ -5,14 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Args;
 use trimtab_admin::AdminClient;
-use trimtab_server::backup::atomic_file::AtomicFile;
-use trimtab_server::backup::data_dir::StoppedReplica;
-use trimtab_server::backup::file::SnapshotFile;
+use trimtab_server::backup::data_dir::{Damage, StoppedReplica};
 use trimtab_server::backup::format;
 use trimtab_server::raft::entry::encode_state;
 
 use super::described::Described;
 use super::failure;
+use super::target::Target;
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -23,9 +22,12 @@ meanwhile.
 Without a quorum, stop a replica and save its --data-dir, which has its whole log. If it must keep
 running, use --allow-stale. The file appears only when it is complete and was checked.
 
+With - as the file, the snapshot goes to stdout and its description to stderr.
+
 Examples:
   trimtab snapshot save registry.snap
   trimtab snapshot save registry.snap --force
+  trimtab snapshot save - | gzip > registry.snap.gz
   trimtab snapshot save survivor.snap --endpoints 10.0.0.2:7070 --allow-stale
   trimtab snapshot save survivor.snap --data-dir /var/lib/trimtab";
 
@@ -34,62 +36,79 @@ const SAVE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub(super) struct SaveArgs {
-    /// The file to write
+    /// The file to write, or - for stdout
     file: PathBuf,
 
-    /// Overwrite an existing file
+    /// Overwrite an existing file, or write to a pipe or a device. A link is followed
     #[arg(long)]
     force: bool,
 
-    /// Without a quorum, save the state of the replica that answers. The latest changes may be missing
+    /// Without a quorum, save the state of the replica that answers. With --data-dir, save a damaged log up to the
+    /// damage. The latest changes may be missing
     #[arg(long)]
     allow_stale: bool,
 
     /// Read the data directory of a stopped replica instead of asking the registry
-    #[arg(long, value_name = "DIR", conflicts_with = "allow_stale")]
-    data_dir: Option<PathBuf>,
+    #[arg(long, value_name = "DIR")]
+    pub(super) data_dir: Option<PathBuf>,
 }
 
 pub(super) async fn run(args: &SaveArgs, context: &Context) -> Result<(), CliError> {
-    let mut target = AtomicFile::begin(&args.file, args.force).map_err(failure)?;
-    match &args.data_dir {
-        Some(directory) => from_directory(directory, &mut target)?,
+    let mut target = Target::open(&args.file, args.force)?;
+    let damage = match &args.data_dir {
+        Some(directory) => from_directory(directory, args.allow_stale, &mut target)?,
         None => {
             let admin = match context.timeout() {
                 Some(_) => context.admin.clone(),
                 None => context.admin.clone().with_deadline(SAVE_DEADLINE),
             };
             from_registry(&admin, args.allow_stale, &mut target).await?;
+            None
         }
-    }
-    // Check now that the backup can be read.
-    let written = SnapshotFile::read(target.temporary_path()).map_err(failure)?;
-    let described = Described::file(args.file.display().to_string(), &written);
-    target.finish().map_err(failure)?;
+    };
+    let is_stdout = target.is_stdout();
+    let written = target.finish().map_err(failure)?;
+    let described =
+        Described::file(args.file.display().to_string(), &written).with_damage(damage.as_ref());
     context.output.warnings(&described.warnings());
+    if is_stdout {
+        let text = described.to_text();
+        context.output.ended("saved", &described, text.trim_end());
+        return Ok(());
+    }
     context.output.result(&described, Described::to_text)
 }
 
 async fn from_registry(
     admin: &AdminClient,
     allow_stale: bool,
-    target: &mut AtomicFile,
+    target: &mut Target,
 ) -> Result<(), CliError> {
     let mut download = admin.save_snapshot(allow_stale).await?;
     while let Some(chunk) = download.next().await? {
-        target.write(&chunk).map_err(failure)?;
+        target.write(&chunk)?;
     }
     Ok(())
 }
 
-fn from_directory(directory: &Path, target: &mut AtomicFile) -> Result<(), CliError> {
-    let known = StoppedReplica::read(directory).map_err(failure)?;
+/// Returns the damage of the directory, if it has any.
+fn from_directory(
+    directory: &Path,
+    allow_stale: bool,
+    target: &mut Target,
+) -> Result<Option<Damage>, CliError> {
+    let known = if allow_stale {
+        StoppedReplica::read_up_to_damage(directory)
+    } else {
+        StoppedReplica::read(directory)
+    };
+    let known = known.map_err(failure)?;
     let header = known.header(now_ms());
     let state = encode_state(&known.state.membership, &known.state.registry);
     for chunk in format::encode(&header, state) {
-        target.write(&chunk).map_err(failure)?;
+        target.write(&chunk)?;
     }
-    Ok(())
+    Ok(known.damage)
 }
 
 /// The current time, in milliseconds since 1970. It is only information for people.

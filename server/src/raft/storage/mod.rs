@@ -6,10 +6,10 @@
 //! that state at once. A snapshot is a separate file, `12345.snapshot`, written before the segment that names it.
 //! Entries and hard state are messages of the `raft` crate.
 //!
-//! A new segment is filled with zeros, so that a sync writes no metadata of the file system. After a power loss any
-//! sectors of the newest record may be missing on disk; they are zeros then. A record with a wrong checksum is *torn*
-//! if one of its sectors is zero and nothing follows it. It was never acknowledged, and the log ends before it.
-//! Everything else is damage, and the replica refuses to start.
+//! A new segment is filled with a marker byte, so that a sync writes no metadata of the file system. After a power loss
+//! any sectors of the newest record may be missing on disk; they still have the marker then. A record with a wrong
+//! checksum is *torn* if one of its sectors has only the marker and nothing follows it. It was never acknowledged, and
+//! the log ends before it. Everything else is damage, zeros too, and the replica refuses to start.
 //!
 //! After a failed write the file handle is not used again: a failed sync leaves pages in the system's cache that look
 //! written and are not (`fsync(2)`). The cache is dropped, the directory is read again, and the last record is written
@@ -22,6 +22,7 @@ pub mod files;
 pub(crate) mod private_files;
 pub mod records;
 pub mod recovery;
+pub mod salvage;
 pub mod snapshot_files;
 pub mod store;
 mod torn_records;

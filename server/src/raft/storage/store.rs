@@ -15,11 +15,11 @@ use super::files::{
 };
 use super::recovery::{self, Log, Saved, Segment, check_unused};
 use super::snapshot_files::SnapshotFiles;
-use super::torn_records::{self, SECTOR_BYTES};
+use super::torn_records::{self, SECTOR_BYTES, UNUSED};
 use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
 
-/// The length of a segment, unless one record needs more. A new segment is filled with zeros, which delays one round by
+/// The length of a segment, unless one record needs more. A new segment is written completely, which delays one round by
 /// some milliseconds. Then the sync of a record writes only the record.
 const SEGMENT_BYTES: usize = 1 << 20;
 
@@ -225,7 +225,7 @@ impl Storage {
         // The last record may be only in the system's cache, and parts of a torn record may follow it.
         let (begin, end) = (log.tail.last_record, log.tail.end);
         let mut rest = log.tail.segment[begin..].to_vec();
-        rest[end - begin..].fill(0);
+        rest[end - begin..].fill(UNUSED);
         let open = || -> io::Result<_> {
             let mut file = self.files.open(&name)?;
             file.write_at(begin, &rest)?;
@@ -383,7 +383,7 @@ impl Storage {
             content.extend(torn_records::seal(number, content.len(), round));
         }
         let end = content.len();
-        content.resize(length, 0);
+        content.resize(length, UNUSED);
         let name = segment_name(number);
         let new = unfinished(&name);
         let mut file = self.files.create(&new)?;

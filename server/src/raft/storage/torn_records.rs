@@ -3,7 +3,7 @@
 //! A record is a header with a checksum and a payload, aligned to sectors.
 //!
 //! A disk writes each sector completely or not at all. After a power loss any sectors of the newest record may be
-//! missing. They read as zeros, because a new segment is filled with zeros. Such a record is torn: it was never
+//! missing. They read as [`UNUSED`], because a new segment is filled with that byte. Such a record is torn: it was never
 //! acknowledged, and the log ends before it. Any other wrong checksum is damage.
 
 use bytes::Bytes;
@@ -12,8 +12,11 @@ pub(super) const SECTOR_BYTES: usize = 512;
 
 const HEADER_BYTES: usize = 12;
 
-/// Fills the last sector of a record, so that it never has only zeros. Other sectors have text of users, which has no
-/// zeros.
+/// Fills the space of a segment that has no record yet. It is not 0, because failing disks and interrupted copies leave
+/// zeros in place of acknowledged records. UTF-8 does not have this byte, so no text of a user has it.
+pub(super) const UNUSED: u8 = 0xfe;
+
+/// Fills the last sector of a record, so that it never looks unused.
 const PADDING: u8 = 0xff;
 
 /// The fields before a payload, as little-endian numbers. The last one is the checksum of the header.
@@ -45,7 +48,7 @@ impl Header {
         }
     }
 
-    /// Never 0, because unused space has zeros.
+    /// Never 0, so that zeros are never a header.
     fn own_checksum(&self, segment: u64, offset: usize) -> u32 {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&self.payload_bytes.to_le_bytes());
@@ -73,8 +76,14 @@ pub(super) fn seal(segment: u64, offset: usize, mut record: Vec<u8>) -> Vec<u8> 
     record
 }
 
-fn is_zero(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
+fn is_unused(bytes: &[u8]) -> bool {
+    bytes.iter().all(|byte| *byte == UNUSED)
+}
+
+/// The offset of the first valid header after `offset`.
+pub(super) fn next_header(segment: u64, bytes: &[u8], offset: usize) -> Option<usize> {
+    let mut later = (offset..bytes.len()).step_by(SECTOR_BYTES).skip(1);
+    later.find(|at| Header::read(segment, *at, &bytes[*at..]).is_some())
 }
 
 /// Reads the payload at `offset` in a segment, and the offset of the next record. `None` at the end of the log: nothing
@@ -86,10 +95,9 @@ pub(super) fn read(
 ) -> Result<Option<(Bytes, usize)>, &'static str> {
     let rest = bytes.get(offset..).unwrap_or_default();
     let Some(header) = Header::read(segment, offset, rest) else {
-        let mut later = (offset..bytes.len()).step_by(SECTOR_BYTES).skip(1);
-        let is_followed = later.any(|at| Header::read(segment, at, &bytes[at..]).is_some());
+        let is_followed = next_header(segment, bytes, offset).is_some();
         // The first sector of a torn record may be missing.
-        return match is_zero(rest.get(..SECTOR_BYTES).unwrap_or(rest)) {
+        return match is_unused(rest.get(..SECTOR_BYTES).unwrap_or(rest)) {
             true if is_followed => Err("a record is missing, and others follow"),
             true => Ok(None),
             false => Err("the checksum of a record's header does not match"),
@@ -103,7 +111,7 @@ pub(super) fn read(
     if crc32fast::hash(&record[HEADER_BYTES..]) == header.checksum {
         return Ok(Some((bytes.slice(payload), end)));
     }
-    match record.chunks(SECTOR_BYTES).any(is_zero) && is_zero(&bytes[end..]) {
+    match record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]) {
         true => Ok(None),
         false => Err("the checksum of a record does not match"),
     }
@@ -125,7 +133,7 @@ mod tests {
             let record = [begin(), payload.clone()].concat();
             bytes.extend(seal(SEGMENT, bytes.len(), record));
         }
-        bytes.resize(bytes.len() + 8 * SECTOR_BYTES, 0);
+        bytes.resize(bytes.len() + 8 * SECTOR_BYTES, UNUSED);
         (bytes, begins)
     }
 
@@ -154,7 +162,7 @@ mod tests {
             let whole = bytes.clone();
             for (sector, is_lost) in bytes[newest..].chunks_mut(SECTOR_BYTES).zip(is_lost) {
                 if is_lost {
-                    sector.fill(0);
+                    sector.fill(UNUSED);
                 }
             }
             let kept = if bytes == whole { payloads.len() } else { payloads.len() - 1 };
@@ -182,7 +190,18 @@ mod tests {
             let newest = begins[begins.len() - 1];
             prop_assume!(newest > 0);
             let sector = place.index(newest / SECTOR_BYTES) * SECTOR_BYTES;
-            bytes[sector..sector + SECTOR_BYTES].fill(0);
+            bytes[sector..sector + SECTOR_BYTES].fill(UNUSED);
+            prop_assert!(read_all(bytes).is_err());
+        }
+
+        #[test]
+        fn zeros_from_any_record_to_the_end_are_damage(
+            payloads in payloads(),
+            place in any::<prop::sample::Index>(),
+        ) {
+            let (mut bytes, _) = segment(&payloads);
+            let used = bytes.len() - 8 * SECTOR_BYTES;
+            bytes[place.index(used)..].fill(0);
             prop_assert!(read_all(bytes).is_err());
         }
     }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::raft::storage::salvage::salvage;
+use crate::raft::storage::torn_records::UNUSED;
 
 type Image = BTreeMap<String, Vec<u8>>;
 
@@ -38,7 +40,10 @@ fn any_changed_byte_is_detected_or_harmless() {
     let whole = whole();
     let mut refused = 0;
     for (name, bytes) in &whole {
-        for at in (0..bytes.len()).filter(|at| bytes[*at] != 0).step_by(3) {
+        for at in (0..bytes.len())
+            .filter(|at| ![0, UNUSED].contains(&bytes[*at]))
+            .step_by(3)
+        {
             let mut files = whole.clone();
             files.insert(name.clone(), {
                 let mut changed = bytes.clone();
@@ -83,10 +88,32 @@ fn error_for_damage_names_the_place_and_the_next_step() {
         told.starts_with(&format!("a disk/{name} is damaged (at byte 512: ")),
         "{told}"
     );
-    assert!(
-        told.contains("add this one again with an empty directory and a new id"),
-        "{told}"
-    );
+    assert!(told.contains("run `trimtab cluster remove ID`"), "{told}");
+}
+
+#[test]
+fn any_damaged_record_is_salvaged_completely_only_if_the_snapshot_covers_it() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let mut storage = founded(directory.path());
+    let file = storage.snapshot_files().write(&snapshot(5, 2, 10));
+    let base = LogPosition { index: 3, term: 2 };
+    let compacted = storage.compact(file.expect("writes"), base, &hard_state(2, 5));
+    compacted.expect("compacts");
+    drop(storage);
+    // Its sectors: the head, a round without entries, the entries 2 to 9, and the end.
+    let older = directory.path().join("00000002.wal");
+    let whole = std::fs::read(&older).expect("reads");
+    for sector in 0..=10_u64 {
+        let mut changed = whole.clone();
+        changed[sector as usize * 512 + 14] ^= 1;
+        std::fs::write(&older, changed).expect("writes");
+        assert!(read_stopped(directory.path()).is_err());
+        let found = salvage(directory.path()).expect("the snapshot is intact");
+        let is_needed = (6..=9).contains(&sector);
+        let last = if is_needed { sector - 1 } else { 9 };
+        assert_eq!(found.is_complete, !is_needed, "{sector}");
+        assert_eq!(found.saved.entries, entries(6..=last, 2), "{sector}");
+    }
 }
 
 #[test]

@@ -1,0 +1,85 @@
+//! The log of a stopped replica is damaged.
+
+use std::fs;
+
+use trimtab_tests::eventually::wait_until;
+
+use super::{json, names};
+use crate::process::{Registry, run, start};
+
+const SECTOR_BYTES: usize = 512;
+
+/// Registers instances, one in each record of the log.
+fn register(registry: &Registry, ports: std::ops::Range<u16>) {
+    for port in ports {
+        let (id, address) = (format!("instance-{port}"), format!("127.0.0.1:{port}"));
+        let mut instance = registry.start_command(&[
+            "register", "catalog", "v1", &address, "--id", &id, "--ttl", "10m",
+        ]);
+        instance.line();
+        instance.kill();
+    }
+}
+
+/// The path and content of the segment with the first record that has `text`, and the offset of that text.
+fn find(data: &str, text: &str) -> (String, Vec<u8>, usize) {
+    let segments = names(data)
+        .into_iter()
+        .filter(|name| name.ends_with(".wal"));
+    let mut found = segments.filter_map(|name| {
+        let path = format!("{data}/{name}");
+        let bytes = fs::read(&path).unwrap();
+        let at = bytes
+            .windows(text.len())
+            .position(|part| part == text.as_bytes())?;
+        Some((path, bytes, at))
+    });
+    found.next().unwrap()
+}
+
+#[test]
+fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
+    let mut registry = Registry::start();
+    register(&registry, 9001..9005);
+    registry.kill();
+    let (data, file) = (registry.data_dir(), registry.beside("rest.snap"));
+    let (path, mut bytes, at) = find(&data, "instance-9003");
+    bytes[at - at % SECTOR_BYTES..].fill(0);
+    fs::write(path, bytes).unwrap();
+
+    let save = ["snapshot", "save", &file, "--data-dir", &data];
+    let refused = run(&save);
+    assert_eq!(refused.code, Some(1), "{}", refused.stdout);
+    assert!(
+        refused.stderr.contains("--allow-stale"),
+        "{}",
+        refused.stderr
+    );
+    let mut replica = start(&["serve", "--listen", "127.0.0.1:0", "--data-dir", &data]);
+    assert_eq!(replica.wait().code(), Some(1));
+
+    let saved = run(&[&save[..], &["--allow-stale"]].concat());
+    assert!(saved.stderr.contains("are missing"), "{}", saved.stderr);
+    let new = registry.beside("new");
+    let restored = json(&["snapshot", "restore", &file, "--data-dir", &new]);
+    assert_eq!(restored["instances"], 2);
+}
+
+#[test]
+fn wrong_bit_in_an_entry_that_the_snapshot_covers_does_not_prevent_a_save() {
+    let mut registry = Registry::start_with(&["--snapshot-every", "5"]);
+    register(&registry, 9001..9008);
+    let (data, file) = (registry.data_dir(), registry.beside("all.snap"));
+    wait_until("a snapshot", || {
+        (!names(&data).contains(&"1.snapshot".to_owned())).then_some(())
+    });
+    registry.kill();
+    let (path, mut bytes, at) = find(&data, "instance-9001");
+    bytes[at] ^= 1;
+    fs::write(&path, bytes).unwrap();
+
+    let saved = json(&["snapshot", "save", &file, "--data-dir", &data]);
+    assert_eq!(saved["instances"], 7);
+    assert_eq!(saved["source"], "directory");
+    assert!(saved["damage"].as_str().unwrap().contains(&path), "{saved}");
+}

@@ -1,0 +1,164 @@
+//! Reads the snapshot and the entries after it from a damaged data directory. Writes nothing.
+//!
+//! A replica needs all its files to start. A copy of its state needs only the entries that the snapshot does not cover.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use raft::eraftpb::{Entry, Snapshot};
+
+use super::files::{DataDir, Files, segment_name, segment_number};
+use super::records::{Batch, Head, Identity, LogPosition};
+use super::recovery::Saved;
+use super::snapshot_files::SnapshotFiles;
+use super::torn_records;
+
+/// The readable part of a damaged data directory.
+#[derive(Debug)]
+pub struct Salvaged {
+    pub identity: Identity,
+    /// The snapshot, and the entries after it up to the first one that is damaged.
+    pub saved: Saved,
+    /// Whether the damage is only in entries that the snapshot covers.
+    pub is_complete: bool,
+}
+
+enum Record {
+    Head(Box<Head>),
+    Batch(Batch),
+    /// Records may be missing here.
+    Damage,
+}
+
+/// Reads what it can. `None` if the snapshot cannot be read, or the head of the newest segment, which names it.
+pub fn salvage(directory: &Path) -> Option<Salvaged> {
+    let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
+    files.lock().ok()?;
+    let names = files.list().ok()?;
+    let numbers = || names.iter().filter_map(|name| segment_number(name));
+    let newest = numbers().max()?;
+    // The oldest segment may be missing, too. Then the head of the next one shows a gap.
+    let older = (numbers().min()?..newest).rev().take(names.len());
+    let mut segments = vec![read_records(files.as_ref(), newest)];
+    let Some(Record::Head(head)) = segments[0].first() else {
+        return None;
+    };
+    let head = Head::clone(head);
+    if matches!(segments[0].last(), Some(Record::Batch(last)) if last.is_end) {
+        segments[0].push(Record::Damage);
+    }
+    segments.extend(older.map(|number| read_records(files.as_ref(), number)));
+
+    let file = head.snapshot?;
+    let base = LogPosition {
+        index: file.metadata.index,
+        term: file.metadata.term,
+    };
+    let mut hard_state = head.hard_state;
+    let mut log = Replay {
+        base,
+        entries: Vec::new(),
+        is_complete: false,
+    };
+    for record in segments.into_iter().rev().flatten() {
+        if let Record::Batch(batch) = &record {
+            hard_state = batch.hard_state.unwrap_or(hard_state);
+        }
+        log.add(record);
+    }
+    let commit = hard_state.commit.max(head.hard_state.commit);
+    hard_state.commit = commit.clamp(base.index, log.end().index);
+    let path = directory.to_owned();
+    let data = SnapshotFiles { path, files }.read(&file).ok()?;
+    let metadata = Some(file.metadata);
+    Some(Salvaged {
+        identity: head.identity,
+        is_complete: log.is_complete,
+        saved: Saved {
+            hard_state,
+            snapshot: Snapshot { data, metadata },
+            base,
+            entries: log.entries,
+        },
+    })
+}
+
+/// The entries after a snapshot, from the records so far.
+struct Replay {
+    /// The last entry in the snapshot.
+    base: LogPosition,
+    entries: Vec<Entry>,
+    /// False from damage on, until a record shows that the damaged ones had no entry that is needed.
+    is_complete: bool,
+}
+
+impl Replay {
+    fn end(&self) -> LogPosition {
+        self.entries.last().map_or(self.base, |last| LogPosition {
+            index: last.index,
+            term: last.term,
+        })
+    }
+
+    fn add(&mut self, record: Record) {
+        match record {
+            Record::Damage => self.is_complete = false,
+            Record::Head(head) if head.log_end.index <= self.base.index => {
+                self.entries.clear();
+                self.is_complete = true;
+            }
+            // Two logs with the same last index and term are equal.
+            Record::Head(head) => self.is_complete = head.log_end == self.end(),
+            Record::Batch(batch) => {
+                let Some(first) = batch.entries.first().map(|entry| entry.index) else {
+                    return;
+                };
+                let follows = self.is_complete && first <= self.end().index + 1;
+                self.is_complete = follows || first <= self.base.index + 1;
+                if self.is_complete {
+                    let kept = self.entries.partition_point(|entry| entry.index < first);
+                    self.entries.truncate(kept);
+                    let new = batch.entries.into_iter();
+                    (self.entries).extend(new.filter(|entry| entry.index > self.base.index));
+                }
+            }
+        }
+    }
+}
+
+/// The records of a segment. After damage it continues at the next valid header.
+fn read_records(files: &dyn Files, number: u64) -> Vec<Record> {
+    let Ok(segment) = files.read(&segment_name(number)).map(Bytes::from) else {
+        return vec![Record::Damage];
+    };
+    let mut records = Vec::new();
+    let mut next = Some(0);
+    while let Some(offset) = next {
+        next = match torn_records::read(number, &segment, offset) {
+            Ok(Some((payload, end))) => {
+                let record = match offset {
+                    0 => Head::decode(payload).map(|head| Record::Head(Box::new(head))),
+                    _ => Batch::decode(payload).map(Record::Batch),
+                };
+                records.push(record.unwrap_or(Record::Damage));
+                Some(end)
+            }
+            Ok(None) => None,
+            Err(_) => {
+                records.push(Record::Damage);
+                torn_records::next_header(number, &segment, offset)
+            }
+        };
+    }
+    let is_cut = match records.first() {
+        Some(Record::Head(head)) => head.segment_bytes != segment.len() as u64,
+        Some(_) => false,
+        None => true,
+    };
+    if is_cut {
+        records.push(Record::Damage);
+    }
+    records
+}
