@@ -20,7 +20,7 @@ use super::error::{DeliverError, ProposeError};
 use super::status::ConsensusStatus;
 use crate::raft::quorum_status::QuorumStatus;
 use crate::raft::raft_loop::Shared;
-use crate::raft::request::{Answer, Input};
+use crate::raft::request::{Answer, Input, Priority};
 use crate::raft::storage::records::Identity;
 use crate::raft::transport::Peers;
 
@@ -128,7 +128,10 @@ impl Handle {
         &self,
         commands: &[Command],
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
-        self.room_for(commands.len())?;
+        let priority = Priority::of(commands);
+        if priority == Priority::Normal {
+            self.room_for(commands.len())?;
+        }
         let commands: Result<Vec<Bytes>, _> = commands.iter().map(|it| self.encode(it)).collect();
         let commands = commands?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
@@ -137,7 +140,7 @@ impl Handle {
         let mut left: Vec<usize> = (0..commands.len()).collect();
         loop {
             let taken = left.iter().map(|at| commands[*at].clone()).collect();
-            let error = match self.submit(taken, deadline).await {
+            let error = match self.submit(taken, priority, deadline).await {
                 Ok(answers) => {
                     for (at, answer) in left.iter().zip(answers) {
                         results[*at] = answer;
@@ -173,14 +176,17 @@ impl Handle {
     /// When this replica does not lead, or the result is not known. The lessor proposes it again.
     pub async fn propose_expiry(&self, command: &Command) -> Result<Outcome, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        self.queue(Input::ExpireLeases(self.encode(command)?, reply))?;
+        self.queue(
+            Input::ExpireLeases(self.encode(command)?, reply),
+            Priority::High,
+        )?;
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         self.result(deadline, answer).await
     }
 
     /// The outcome that a command would have now, on a state no older than this call. Changes nothing.
     pub async fn dry_run(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.read_barrier().await?;
+        self.operator_read_barrier().await?;
         self.read(move |registry| registry.plan(&command))
             .await?
             .map_err(ProposeError::Rejected)
@@ -189,8 +195,17 @@ impl Handle {
     /// Waits until this replica has applied everything that was committed before the call. Returns the index that is
     /// applied.
     pub async fn read_barrier(&self) -> Result<u64, ProposeError> {
+        self.barrier(Priority::Normal).await
+    }
+
+    /// As [`Handle::read_barrier`], for a request of an operator. Instances and callers cannot use up its capacity.
+    pub async fn operator_read_barrier(&self) -> Result<u64, ProposeError> {
+        self.barrier(Priority::High).await
+    }
+
+    async fn barrier(&self, priority: Priority) -> Result<u64, ProposeError> {
         let (reply, answer) = oneshot::channel();
-        self.queue(Input::Read(reply))?;
+        self.queue(Input::Read(reply), priority)?;
         match timeout(READ_TIMEOUT, answer).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(self.stopped()),
@@ -200,7 +215,7 @@ impl Handle {
 
     /// The revision of the registry, no older than any change that was acknowledged before the call.
     pub async fn revision(&self) -> Result<u64, ProposeError> {
-        match timeout(REVISION_TIMEOUT, self.read_barrier()).await {
+        match timeout(REVISION_TIMEOUT, self.operator_read_barrier()).await {
             Ok(result) => result,
             Err(_) => Err(self.unavailable().await),
         }
@@ -228,7 +243,7 @@ impl Handle {
         done.await.map_err(|_| self.stopped())
     }
 
-    /// Checks that this number of changes would be accepted now. Called before a request is parsed. Otherwise an
+    /// Checks that this number of changes of instances would be accepted now. Called before a request is parsed. Otherwise an
     /// overloaded replica would spend its time on requests that it refuses.
     pub fn room_for(&self, changes: usize) -> Result<(), ProposeError> {
         let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
@@ -254,6 +269,7 @@ impl Handle {
     async fn submit(
         &self,
         commands: Vec<Bytes>,
+        priority: Priority,
         leader_deadline: Instant,
     ) -> Result<Vec<Result<Outcome, ProposeError>>, ProposeError> {
         self.await_leader(leader_deadline).await?;
@@ -262,7 +278,11 @@ impl Handle {
             ((command, reply), answer)
         };
         let (proposals, answers): (_, Vec<_>) = commands.into_iter().map(with_channel).unzip();
-        self.queue(Input::Propose(proposals))?;
+        let input = match priority {
+            Priority::Normal => Input::Propose(proposals),
+            Priority::High => Input::ProposeFirst(proposals),
+        };
+        self.queue(input, priority)?;
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let mut results = Vec::with_capacity(answers.len());
         for answer in answers {
@@ -327,11 +347,11 @@ impl Handle {
         }
     }
 
-    fn queue(&self, input: Input) -> Result<(), ProposeError> {
+    fn queue(&self, input: Input, priority: Priority) -> Result<(), ProposeError> {
         let waiting = &self.inner.shared.caller_inputs;
         let weight = input.weight();
         let before = waiting.fetch_add(weight, Ordering::Relaxed);
-        let queued = if before + weight <= CALLER_INPUTS_MAX {
+        let queued = if weight == 0 || before + weight <= priority.places(CALLER_INPUTS_MAX) {
             self.inner.inputs.try_send(input)
         } else {
             Err(TrySendError::Full(input))

@@ -10,7 +10,7 @@ use std::mem;
 use super::entry::ProposalId;
 use super::error::ProposeError;
 use crate::raft::ready::AppliedProposal;
-use crate::raft::request::{Answer, Completion, Reply};
+use crate::raft::request::{Answer, Completion, Priority, Reply};
 
 /// Maximum number of accepted proposals without a result: several rounds. A slower cluster refuses more.
 const PROPOSALS_MAX: usize = 16_384;
@@ -36,8 +36,12 @@ impl PendingProposals {
     }
 
     /// Whether this number of proposals may be added.
-    pub(super) fn room_for(&self, proposals: usize) -> Result<(), ProposeError> {
-        if self.proposals.len() + proposals <= PROPOSALS_MAX {
+    pub(super) fn room_for(
+        &self,
+        proposals: usize,
+        priority: Priority,
+    ) -> Result<(), ProposeError> {
+        if self.proposals.len() + proposals <= priority.places(PROPOSALS_MAX) {
             return Ok(());
         }
         Err(ProposeError::Overloaded {

@@ -22,7 +22,7 @@ use crate::raft::node::Replica;
 use crate::raft::pending_proposals::PendingProposals;
 use crate::raft::pending_reads::PendingReads;
 use crate::raft::ready::{NotProposed, StepError};
-use crate::raft::request::{Answer, Input, Reply};
+use crate::raft::request::{Answer, Input, Priority, Reply};
 use crate::raft::storage::recovery::Saved;
 use crate::raft::traits::{ReplicaStorage, Transport};
 use crate::raft::transport::Report;
@@ -89,6 +89,7 @@ pub struct ReadyHandler<S, O, C> {
 #[derive(Default)]
 struct RoundInputs {
     expiries: Vec<(Bytes, Reply<Answer>)>,
+    first_proposals: Vec<(Bytes, Reply<Answer>)>,
     proposals: Vec<(Bytes, Reply<Answer>)>,
     proposed_bytes: usize,
     reads: Vec<Reply<u64>>,
@@ -246,12 +247,17 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             }
         }
         self.propose(gathered.expiries);
-        match self.proposals.room_for(gathered.proposals.len()) {
-            Ok(()) => self.propose(gathered.proposals),
-            Err(error) => {
-                for (_, reply) in gathered.proposals {
-                    // The caller may have given up.
-                    let _ = reply.send(Err(error.clone()));
+        for (proposals, priority) in [
+            (gathered.first_proposals, Priority::High),
+            (gathered.proposals, Priority::Normal),
+        ] {
+            match self.proposals.room_for(proposals.len(), priority) {
+                Ok(()) => self.propose(proposals),
+                Err(error) => {
+                    for (_, reply) in proposals {
+                        // The caller may have given up.
+                        let _ = reply.send(Err(error.clone()));
+                    }
                 }
             }
         }
@@ -287,6 +293,11 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 let bytes = proposals.iter().map(|(command, _)| command.len());
                 gathered.proposed_bytes += bytes.sum::<usize>();
                 gathered.proposals.extend(proposals);
+            }
+            Input::ProposeFirst(proposals) => {
+                let bytes = proposals.iter().map(|(command, _)| command.len());
+                gathered.proposed_bytes += bytes.sum::<usize>();
+                gathered.first_proposals.extend(proposals);
             }
             Input::Read(reply) => gathered.reads.push(reply),
             Input::Change(change, record, reply) => self.change(&change, record, reply),
@@ -334,7 +345,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
     }
 
     fn change(&mut self, change: &Change, record: Record, reply: Reply<Option<u64>>) {
-        let proposed = self.proposals.room_for(1).and_then(|()| {
+        let proposed = self.proposals.room_for(1, Priority::High).and_then(|()| {
             let id = self.proposals.next_id(self.replica.term());
             let proposed = self.replica.propose_change(id, change, record);
             proposed.map(|it| (id, it)).map_err(|error| match error {

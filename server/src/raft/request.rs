@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use raft::eraftpb::Message;
 use tokio::sync::oneshot;
+use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 
@@ -40,6 +41,45 @@ impl Completion {
     }
 }
 
+/// Decides which requests are refused first under overload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Priority {
+    /// Requests of instances and callers.
+    Normal,
+    /// Requests of operators and of the replica's own controllers.
+    High,
+}
+
+/// Places in each queue that only requests with [`Priority::High`] can take.
+pub(super) const RESERVED_PLACES: usize = 256;
+
+impl Priority {
+    pub(super) fn of(commands: &[Command]) -> Self {
+        let is_of_instance = |command: &Command| {
+            matches!(
+                command,
+                Command::Register(_)
+                    | Command::RegisterBatch(_)
+                    | Command::SetStatus(_)
+                    | Command::Deregister(_)
+            )
+        };
+        if commands.iter().any(is_of_instance) {
+            Self::Normal
+        } else {
+            Self::High
+        }
+    }
+
+    /// The places that such a request may use in a queue with `normal` places for all requests.
+    pub(super) fn places(self, normal: usize) -> usize {
+        match self {
+            Self::Normal => normal,
+            Self::High => normal + RESERVED_PLACES,
+        }
+    }
+}
+
 /// The inputs of [`super::ready_handler::ReadyHandler`].
 pub enum Input {
     /// Messages of a peer, checked by [`super::message::check`].
@@ -55,6 +95,8 @@ pub enum Input {
     },
     /// Encoded commands. All or none of them are taken. Each has its own result.
     Propose(Vec<(Bytes, Reply<Answer>)>),
+    /// As `Propose`, with [`Priority::High`].
+    ProposeFirst(Vec<(Bytes, Reply<Answer>)>),
     /// An encoded command that expires leases. It comes before the commands of callers, however many of them wait.
     ExpireLeases(Bytes, Reply<Answer>),
     /// A linearizable read. The result is an index that is applied.
@@ -88,7 +130,7 @@ impl Input {
     /// The weight that counts against the callers' part of the queue. Any input fits into an empty queue.
     pub(super) fn weight(&self) -> usize {
         match self {
-            Self::Propose(proposals) => {
+            Self::Propose(proposals) | Self::ProposeFirst(proposals) => {
                 let commands = proposals.iter().map(|(command, _)| weight_of(command));
                 commands.sum::<usize>().min(COMMANDS_MAX)
             }

@@ -24,7 +24,7 @@ use crate::raft::initial_state::{founding, joining};
 use crate::raft::quorum_status::QuorumStatus;
 use crate::raft::raft_loop::{RaftLoop, Shared};
 use crate::raft::ready_handler::{Parts, ReadyHandler};
-use crate::raft::request::Input;
+use crate::raft::request::{Input, RESERVED_PLACES};
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::recovery::Saved;
 use crate::raft::storage::store::Storage;
@@ -32,7 +32,7 @@ use crate::raft::transport::Peers;
 
 /// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that heartbeats get through
 /// whatever the number of callers.
-const INPUTS_MAX: usize = CALLER_INPUTS_MAX + 1_024;
+const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_PLACES + 1_024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {

@@ -193,7 +193,7 @@ fn refuse_member(context: &Context, identity: &Identity) -> Result<(), Status> {
 }
 
 pub(super) async fn list(context: &Context) -> Result<ListRevokedResponse, Status> {
-    context.handle.read_barrier().await?;
+    context.handle.operator_read_barrier().await?;
     let registry = context.handle.registry();
     let revoked = registry.revoked().iter();
     let revoked = revoked.map(|(identity, change)| Revocation {

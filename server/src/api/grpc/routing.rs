@@ -65,7 +65,7 @@ impl RoutingService {
 
     /// The view after all acknowledged writes.
     async fn current(&self, service: &ServiceName) -> Result<ServiceView, Status> {
-        self.context.handle.read_barrier().await?;
+        self.context.handle.operator_read_barrier().await?;
         self.applied(service)
     }
 

@@ -68,13 +68,13 @@ pub(super) async fn save(
 /// Confirms with a quorum that the state is up to date.
 async fn confirm(context: &Context, allow_stale: bool) -> Result<SnapshotFileSource, Status> {
     if !allow_stale {
-        context.handle.read_barrier().await?;
+        context.handle.operator_read_barrier().await?;
         return Ok(SnapshotFileSource::Quorum);
     }
     if context.possibly_stale() {
         return Ok(SnapshotFileSource::Replica);
     }
-    match timeout(QUORUM_PATIENCE, context.handle.read_barrier()).await {
+    match timeout(QUORUM_PATIENCE, context.handle.operator_read_barrier()).await {
         Ok(Ok(_)) => Ok(SnapshotFileSource::Quorum),
         Ok(Err(_)) | Err(_) => Ok(SnapshotFileSource::Replica),
     }

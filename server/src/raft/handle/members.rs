@@ -8,7 +8,7 @@ use super::super::membership::Record;
 use super::super::status::ConsensusStatus;
 use super::{Handle, LEADER_TIMEOUT, OUTCOME_TIMEOUT};
 use crate::raft::conf_change::{Change, LeaderTransferError};
-use crate::raft::request::{Input, Reply};
+use crate::raft::request::{Input, Priority, Reply};
 
 impl Handle {
     /// Changes the members, if this replica leads. Returns false if nothing had to be changed. When it returns, a
@@ -24,7 +24,7 @@ impl Handle {
         record: Record,
     ) -> Result<bool, ProposeError> {
         let (reply, answer): (Reply<Option<u64>>, _) = oneshot::channel();
-        self.queue(Input::Change(change, record, reply))?;
+        self.queue(Input::Change(change, record, reply), Priority::High)?;
         let deadline = Instant::now() + OUTCOME_TIMEOUT;
         let unknown = || ProposeError::Unknown {
             reason: format!("it was not made within {} s", OUTCOME_TIMEOUT.as_secs()),
@@ -50,7 +50,7 @@ impl Handle {
     /// Transfers the leadership to `to`, or to any other voter. Returns the new leader.
     pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<u64, LeaderTransferError> {
         let (reply, answer) = oneshot::channel();
-        let queued = self.queue(Input::TransferLeadership(to, reply));
+        let queued = self.queue(Input::TransferLeadership(to, reply), Priority::High);
         queued.map_err(|_| LeaderTransferError::NotLeader)?;
         answer.await.map_err(|_| LeaderTransferError::NotLeader)??;
         let own = self.id();

@@ -140,7 +140,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
                 .for_each(|message| halt.note_leader(message)),
             Input::Install { message, .. } => halt.note_leader(&message),
             // The result would not be applied here.
-            Input::Propose(proposals) => {
+            Input::Propose(proposals) | Input::ProposeFirst(proposals) => {
                 for (_, reply) in proposals {
                     let reason = halt.reason.clone();
                     let _ = reply.send(Err(ProposeError::Halted { reason }));

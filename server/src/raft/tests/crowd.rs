@@ -1,9 +1,13 @@
 //! Tests of an overloaded replica: it refuses new requests of callers, and completes all others.
 
+use std::pin::pin;
+
+use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use tokio::task::yield_now;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::command::{Command, ExpireLeases};
 use trimtab_registry::instance::{METADATA_VALUE_BYTES_MAX, Metadata};
 use trimtab_registry::outcome::Outcome;
@@ -28,7 +32,7 @@ fn registrations(count: usize) -> Vec<Command> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn full_queue_refuses_callers_but_no_lease_expiry() {
+async fn full_queue_refuses_callers_but_no_lease_expiry_and_no_operator() {
     let directory = tempfile::tempdir().expect("tempdir");
     let (handle, recorder) = start_in(directory.path());
     until(&handle, |status| status.leads_up_to_date).await;
@@ -48,8 +52,18 @@ async fn full_queue_refuses_callers_but_no_lease_expiry() {
     );
     let judges = handle.clone();
     let judged = tokio::spawn(async move { judges.propose_expiry(&judgement()).await });
+    // Polled once, so that both are in the queue while it is full.
+    let mut change = pin!(handle.propose(Command::SetClusterVersion(SUPPORTED)));
+    let mut revision = pin!(handle.revision());
+    let early = (
+        change.as_mut().now_or_never(),
+        revision.as_mut().now_or_never(),
+    );
+    assert!(matches!(early, (None, None)), "{early:?}");
 
     go_on.send(()).expect("it waits");
+    change.await.expect("is applied");
+    revision.await.expect("is answered");
     let judged = timeout(PATIENCE, judged).await.expect("is taken");
     let judged = judged.expect("no panic");
     assert!(
