@@ -7,6 +7,7 @@ mod commands;
 mod context;
 mod error;
 mod logging;
+mod one_cluster;
 mod output;
 mod registration_args;
 mod replaced;
@@ -131,6 +132,24 @@ enum Command {
     Completions(completions::CompletionsArgs),
 }
 
+impl Command {
+    /// Whether the command reads or changes the registry as an operator. An instance must start in any case.
+    fn needs_one_cluster(&self) -> bool {
+        match self {
+            Self::Serve(_)
+            | Self::Cert(_)
+            | Self::Demo(_)
+            | Self::Completions(_)
+            | Self::Register(_)
+            | Self::Xds(_) => false,
+            #[cfg(unix)]
+            Self::Run(_) => false,
+            Self::Snapshot(args) => args.uses_registry(),
+            _ => true,
+        }
+    }
+}
+
 fn main() -> process::ExitCode {
     #[cfg(target_os = "linux")]
     if run_command::parent_death_signal::is_asked_for() {
@@ -168,6 +187,9 @@ fn conclude(
 async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliError> {
     // Only for commands that send requests to the registry. For the other commands, the endpoints may be invalid.
     let context = || Context::new(&cli.global, output);
+    if cli.command.needs_one_cluster() {
+        one_cluster::check(&cli.global).await?;
+    }
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
         Command::Status(args) => status::run(args, &context()?).await,

@@ -24,6 +24,7 @@ use crate::raft::start;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::identify_at;
 
+pub(crate) mod configured_peers;
 mod decide;
 pub mod error;
 pub mod marker_files;

@@ -38,7 +38,7 @@ use crate::auth::tls_settings::Dialer;
 use crate::bootstrap::error::BootstrapError;
 use crate::bootstrap::marker_files::MarkerFiles;
 use crate::bootstrap::removed_member;
-use crate::bootstrap::{Bootstrapped, bootstrap, step_back};
+use crate::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
 use crate::cluster_version;
 use crate::config::Config;
 use crate::config::Listeners;
@@ -302,6 +302,10 @@ impl Node {
         for task in background {
             tasks.spawn(closing.clone().run_until_cancelled_owned(task));
         }
+        let configured = config.members.iter().filter(|(id, _)| **id != config.id);
+        let configured = configured.map(|(_, address)| address).chain(&config.join);
+        let check_peers = configured_peers::check(context.clone(), configured.cloned().collect());
+        tasks.spawn(closing.clone().run_until_cancelled_owned(check_peers));
         tasks.spawn(save_callers(context.clone(), config.data_dir.clone()));
         let (no_leader, stop) = (context.no_leader.clone(), context.stop.clone());
         let revoked = context.connection_limit.revoked();

@@ -53,6 +53,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Routing/Shift", OPERATES),
     ("trimtab.v1.Routing/Teardown", OPERATES),
     ("trimtab.v1.Cluster/AddReplica", OPERATES),
+    ("trimtab.v1.Cluster/GetReplicaId", READS),
     ("trimtab.v1.Cluster/ListClients", OPERATES),
     ("trimtab.v1.Cluster/ListRevoked", READS),
     ("trimtab.v1.Cluster/PromoteReplica", OPERATES),

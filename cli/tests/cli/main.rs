@@ -30,6 +30,7 @@ mod hung_replica;
 mod members;
 mod names;
 mod one_endpoint;
+mod one_truth;
 mod other_protocols;
 mod process;
 mod read_commands;

@@ -3405,6 +3405,17 @@ pub struct Members {
     pub learners: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetReplicaIdRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetReplicaIdResponse {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub replica_id: u64,
+    #[prost(fixed64, tag = "3")]
+    pub process_id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatusResponse {
@@ -3747,6 +3758,30 @@ pub mod cluster_client {
             req.extensions_mut().insert(GrpcMethod::new("trimtab.v1.Cluster", "Status"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn get_replica_id(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetReplicaIdRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetReplicaIdResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Cluster/GetReplicaId",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Cluster", "GetReplicaId"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_clients(
             &mut self,
             request: impl tonic::IntoRequest<super::ListClientsRequest>,
@@ -3955,6 +3990,13 @@ pub mod cluster_server {
             &self,
             request: tonic::Request<super::StatusRequest>,
         ) -> std::result::Result<tonic::Response<super::StatusResponse>, tonic::Status>;
+        async fn get_replica_id(
+            &self,
+            request: tonic::Request<super::GetReplicaIdRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetReplicaIdResponse>,
+            tonic::Status,
+        >;
         async fn list_clients(
             &self,
             request: tonic::Request<super::ListClientsRequest>,
@@ -4119,6 +4161,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = StatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Cluster/GetReplicaId" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetReplicaIdSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::GetReplicaIdRequest>
+                    for GetReplicaIdSvc<T> {
+                        type Response = super::GetReplicaIdResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetReplicaIdRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::get_replica_id(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetReplicaIdSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

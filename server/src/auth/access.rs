@@ -53,7 +53,7 @@ pub fn needed_access(path: &str) -> Option<Access> {
         ("trimtab.v1.Routing", "Shift" | "Rollback" | "Teardown" | "AdjustInstance" | "Forget") => {
             Access::Operate
         }
-        ("trimtab.v1.Cluster", "Status" | "ListRevoked") => Access::Read,
+        ("trimtab.v1.Cluster", "Status" | "GetReplicaId" | "ListRevoked") => Access::Read,
         (
             "trimtab.v1.Cluster",
             "ListClients" | "AddReplica" | "PromoteReplica" | "RemoveReplica"

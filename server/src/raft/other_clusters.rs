@@ -47,6 +47,8 @@ impl OtherMember {
 pub struct OtherClusters {
     member: watch::Sender<Option<(OtherMember, Instant)>>,
     request: watch::Sender<Option<(OtherRequest, Instant)>>,
+    /// The alarm while a configured peer belongs to another cluster.
+    pub(crate) peer_alarm: watch::Sender<Option<String>>,
 }
 
 /// A request of an instance for another cluster.

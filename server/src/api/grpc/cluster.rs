@@ -8,11 +8,11 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 use trimtab_proto::v1::cluster_server::Cluster;
 use trimtab_proto::v1::{
-    AddReplicaRequest, AddReplicaResponse, ListClientsRequest, ListClientsResponse,
-    ListRevokedRequest, ListRevokedResponse, PromoteReplicaRequest, PromoteReplicaResponse,
-    RemoveReplicaRequest, RemoveReplicaResponse, ReplicaRole, ReplicaStatus, RevokeRequest,
-    RevokeResponse, SaveSnapshotRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
-    TransferLeadershipResponse,
+    AddReplicaRequest, AddReplicaResponse, GetReplicaIdRequest, GetReplicaIdResponse,
+    ListClientsRequest, ListClientsResponse, ListRevokedRequest, ListRevokedResponse,
+    PromoteReplicaRequest, PromoteReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
+    ReplicaRole, ReplicaStatus, RevokeRequest, RevokeResponse, SaveSnapshotRequest, StatusRequest,
+    StatusResponse, TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use trimtab_tls::credentials;
 
@@ -38,6 +38,7 @@ const CONNECTIONS_LEFT_ALARM: u64 = 10;
 pub struct ClusterService {
     context: Context,
     saves: Arc<Semaphore>,
+    process_id: u64,
 }
 
 impl ClusterService {
@@ -45,6 +46,7 @@ impl ClusterService {
         ClusterService {
             context,
             saves: Arc::new(Semaphore::new(SAVES_MAX)),
+            process_id: rand::random(),
         }
     }
 }
@@ -171,6 +173,17 @@ impl Cluster for ClusterService {
                 .cluster_changes()
                 .map(|change| convert::cluster_change(change))
                 .collect(),
+        }))
+    }
+
+    async fn get_replica_id(
+        &self,
+        _request: Request<GetReplicaIdRequest>,
+    ) -> Result<Response<GetReplicaIdResponse>, Status> {
+        Ok(Response::new(GetReplicaIdResponse {
+            cluster_id: self.context.handle.cluster_id(),
+            replica_id: self.context.id,
+            process_id: self.process_id,
         }))
     }
 

@@ -139,11 +139,12 @@ impl Context {
         from_rejection(Rejection::NotFound(Missing::Service(service.clone())))
     }
 
-    /// The alarm about another cluster that knows this replica.
+    /// The alarm about another cluster that knows this replica, or that has one of its configured peers.
     pub(crate) fn other_cluster_alarm(&self) -> Option<String> {
         let others = &self.other_clusters;
         let registry = || self.handle.registry();
         let alarm = others.member_alarm(self.id);
+        let alarm = alarm.or_else(|| others.peer_alarm.borrow().clone());
         alarm.or_else(|| others.instance_alarm(self.id, registry))
     }
 

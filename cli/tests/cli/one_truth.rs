@@ -1,0 +1,157 @@
+//! Replicas that have different data: after a start from an old copy, or after a restore on each machine.
+
+use std::fs;
+use std::path::Path;
+
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::process::Process;
+
+use crate::process::{Done, Registry, Trio, run, start, trimtab};
+
+fn copy_directory(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for file in fs::read_dir(from).unwrap() {
+        let file = file.unwrap();
+        fs::copy(file.path(), to.join(file.file_name())).unwrap();
+    }
+}
+
+/// Repeats a command until `wanted` accepts its result.
+fn until(what: &str, command: impl Fn() -> Done, wanted: impl Fn(&Done) -> bool) -> Done {
+    wait_until(what, || Some(command()).filter(&wanted))
+}
+
+fn succeeds(trio: &Trio, ids: &[u64], arguments: &[&str]) -> Done {
+    let what = arguments.join(" ");
+    until(
+        &what,
+        || trio.run(ids, arguments),
+        |done| done.code == Some(0),
+    )
+}
+
+#[test]
+fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() {
+    let mut trio = Trio::start();
+    let endpoints = trio.processes.endpoints();
+    let _instances =
+        [("v1", "127.0.0.1:9001"), ("v2", "127.0.0.1:9002")].map(|(group, address)| {
+            let register = ["register", "catalog", group, address, "--ttl", "10m"];
+            let mut instance = start(&[&register[..], &["--endpoints", &endpoints]].concat());
+            instance.line();
+            instance.kill();
+        });
+    for id in 1..=3 {
+        let has_both = |done: &Done| done.stdout.contains("v2");
+        until("v2", || trio.run(&[id], &["status", "catalog"]), has_both);
+    }
+    let (data, copy) = (trio.processes.data_dir(2), trio.processes.data_dir(20));
+    trio.processes.kill(3);
+    trio.processes.kill(2);
+    copy_directory(&data, &copy);
+    trio.start_replica(2);
+    for [v1, v2] in [["v1=90", "v2=10"], ["v1=70", "v2=30"], ["v1=30", "v2=70"]] {
+        let shift = ["shift", "catalog", v1, v2, "--force", "--no-wait"];
+        succeeds(&trio, &[1], &shift);
+    }
+    trio.processes.kill(1);
+    trio.processes.kill(2);
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&copy, &data).unwrap();
+    trio.start_replica(2);
+    trio.start_replica(3);
+    for id in [2, 3] {
+        assert!(trio.processes.process(id).line().contains("ready"));
+    }
+
+    let (data, log) = (trio.processes.data_dir(1), trio.processes.data_dir(10));
+    let (data, address) = (data.to_str().unwrap(), trio.processes.address(1).to_owned());
+    let serve = ["serve", "--id", "1", "--listen", &address, "--data-dir"];
+    let mut command = trimtab(&[&serve[..], &[data]].concat());
+    command.stderr(fs::File::create(&log).unwrap());
+    let mut old_leader = KillOnDrop(command.spawn().unwrap());
+    let ended = wait_until("replica 1 to stop", || {
+        let answer = trio.run(&[1], &["resolve", "catalog", "--timeout", "200ms"]);
+        assert_ne!(answer.code, Some(0), "it serves {}", answer.stdout);
+        old_leader.0.try_wait().unwrap()
+    });
+    let message = fs::read_to_string(&log).unwrap();
+    assert_eq!(ended.code(), Some(1), "{message}");
+    let step = |text| message.find(text).unwrap_or_else(|| panic!("{message}"));
+    assert!(step("trimtab snapshot save") < step("trimtab cluster remove"));
+
+    let saved = format!("{data}.snap");
+    let save = run(&["snapshot", "save", &saved, "--data-dir", data]);
+    assert_eq!(save.code, Some(0), "{}", save.stderr);
+    succeeds(&trio, &[2, 3], &["cluster", "remove", "1"]);
+    let (empty, others) = (format!("{data}.new"), trio.processes.endpoints_of(&[2, 3]));
+    let _replaced = start(&[&serve[..], &[&empty, "--join", &others]].concat());
+    succeeds(&trio, &[2, 3], &["cluster", "add", &address]);
+    succeeds(&trio, &[2, 3], &["cluster", "promote", "1"]);
+}
+
+struct KillOnDrop(std::process::Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn assert_refused(endpoints: &str, reason: &str) {
+    for command in [&["status"][..], &["rollback", "catalog"]] {
+        let command = [command, &["--endpoints", endpoints]].concat();
+        // On a loaded machine, a replica may answer too late to be compared.
+        let refused = until(
+            reason,
+            || run(&command),
+            |done| done.stderr.contains(reason),
+        );
+        assert_eq!(refused.code, Some(5), "{}", refused.stderr);
+    }
+}
+
+#[test]
+fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
+    let registry = Registry::start();
+    let file = registry.beside("backup.snap");
+    registry.json(&["snapshot", "save", &file]);
+    let mut trio = Trio::new();
+    for id in [1, 2] {
+        let (data, number) = (trio.processes.data_dir(id), id.to_string());
+        let restore = [
+            "snapshot", "restore", &file, "--settle", "0s", "--id", &number,
+        ];
+        let place = [
+            "--data-dir",
+            data.to_str().unwrap(),
+            "--advertise",
+            trio.processes.address(id),
+        ];
+        assert_eq!(run(&[&restore[..], &place].concat()).code, Some(0));
+        trio.start_replica(id);
+    }
+    let alarms = |id| trio.run(&[id], &["status", "--check", "--output", "json"]);
+    for id in [1, 2] {
+        let has_alarm = |done: &Done| done.stdout.contains("belong to different clusters");
+        assert_eq!(until("the alarm", || alarms(id), has_alarm).code, Some(11));
+    }
+    assert_refused(&trio.processes.endpoints(), "belong to different clusters");
+
+    trio.processes.kill(2);
+    succeeds(&trio, &[1, 2, 3], &["status", "--check"]);
+}
+
+#[test]
+fn commands_refuse_endpoints_that_run_copies_of_one_data_directory() {
+    let mut registry = Registry::start();
+    registry.kill();
+    let copy = registry.beside("copy");
+    copy_directory(Path::new(&registry.data_dir()), Path::new(&copy));
+    registry.serve().line();
+    let address = trimtab_tests::address::unused_address().to_string();
+    let _clone: Process = start(&["serve", "--listen", &address, "--data-dir", &copy]);
+    let endpoints = format!("{},{address}", registry.endpoint);
+    assert_refused(&endpoints, "copies of one data directory");
+}
