@@ -235,7 +235,14 @@ impl World {
         self.counts.terms = self.counts.terms.max(host.replica().term());
         let voted_for = done.voted_for;
         let leads = host.leads().then(|| host.replica().term());
+        let contradicted_by = host.replica().contradicted_by();
         self.seats[at].host = Some(host);
+        // A planted bug must be found by its effects, and not by this alarm.
+        if let (Some(leader), None) = (contradicted_by, self.setup.planted) {
+            return Err(format!(
+                "replica {replica} reports that replica {leader} contradicts its log"
+            ));
+        }
         if let Some(term) = leads {
             self.ledger.leads(term, replica)?;
         }

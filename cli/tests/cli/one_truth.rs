@@ -80,6 +80,10 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let step = |text| message.find(text).unwrap_or_else(|| panic!("{message}"));
     assert!(step("trimtab snapshot save") < step("trimtab cluster remove"));
 
+    // A supervisor would start it again.
+    let again = run(&[&serve[..], &[data]].concat());
+    assert!(again.stderr.contains("does not start"), "{}", again.stderr);
+
     let saved = format!("{data}.snap");
     let save = run(&["snapshot", "save", &saved, "--data-dir", data]);
     assert_eq!(save.code, Some(0), "{}", save.stderr);

@@ -2,7 +2,9 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{TrySendError, sync_channel};
 use std::thread;
@@ -26,6 +28,7 @@ use crate::raft::raft_loop::{RaftLoop, Shared};
 use crate::raft::ready_handler::{Parts, ReadyHandler};
 use crate::raft::request::{Input, RESERVED_PLACES};
 use crate::raft::storage::error::StorageError;
+use crate::raft::storage::private_files::replace_file;
 use crate::raft::storage::recovery::Saved;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::Peers;
@@ -33,6 +36,10 @@ use crate::raft::transport::Peers;
 /// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that heartbeats get through
 /// whatever the number of callers.
 const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_PLACES + 1_024;
+
+/// The file in the data directory with the message of [`FatalError::Diverged`]. It prevents the next start. Otherwise
+/// a supervisor would restart the replica until a snapshot of the leader replaces its data.
+const DIVERGED_FILE: &str = "diverged";
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -44,6 +51,8 @@ pub enum StartError {
     Log(#[from] MessageError),
     #[error("replica {id} cannot start: its data directory belongs to no cluster yet")]
     NotFounded { id: u64 },
+    #[error("{reason}. It does not start from this directory while {} exists", .file.display())]
+    Diverged { reason: String, file: PathBuf },
     #[error("cannot start the Raft thread: {0}")]
     Thread(#[from] std::io::Error),
 }
@@ -57,6 +66,10 @@ pub fn start<O: ApplyListener + Send + 'static>(
     peers: Peers,
     listener: O,
 ) -> Result<Handle, StartError> {
+    let file = storage.path().join(DIVERGED_FILE);
+    if let Ok(reason) = fs::read_to_string(&file) {
+        return Err(StartError::Diverged { reason, file });
+    }
     let identity = storage.identity();
     let saved = storage.load()?.ok_or(StartError::NotFounded {
         id: identity.replica_id,
@@ -114,6 +127,13 @@ pub fn start<O: ApplyListener + Send + 'static>(
 fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     let ended = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
         .unwrap_or_else(|panic| Err(FatalError::Panicked(panic_message(panic.as_ref()))));
+    if let Err(diverged @ FatalError::Diverged { .. }) = &ended {
+        let directory = raft_loop.ready_handler.parts().store.path();
+        let file = directory.join(DIVERGED_FILE);
+        if let Err(error) = replace_file(&file, diverged.to_string().as_bytes()) {
+            tracing::warn!(%error, "cannot write to the data directory");
+        }
+    }
     let fatal = ended.err().map(|error| error.to_string());
     if let Some(error) = &fatal {
         tracing::error!(error, "this replica has stopped");
