@@ -253,7 +253,10 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
     }
 
     // The stream ends at once, as after the death of the process.
-    let keepalive = v1::KeepaliveRequest { leases: vec![dead] };
+    let keepalive = v1::KeepaliveRequest {
+        leases: vec![dead],
+        ..Default::default()
+    };
     let mut client = RegistrationClient::new(cluster.channel_as(1, "service/catalog"));
     drop(client.keepalive(tokio_stream::iter([keepalive])).await);
     let names_the_dead = |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");

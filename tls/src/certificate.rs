@@ -76,18 +76,6 @@ impl Certificate {
         })
     }
 
-    /// As [`Certificate::parse`], for a certificate with those of its intermediate CAs. It ends with the first of them.
-    pub fn of_chain(chain: &[CertificateDer<'_>]) -> Result<Certificate, CertificateError> {
-        let (first, intermediates) = chain.split_first().ok_or(CertificateError::Encoding)?;
-        let certificate = Certificate::parse(first)?;
-        let ends = intermediates.iter().filter_map(Validity::of_der);
-        let not_after = ends.map(|it| it.not_after).min();
-        Ok(Certificate {
-            not_after: not_after.map_or(certificate.not_after, |it| it.min(certificate.not_after)),
-            ..certificate
-        })
-    }
-
     /// How long it is valid after it was issued, in seconds: without [`CLOCK_DIFFERENCE`].
     pub fn lifetime(&self) -> u64 {
         let whole = self.not_after - self.not_before.min(self.not_after);

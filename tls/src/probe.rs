@@ -12,6 +12,7 @@ use tokio_rustls::client::TlsStream;
 use crate::certificate::Certificate;
 use crate::connect::{ConnectError, handshake};
 use crate::credentials::{Credentials, PROVIDER};
+use crate::path::Usage;
 use crate::verify::Expected;
 
 /// A connection whose handshake is complete.
@@ -43,11 +44,12 @@ pub async fn connect(
         .collect();
     let stream = handshake(stream, host, config).await?;
     let (_, session) = stream.get_ref();
-    let chain = own.and(session.peer_certificates());
-    let certificate = chain.map(Certificate::of_chain).transpose();
+    let verified = own.zip(session.peer_certificates());
+    let certificate =
+        verified.map(|(own, chain)| own.current().peer_certificate(chain, Usage::Server));
     Ok(Probe {
         is_http2: session.alpn_protocol() == Some(b"h2"),
-        certificate: certificate.map_err(io::Error::other)?,
+        certificate: certificate.transpose()?,
         stream,
     })
 }
