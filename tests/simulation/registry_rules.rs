@@ -113,9 +113,9 @@ fn rolled_back_exactly(service: &Service) -> bool {
         return true;
     };
     let is_there = |name| {
-        service
-            .group(name)
-            .is_some_and(|it| it.had_weight && !it.retiring && it.rolled_back_by.is_none())
+        service.group(name).is_some_and(|group| {
+            group.had_weight && !group.retiring && group.rolled_back_by.is_none()
+        })
     };
     let mut groups = origin.after.weights.iter();
     changes.any(|it| it.origin() == origin.revision && it.after.weights == newest.after.weights)

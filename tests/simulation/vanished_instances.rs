@@ -89,7 +89,7 @@ impl World {
         }
         let current = self.ledger.view_at(&name, used);
         let dropped = instances(current)
-            .filter(|it| current.is_some_and(|view| may_get_calls(view, it.group())))
+            .filter(|instance| current.is_some_and(|view| may_get_calls(view, instance.group())))
             .filter(|it| it.status() == Status::Ready && !has(next, it.id().as_ref()))
             .filter(|it| is_in_use(next, it.group()))
             .filter(|it| is_verified(caller, service, it.address().as_str()));

@@ -144,7 +144,7 @@ impl Service {
     /// See [`ServiceView::fallback_route`](crate::view::ServiceView).
     pub(crate) fn fallback_route(&self) -> Option<Arc<Route>> {
         let (route, newest) = (self.route.as_ref()?, self.known_route.as_ref()?);
-        if newest.revision == self.route_revision {
+        if (&newest.weights, newest.policy) == (&route.weights, route.policy) {
             return None;
         }
         let tallies = self.tally();

@@ -218,8 +218,9 @@ fn without(
     let is_other = |name: &GroupName| !taken.contains(&name);
     let is_standby =
         |name: &GroupName| is_other(name) && service.group_state(name) == Some(GroupState::Standby);
-    let can_be_restored =
-        |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    let can_be_restored = |name: &GroupName| {
+        is_other(name) && service.group(name).is_some_and(Group::can_be_restored)
+    };
     // A canary that was tried beside the group alone, and then ended, is not the release before it.
     let is_ended_canary = |name: &GroupName| {
         let raise = service.group(name).and_then(|group| group.raise.as_ref());

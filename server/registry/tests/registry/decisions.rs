@@ -116,6 +116,18 @@ fn rollback_does_not_return_to_a_canary_that_was_ended() {
 }
 
 #[test]
+fn rollback_of_two_groups_gives_calls_to_neither() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    let all = [("v1", 8_000), ("v2", 1_000), ("v3", 1_000)];
+    world.shift(weights(&all)).unwrap();
+    world
+        .shift(weights(&[("v2", 5_000), ("v3", 5_000)]))
+        .unwrap();
+    world.rollback().unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:ROLLED_BACK");
+}
+
+#[test]
 fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     let mut world = releases();
     world.shift(switch("v2")).unwrap();
@@ -148,8 +160,8 @@ fn teardown_holds_against_a_reported_route() {
 }
 
 #[test]
-fn shift_to_a_restored_route_ends_the_reported_one() {
-    let mut world = World::with(&[("v1", 1)]);
+fn reported_route_after_a_restore_ends_with_a_shift_but_not_with_a_mark() {
+    let mut world = World::with(&[("v1", 1), ("v3", 1)]);
     let at = Position {
         index: 1_000,
         term: TERM,
@@ -162,6 +174,8 @@ fn shift_to_a_restored_route_ends_the_reported_one() {
         let view = world.registry.view(&service("s")).unwrap();
         show(&view.effective_route().weights)
     };
+    assert_eq!(followed(&world), "v2=10000");
+    take_back(&mut world, "v3");
     assert_eq!(followed(&world), "v2=10000");
     assert_eq!(world.shift(switch("v1")).unwrap().effect, Effect::Changed);
     assert_eq!(followed(&world), "v1=10000");

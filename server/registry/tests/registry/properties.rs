@@ -3,7 +3,7 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-use trimtab_registry::command::Command;
+use trimtab_registry::command::{Change, Command};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::route::{BasisPoints, WHOLE};
@@ -194,6 +194,23 @@ proptest! {
             prop_assert_eq!(world.rollback().unwrap().effect, Effect::Unchanged);
             prop_assert_eq!(route(&world), once);
         }
+    }
+
+    /// Commands about one service only, so that long sequences of decisions occur.
+    #[test]
+    fn group_that_is_rolled_back_never_has_weight(
+        moves in vec(prop_oneof![
+            3 => targets().prop_map(|target| shift(vec![to("s", target)], Change { retry: true, ..forced() })),
+            2 => prop::option::of(select(&GROUPS)).prop_map(|name| rollback("s", Undo::Group(name.map(group)))),
+            1 => Just(rollback("s", Undo::LastChange)),
+        ], 1..60),
+    ) {
+        let mut world = World::with(&GROUPS.map(|name| (name, 1)));
+        for command in &moves {
+            let _ = world.ask(command);
+            check_invariants(&world.registry);
+        }
+        prop_assert_eq!(reborn(&world.registry), world.registry);
     }
 
     #[test]
