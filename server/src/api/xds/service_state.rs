@@ -91,7 +91,8 @@ impl ServiceState {
         self.is_known = true;
         let is_callable =
             |it: &Option<Arc<ServiceSnapshot>>| it.as_ref().is_some_and(|it| it.is_callable);
-        let is_final = self.has_reused_address(snapshot.as_deref());
+        let is_final = self.has_reused_address(snapshot.as_deref())
+            || self.forbids_a_group(snapshot.as_deref());
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
             self.pending_outage = None;
             self.apply(now, snapshot);
@@ -106,6 +107,16 @@ impl ServiceState {
     fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let before = self.snapshot.as_ref().map_or(0, |it| it.revision);
         snapshot.is_some_and(|it| it.address_reuse > before)
+    }
+
+    /// Whether an operator has forbidden a group that the client may call now. The registry cannot be wrong about that.
+    fn forbids_a_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+        let both = self.snapshot.as_deref().zip(snapshot);
+        both.is_some_and(|(current, next)| {
+            next.forbidden
+                .iter()
+                .any(|group| current.usable.contains(group))
+        })
     }
 
     /// Handles timeouts. Returns whether anything changed.

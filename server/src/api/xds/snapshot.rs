@@ -32,6 +32,10 @@ pub struct ServiceSnapshot {
     pub clusters: BTreeMap<String, Endpoints>,
     /// Whether any instance can be called.
     pub is_callable: bool,
+    /// The groups with instances that get calls, or may get them as a fallback.
+    pub usable: Vec<GroupName>,
+    /// The groups that must get no calls: they were rolled back, or the policy forbids them as a fallback.
+    pub forbidden: Vec<GroupName>,
     /// As in [`ServiceView::address_reuse`].
     pub address_reuse: u64,
 }
@@ -126,7 +130,12 @@ impl ServiceSnapshot {
             }
         }
         weights.sort();
+        let (forbidden, allowed): (Vec<_>, Vec<_>) =
+            (coverage.groups.iter()).partition(|group| group.level == Level::Nothing);
+        let usable = allowed.iter().filter(|group| !group.members.is_empty());
         ServiceSnapshot {
+            usable: usable.map(|group| group.name.clone()).collect(),
+            forbidden: forbidden.iter().map(|group| group.name.clone()).collect(),
             service: view.service.clone(),
             revision: view.revision.0,
             weights: fit(weights).into(),

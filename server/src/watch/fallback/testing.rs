@@ -1,8 +1,8 @@
 //! A service for tests, created by the same commands as in production.
 
 use trimtab_registry::command::{
-    AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Register, ServiceShift,
-    SetStatus, Shift, Target, Teardown,
+    AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Register, Rollback,
+    RollbackTarget, ServiceShift, SetStatus, Shift, Target, Teardown, Undo,
 };
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
@@ -92,6 +92,16 @@ impl Catalog {
 
     pub(crate) fn set_policy(&mut self, policy: RoutePolicy) {
         self.shift(Target::Keep, Some(policy));
+    }
+
+    pub(crate) fn roll_back(&mut self, group: &str) {
+        let targets = vec![RollbackTarget {
+            service: Catalog::name(),
+            undo: Undo::Group(Some(GroupName::parse(group).expect("a name"))),
+            expected: None,
+        }];
+        let change = change();
+        self.apply(&Command::Rollback(Rollback { targets, change }));
     }
 
     pub(crate) fn tear_down(&mut self, group: &str) {

@@ -11,6 +11,7 @@ use prost::Message;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, Node, Status};
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::name::Address;
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 
 use self::caller::{Caller, ClientKind};
 use super::Stream;
@@ -154,6 +155,31 @@ fn cluster_without_instances_is_emptied_after_a_minute() {
         assert!(caller.can_call());
         caller.settle(OUTAGE_DELAY);
         assert!(!caller.can_call(), "{client_kind:?}");
+    }
+}
+
+#[test]
+fn last_endpoints_are_dropped_at_once_if_an_operator_forbids_their_group() {
+    let decisions: [fn(&mut Catalog); 2] = [
+        |catalog| catalog.roll_back("v2"),
+        |catalog| {
+            catalog.set_policy(RoutePolicy {
+                fallback: FallbackPolicy::None,
+                ..RoutePolicy::default()
+            });
+        },
+    ];
+    for client_kind in CLIENT_KINDS {
+        for decide in decisions {
+            let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1)]);
+            catalog.deregister("v1-0");
+            let mut caller = synced_client(client_kind, &catalog);
+            assert!(caller.can_call());
+            decide(&mut catalog);
+            publish(&mut caller, START, &catalog);
+            caller.settle(START);
+            assert!(!caller.can_call(), "{client_kind:?}");
+        }
     }
 }
 
