@@ -40,7 +40,9 @@ pub(crate) fn check(
             if was_marked && !is_marked && !may_lift {
                 return Err("a rollback did not hold");
             }
-            if is_marked && !was_marked && !matches!(undo, Some(Undo::Group(_))) {
+            // A group that was torn down returns with its mark.
+            let is_new = group.created == at.revision();
+            if is_marked && !was_marked && !is_new && !matches!(undo, Some(Undo::Group(_))) {
                 return Err("a group is rolled back, but no rollback meant it");
             }
         }

@@ -36,7 +36,7 @@ impl Service {
                 let is_known_good = group.was_replaced && is_older;
                 has_new |= !group.had_weight || (group.was_undone && !is_known_good);
                 group.was_undone = false;
-                undoes_rollback |= group.rolled_back_by.take().is_some() && is_rollback;
+                undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
                 if !is_rollback {
                     group.raise = Some(Arc::clone(change));
                     group.other_weights = None;

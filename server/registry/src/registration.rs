@@ -41,7 +41,7 @@ impl Registry {
             SharedAttributes::new(&asked.instance, asked.ttl),
         );
         if let Some(group) = forget {
-            service.groups.remove(&group);
+            service.remove_group(&group);
         }
         let mut events = Vec::with_capacity(others.len() + 4);
         let mut instances = Vec::with_capacity(others.len() + 1);

@@ -11,7 +11,7 @@ use crate::group::{Group, GroupState, Tally};
 use crate::history::{ChangeKind, RouteChange};
 use crate::instance::{Instance, Status};
 use crate::instances::Instances;
-use crate::limits::HISTORY_MAX;
+use crate::limits::{GROUPS_MAX, HISTORY_MAX};
 use crate::name::{GroupName, InstanceId, ServiceName};
 use crate::raise::LastRaise;
 use crate::revision::Revision;
@@ -35,6 +35,8 @@ pub struct Service {
     /// group got weight.
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: BTreeMap<GroupName, Group>,
+    /// The rollbacks of groups that were removed since, by group. A restarted instance can create the group again.
+    pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     pub(crate) instances: Instances,
     /// Oldest first.
     pub(crate) history: VecDeque<Arc<RouteChange>>,
@@ -209,6 +211,7 @@ impl Service {
             is_confirmed: false,
             baseline: None,
             groups: BTreeMap::new(),
+            removed_rollbacks: BTreeMap::new(),
             instances: Instances::default(),
             history: VecDeque::new(),
             last_raise: None,
@@ -236,7 +239,10 @@ impl Service {
         let group = self
             .groups
             .entry(instance.group().clone())
-            .or_insert_with_key(|name| Group::new(name.clone(), instance.lease));
+            .or_insert_with_key(|name| Group {
+                rolled_back_by: self.removed_rollbacks.remove(name),
+                ..Group::new(name.clone(), instance.lease)
+            });
         group.instances += 1;
         group.left_at_ms = 0;
         self.instances.insert(instance);
@@ -260,8 +266,25 @@ impl Service {
         let is_new = |group: &Group| !group.had_weight && group.rolled_back_by.is_none();
         let idle = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
         if self.groups.get(name).is_some_and(idle) {
-            self.groups.remove(name);
+            self.remove_group(name);
         }
+    }
+
+    /// Removes a group. Remembers whether it was rolled back, for the last [`GROUPS_MAX`] such groups.
+    pub(crate) fn remove_group(&mut self, name: &GroupName) {
+        let Some(rollback) = self
+            .groups
+            .remove(name)
+            .and_then(|group| group.rolled_back_by)
+        else {
+            return;
+        };
+        let removed = &mut self.removed_rollbacks;
+        let oldest = removed.iter().min_by_key(|(_, rollback)| rollback.revision);
+        if let Some((oldest, _)) = oldest.filter(|_| removed.len() >= GROUPS_MAX) {
+            removed.remove(&oldest.clone());
+        }
+        removed.insert(name.clone(), rollback);
     }
 
     /// Changes an instance. Earlier views keep the old version. Returns an
@@ -316,6 +339,7 @@ impl Service {
         for (name, _) in new.route.weights.iter() {
             if let Some(group) = self.groups.get_mut(name) {
                 group.had_weight = true;
+                group.rolled_back_by = None;
             }
         }
         if self.history.len() >= HISTORY_MAX {

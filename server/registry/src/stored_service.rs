@@ -11,7 +11,7 @@ use crate::group::Group;
 use crate::history::RouteChange;
 use crate::instance::{Capacity, DeclaredStatus, Instance};
 use crate::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
-use crate::name::{Address, InstanceId, ServiceName};
+use crate::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::raise::LastRaise;
 use crate::revision::Revision;
 use crate::route::Route;
@@ -28,6 +28,7 @@ pub(crate) struct StoredService {
     pub(crate) is_confirmed: bool,
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: Vec<Group>,
+    pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     /// The distinct attributes of all instances. Each instance refers to them
     /// by their index in this list.
     pub(crate) attributes: Vec<Arc<SharedAttributes>>,
@@ -79,6 +80,7 @@ impl From<&Service> for StoredService {
             is_confirmed: service.is_confirmed,
             baseline: service.baseline,
             groups: service.groups.values().cloned().collect(),
+            removed_rollbacks: service.removed_rollbacks.clone(),
             history: service.history.clone(),
             last_raise: service.last_raise.clone(),
             other_changes: service.other_changes.clone(),
@@ -154,6 +156,7 @@ impl TryFrom<StoredService> for Service {
         service.known_route = stored.known_route;
         service.is_confirmed = stored.is_confirmed;
         service.baseline = stored.baseline;
+        service.removed_rollbacks = stored.removed_rollbacks;
         service.history = stored.history;
         service.last_raise = stored.last_raise;
         service.other_changes = stored.other_changes;
@@ -193,6 +196,11 @@ fn check_groups(service: &Service) -> Result<(), String> {
 fn check_limits(service: &Service) -> Result<(), String> {
     let limits = [
         ("groups", service.groups.len(), GROUPS_MAX),
+        (
+            "rollbacks of removed groups",
+            service.removed_rollbacks.len(),
+            GROUPS_MAX,
+        ),
         ("instances", service.instances.len(), INSTANCES_MAX),
         ("changes", service.history.len(), HISTORY_MAX),
         ("other changes", service.other_changes.len(), HISTORY_MAX),
@@ -217,6 +225,7 @@ fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
     let last = service.last_raise.iter();
     (service.history.iter())
         .chain(of_groups)
+        .chain(service.removed_rollbacks.values())
         .chain(last.flat_map(|last| last.undone_by.iter().chain([&last.change])))
 }
 

@@ -81,6 +81,7 @@ message!(StoredService {
     15 requests_since: u64 = [uint64],
     16 address_reuse: u64 = [uint64],
     17 is_confirmed: bool = [bool],
+    18 removed_rollbacks: BTreeMap<String, Wire<RouteChange>> = [btree_map = "string, message"],
 });
 
 message!(SharedAttributes {

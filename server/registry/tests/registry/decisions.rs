@@ -69,11 +69,19 @@ fn undoing_a_rollback_locks_out_no_group() {
 }
 
 #[test]
-fn group_stays_rolled_back_for_callers_during_its_teardown() {
+fn group_stays_rolled_back_during_and_after_its_teardown() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     world.shift(switch("v2")).unwrap();
     world.rollback().unwrap();
     world.ask(&teardown("s", "v2", change())).unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
+
+    // A process manager restarts the instance.
+    let lease = world.lease("s", "v2-0");
+    world.ask(&deregister(lease)).unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE");
+    world.registry = reborn(&world.registry);
+    world.register("s", "v2", "v2-0");
     assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
