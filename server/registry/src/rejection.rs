@@ -365,6 +365,11 @@ pub enum Missing {
     /// No such service.
     #[error("service {0} is not registered; `trimtab services` lists those that are")]
     Service(ServiceName),
+    /// The service has instances, but no route yet.
+    #[error(
+        "service {0} has no route yet, because none of its instances was ready. Look at the logs of its instances"
+    )]
+    Route(ServiceName),
     /// No such group.
     #[error("service {service} has no group {group}; it has {}", list(.known))]
     Group {

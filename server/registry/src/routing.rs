@@ -67,13 +67,21 @@ impl Registry {
         })
     }
 
+    /// The reason why a service has no route.
+    pub fn missing_route(&self, name: &ServiceName) -> Missing {
+        match self.service(name) {
+            Some(service) if service.history.is_empty() => Missing::Route(name.clone()),
+            _ => Missing::Service(name.clone()),
+        }
+    }
+
     /// Returns a service and its route, if the route has the expected revision.
     pub(crate) fn current(
         &self,
         name: &ServiceName,
         expected: Option<Revision>,
     ) -> Result<(&Service, &Route), Rejection> {
-        let missing = || Missing::Service(name.clone());
+        let missing = || self.missing_route(name);
         let service = self.service(name).ok_or_else(missing)?;
         let route = service.route().ok_or_else(missing)?;
         expect(service, expected)?;

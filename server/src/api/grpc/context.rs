@@ -10,7 +10,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::rejection::{Missing, Rejection};
 
 use crate::api::connection_limit::ConnectionLimit;
 use crate::api::grpc::errors::from_rejection;
@@ -136,7 +135,7 @@ impl Context {
                 self.id
             ));
         }
-        from_rejection(Rejection::NotFound(Missing::Service(service.clone())))
+        from_rejection(self.handle.registry().missing_route(service).into())
     }
 
     /// The alarm about another cluster that knows this replica, or that has one of its configured peers.
