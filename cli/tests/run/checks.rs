@@ -91,9 +91,23 @@ async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
     let operator = fixture.cluster.operator();
     let route = operator.route("billing").await;
     assert!(matches!(route, Err(Error::NotFound(_))), "{route:?}");
+    let said = route.unwrap_err().to_string();
+    assert!(said.contains("none of its instances was ready"), "{said}");
 
     program.tell("well").await;
     billing.event("registered").await;
     let route = operator.route("billing").await.unwrap().route;
     assert_eq!(route.weights, [("v1".to_owned(), 10_000)].into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn program_that_warms_up_leaves_a_live_instance_at_its_address() {
+    let fixture = Fixture::open().await;
+    let (_first, mut serving) = fixture.start_registered(&[]).await;
+    serving.tell("ill").await;
+    let lease = fixture.until_status(InstanceStatus::Ready).await;
+
+    let (mut second, _waiting) = fixture.start(&["--check", "/health"]).await;
+    second.event("check_pending").await;
+    assert_eq!(fixture.until_status(InstanceStatus::Ready).await, lease);
 }

@@ -158,8 +158,8 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     let options = ChangeOptions::default();
     operator.teardown(&teardown, &options).await.unwrap();
     program.until("signal TERM").await;
-    program.tell("exit 0").await;
-    assert_eq!(supervisor.ended().await, 0);
+    program.tell("exit 143").await;
+    assert_eq!(supervisor.ended().await, 0, "no restart after a teardown");
     let order = ["draining", "drained", "stopping", "exited", "deregistered"];
     assert_eq!(supervisor.events[3..], order);
     assert_eq!(fixture.instances().await.len(), 1, "the instance of v0");

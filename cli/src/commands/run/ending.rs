@@ -31,6 +31,8 @@ pub(crate) enum Rejection {
 pub(crate) enum Ending {
     /// The program ended.
     Child(ChildExit),
+    /// The program was stopped for the teardown of its group.
+    Retired,
     /// The check did not pass in time.
     NotReady(String),
     /// The program could not be started.
@@ -78,6 +80,8 @@ impl Ending {
     pub(crate) fn conclude(self) -> Result<process::ExitCode, CliError> {
         match self {
             Self::Child(exit) => Ok(process::ExitCode::from(exit.code())),
+            // After any other code, a process manager would start the old release again.
+            Self::Retired => Ok(process::ExitCode::SUCCESS),
             Self::NotReady(reason) => Err(CliError::new(ExitCode::NotReadyInTime, reason)),
             Self::NotStarted(reason) => Err(CliError::new(ExitCode::NotExecutable, reason)),
             Self::Rejected(Rejection::Refused(reason)) => {

@@ -12,6 +12,8 @@ pub(crate) type Moment = Duration;
 /// The settings from the flags.
 #[derive(Debug, Clone)]
 pub(crate) struct Rules {
+    /// Whether the port accepted connections before the program started.
+    pub(crate) is_port_open: bool,
     pub(crate) start_within: Duration,
     pub(crate) check_interval: Duration,
     pub(crate) thresholds: Thresholds,

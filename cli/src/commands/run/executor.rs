@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 use std::{io, iter};
 
 use rustix::process::Signal;
+use tokio::net::TcpStream;
 use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use trimtab_client::{Client, RegistrationBuilder};
 use trimtab_tls::credentials;
@@ -102,7 +103,12 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
         });
         return Ok(Ending::NotStarted(reason));
     }
-    let registrar = RegistrationTask::new(plan.instance, plan.rules.drain_within, desired, told);
+    let connect = TcpStream::connect(plan.address.to_string());
+    let rules = Rules {
+        is_port_open: matches!(timeout(plan.check_timeout, connect).await, Ok(Ok(_))),
+        ..plan.rules
+    };
+    let registrar = RegistrationTask::new(plan.instance, rules.drain_within, desired, told);
     let _registrar = AbortOnDropHandle::new(tokio::spawn(registrar.run()));
     let mut executor = Executor {
         program: plan.program,
@@ -112,7 +118,7 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
         check_timeout: plan.check_timeout,
         stop_signal: plan.stop_signal,
         log: plan.log,
-        supervisor: Supervisor::new(plan.rules),
+        supervisor: Supervisor::new(rules),
         began: Instant::now(),
         process: None,
         checking: None,

@@ -51,8 +51,9 @@ the process group of the program gets the stop signal. The instance is deregiste
 processes have ended.
 
 A second SIGTERM skips the wait, a third kills the program. All other signals are passed on to it.
-The command exits with the exit code of the program. The program gets the variables TRIMTAB_SERVICE,
-TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE, TRIMTAB_ENDPOINTS and TRIMTAB_TLS.
+The command exits with the exit code of the program, or with 0 after a teardown. The program gets
+the variables TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE,
+TRIMTAB_ENDPOINTS and TRIMTAB_TLS.
 
 Checks:
   tcp, tcp://HOST:PORT             accepts a connection
@@ -242,6 +243,7 @@ impl RunArgs {
     fn rules(&self, global: &GlobalArgs) -> Rules {
         let drain = self.ends.drain_timeout.or(global.timeout);
         Rules {
+            is_port_open: false,
             start_within: self.checks.start_timeout,
             check_interval: self.checks.check_interval,
             thresholds: Thresholds {

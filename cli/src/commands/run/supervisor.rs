@@ -173,8 +173,11 @@ impl Supervisor {
     /// address, whose calls would reach the program.
     fn started(&mut self, process: u32) {
         self.log(LogEvent::Started { process });
-        self.may_be_registered = true;
-        self.set_desired(DesiredStatus::Unready);
+        // A live process may have the port. Its instance must stay until this program is ready.
+        if !self.rules.is_port_open {
+            self.may_be_registered = true;
+            self.set_desired(DesiredStatus::Unready);
+        }
     }
 
     fn not_started(&mut self, now: Moment, reason: String) {
@@ -229,6 +232,7 @@ impl Supervisor {
     fn serve(&mut self, now: Moment) {
         self.state = State::Serving;
         self.log(LogEvent::Passed { after: now });
+        self.may_be_registered = true;
         self.set_desired(DesiredStatus::Ready);
     }
 
@@ -411,6 +415,7 @@ impl Supervisor {
             (Some(StopReason::NotReady), _) => {
                 Ending::not_ready(self.rules.start_within, self.last_failure.as_deref())
             }
+            (Some(StopReason::Retired), _) => Ending::Retired,
             _ => Ending::Child(exit),
         };
         self.leave(now, ending);

@@ -22,6 +22,7 @@ const SLACK: Duration = Duration::from_secs(1);
 
 fn rules() -> Rules {
     Rules {
+        is_port_open: false,
         start_within: START,
         check_interval: Duration::from_secs(2),
         thresholds: Thresholds {
