@@ -41,8 +41,10 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
 
     // The check runs between two steps, like the person.
     let stopped = ship("trimtab rollback catalog v2 --actor ann --reason slow", "");
-    let said = String::from_utf8_lossy(&stopped.stderr);
-    assert_eq!(stopped.status.code(), Some(1), "{said}");
+    assert_eq!(stopped.status.code(), Some(1));
+    let again = ship("true", "");
+    let said = String::from_utf8_lossy(&again.stderr);
+    assert_eq!(again.status.code(), Some(1), "{said}");
     for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
         assert!(said.contains(part), "{said}");
     }
@@ -52,10 +54,11 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     assert_eq!(forced.code, Some(5), "{}", forced.stderr);
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
-    // A retry applies to the first step only.
-    let stopped = ship("trimtab rollback catalog v2", "yes");
+    let _repair = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
+    let stopped = ship("trimtab switch catalog v3", "yes");
     assert_eq!(stopped.status.code(), Some(1));
-    assert_eq!(weights(&registry), json!({"v1": 10_000}));
+    assert_eq!(weights(&registry), json!({"v3": 10_000}));
+
     assert_eq!(ship("true", "yes").status.code(), Some(0));
     assert_eq!(weights(&registry), json!({"v2": 10_000}));
 }
