@@ -94,12 +94,11 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
         sentence(args, outcome)
     })
     .await?;
-    match made.waits {
-        true => for_retirement(args, context, made.sent, waited)
-            .await?
-            .conclude(args, context),
-        false => Ok(()),
+    if !made.waits {
+        return Ok(());
     }
+    let retirement = for_retirement(args, context, made.sent, waited).await?;
+    retirement.conclude(args, context)
 }
 
 /// Sends the teardown. If the command waits, it repeats the request while the group is still in use.

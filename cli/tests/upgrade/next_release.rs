@@ -102,7 +102,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "    6 started: Option<u64> = [uint64, optional],
 ",
         "    6 started: Option<u64> = [uint64, optional],
-    7 ticket: String = [string],
+    99 ticket: String = [string],
 ",
     ),
     (

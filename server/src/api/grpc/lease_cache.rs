@@ -135,6 +135,6 @@ mod tests {
             roll.remove(&key);
         }
         assert_eq!(roll.len(), 0);
-        assert!(roll.key(&named("I", 7)).is_err());
+        assert!(roll.key(&named("i 1", 7)).is_err());
     }
 }
