@@ -71,9 +71,10 @@ pub(crate) struct CompareArgs {
 
 impl CompareArgs {
     fn profile(&self) -> Profile {
-        let mut profile = match self.quick {
-            true => Profile::quick(),
-            false => Profile::full(),
+        let mut profile = if self.quick {
+            Profile::quick()
+        } else {
+            Profile::full()
         };
         profile.rounds = self.rounds.map_or(profile.rounds, usize::from);
         let instances = self.instances.and_then(|count| usize::try_from(count).ok());
@@ -84,9 +85,12 @@ impl CompareArgs {
     fn workloads(&self) -> Result<Vec<&'static Workload>> {
         let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
         check_names("--only", &self.only, &names)?;
-        let is_selected = |workload: &&Workload| match self.only.is_empty() {
-            true => self.quick || !workload.is_optional,
-            false => self.only.iter().any(|name| name == workload.name),
+        let is_selected = |workload: &&Workload| {
+            if self.only.is_empty() {
+                self.quick || !workload.is_optional
+            } else {
+                self.only.iter().any(|name| name == workload.name)
+            }
         };
         Ok(WORKLOADS.iter().filter(is_selected).collect())
     }
@@ -152,9 +156,10 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
     if let Some(path) = &args.picture {
         picture::write(&panels(&report), path)?;
     }
-    let verdicts = match args.quick {
-        true => bounds::Verdicts::default(),
-        false => bounds::judge(&report.results),
+    let verdicts = if args.quick {
+        bounds::Verdicts::default()
+    } else {
+        bounds::judge(&report.results)
     };
     let written = writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown());
     written.map_err(Error::io("printing the results"))?;

@@ -171,9 +171,10 @@ pub(crate) async fn run(args: &GrowthArgs) -> Result<()> {
     raise_file_limit();
     let directory = args.servers.create_directory()?;
     let host = HostInfo::read(directory.path())?;
-    let (time, sizes) = match args.quick {
-        true => (Duration::from_millis(150), 2),
-        false => (Duration::from_millis(1_500), usize::MAX),
+    let (time, sizes) = if args.quick {
+        (Duration::from_millis(150), 2)
+    } else {
+        (Duration::from_millis(1_500), usize::MAX)
     };
     let (mut text, mut panels) = (String::new(), Vec::new());
     for axis in AXES {

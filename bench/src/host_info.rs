@@ -61,13 +61,14 @@ impl fmt::Display for HostInfo {
             "{} cores of {}, {:.0} GiB, Linux {}, {:.0} synced appends/s",
             self.cores, self.processor, self.memory_gib, self.kernel, self.syncs_per_second
         )?;
-        match self.load_average <= QUIET_LOAD_PER_CORE * self.cores as f64 {
-            true => Ok(()),
-            false => write!(
+        if self.load_average <= QUIET_LOAD_PER_CORE * self.cores as f64 {
+            Ok(())
+        } else {
+            write!(
                 f,
                 "; NOT quiet: the load average was {:.1} at the start",
                 self.load_average
-            ),
+            )
         }
     }
 }

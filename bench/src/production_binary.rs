@@ -25,11 +25,12 @@ pub(crate) fn find(program: &str) -> Result<PathBuf> {
         }
     }
     let binary = target.join("production").join(program);
-    match binary.exists() {
-        true => Ok(binary),
-        false => Err(Error::Other(format!(
+    if binary.exists() {
+        Ok(binary)
+    } else {
+        Err(Error::Other(format!(
             "there is no {}; run `{build}`",
             binary.display()
-        ))),
+        )))
     }
 }

@@ -92,7 +92,7 @@ impl GlobalArgs {
     pub(crate) fn tls_dir(&self) -> Option<&Path> {
         self.tls
             .as_deref()
-            .filter(|it| !it.is_empty())
+            .filter(|directory| !directory.is_empty())
             .map(Path::new)
     }
 

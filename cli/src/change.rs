@@ -88,13 +88,13 @@ impl<T: Outcome> Made<T> {
         services: &[String],
         check: impl AsyncFn() -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        match self.waits {
-            true => {
-                let revision = self.outcome.revision();
-                wait::for_acks(context, services, revision, self.sent, check).await
-            }
-            false if args.may_be_replaced() => check().await,
-            false => Ok(()),
+        if self.waits {
+            let revision = self.outcome.revision();
+            wait::for_acks(context, services, revision, self.sent, check).await
+        } else if args.may_be_replaced() {
+            check().await
+        } else {
+            Ok(())
         }
     }
 }
@@ -131,7 +131,7 @@ pub(crate) async fn shift(
     retry: bool,
     shifts: &[ServiceShift],
 ) -> Result<(), CliError> {
-    let services: Vec<String> = shifts.iter().map(|it| it.service.clone()).collect();
+    let services: Vec<String> = shifts.iter().map(|shift| shift.service.clone()).collect();
     let send = async |options: &ChangeOptions| {
         let options = ChangeOptions {
             retry,

@@ -34,9 +34,10 @@ impl Context {
     pub(crate) fn new(global: &GlobalArgs, output: Output) -> Result<Self, CliError> {
         let cluster = global.replicas()?;
         let admin = AdminClient::new(cluster).with_change_deadline(WAIT_DEFAULT);
-        let admin = match output.is_json() {
-            true => admin,
-            false => admin.on_retry(tell_retry),
+        let admin = if output.is_json() {
+            admin
+        } else {
+            admin.on_retry(tell_retry)
         };
         Ok(Self {
             admin: match global.timeout {

@@ -185,7 +185,7 @@ impl From<Error> for CliError {
             Error::PermissionDenied(_) => (ExitCode::PermissionDenied, None),
             // The error names the flags.
             Error::Unauthenticated { errors, .. }
-                if (errors.0.iter()).any(|it| it.error.contains("needs TLS")) =>
+                if (errors.0.iter()).any(|failure| failure.error.contains("needs TLS")) =>
             {
                 (ExitCode::Unauthenticated, None)
             }

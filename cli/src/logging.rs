@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn invalid_dns_queries_are_not_logged() {
         let (error, warn) = (LevelFilter::ERROR, LevelFilter::WARN);
-        let [error, warn] = [error, warn].map(|it| it.into_level().unwrap());
+        let [error, warn] = [error, warn].map(|filter| filter.into_level().unwrap());
         let filter: Targets = format!("{LIBRARIES},warn").parse().unwrap();
         assert!(filter.would_enable("trimtab_server::node", &warn));
         for library in ["hickory_server::server", "hickory_proto::rr", "hickory_net"] {

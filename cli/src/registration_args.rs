@@ -57,7 +57,10 @@ impl RegistrationArgs {
         if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_empty()) {
             check_name("--zone", zone, ID_BYTES_MAX)?;
         }
-        if let Some(capacity) = self.capacity.filter(|it| !CAPACITY.contains(it)) {
+        if let Some(capacity) = self
+            .capacity
+            .filter(|capacity| !CAPACITY.contains(capacity))
+        {
             return Err(format!("--capacity {capacity} must be 1 to 10000"));
         }
         if let Some(ttl) = self.ttl.filter(|ttl| !TTL.contains(ttl)) {

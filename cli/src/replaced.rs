@@ -48,14 +48,19 @@ pub(crate) async fn check_routes(
 /// Returns the change that replaced the settings of the change of `revision`: its weights, or its policy if only the
 /// policy changed. Returns `None` while these settings are in effect. The history begins with the newest change.
 fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
-    let position = history.iter().position(|it| it.revision <= revision)?;
+    let position = history
+        .iter()
+        .position(|change| change.revision <= revision)?;
     let (newer, older) = history.split_at(position);
     let made = older.first()?;
     let before = made.before.as_ref();
     let set_weights = before.is_none_or(|before| before.weights != made.after.weights);
-    let replaces = |it: &&RouteChange| match set_weights {
-        true => it.after.weights != made.after.weights,
-        false => it.after.policy != made.after.policy,
+    let replaces = |later: &&RouteChange| {
+        if set_weights {
+            later.after.weights != made.after.weights
+        } else {
+            later.after.policy != made.after.policy
+        }
     };
     newer.first().filter(replaces)?;
     newer.iter().rev().find(replaces)
@@ -77,20 +82,23 @@ mod tests {
             route.policy.subset_size = NonZeroU32::new(*subset);
             route
         };
-        let changes = routes.iter().enumerate().map(|(position, it)| RouteChange {
-            service: "catalog".into(),
-            revision: it.0,
-            at: None,
-            actor: "ci".into(),
-            identity: None,
-            reason: String::new(),
-            kind: ChangeKind::Switch,
-            subject: None,
-            before: position.checked_sub(1).map(|before| route(&routes[before])),
-            after: route(it),
-            restored_revision: None,
-            request_id: String::new(),
-        });
+        let changes = routes
+            .iter()
+            .enumerate()
+            .map(|(position, entry)| RouteChange {
+                service: "catalog".into(),
+                revision: entry.0,
+                at: None,
+                actor: "ci".into(),
+                identity: None,
+                reason: String::new(),
+                kind: ChangeKind::Switch,
+                subject: None,
+                before: position.checked_sub(1).map(|before| route(&routes[before])),
+                after: route(entry),
+                restored_revision: None,
+                request_id: String::new(),
+            });
         let mut changes: Vec<_> = changes.collect();
         changes.reverse();
         changes

@@ -44,7 +44,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 Err(status) => println!("failed: {}", status.message()),
             }
         }
-        let on = |release: &str| groups.iter().filter(|it| **it == release).count();
+        let on = |release: &str| groups.iter().filter(|group| **group == release).count();
         println!("users on v1: {}, on v2: {}", on("v1"), on("v2"));
     }
 }

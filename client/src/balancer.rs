@@ -80,9 +80,10 @@ impl Balancer {
 
     /// The origin of the route in use; `None` before the first route is known.
     pub fn source(&self) -> Option<ViewSource> {
-        match self.channel.uses_cached_view() {
-            true => Some(ViewSource::Disk),
-            false => (self.revision() > 0).then_some(ViewSource::Registry),
+        if self.channel.uses_cached_view() {
+            Some(ViewSource::Disk)
+        } else {
+            (self.revision() > 0).then_some(ViewSource::Registry)
         }
     }
 

@@ -271,9 +271,10 @@ impl Call {
             group,
             failed_twice: self.started >= 2,
         });
-        let picked = match is_hedge {
-            true => self.pick_hedge(choice, &waiting),
-            false => self.pick(choice).await.ok(),
+        let picked = if is_hedge {
+            self.pick_hedge(choice, &waiting)
+        } else {
+            self.pick(choice).await.ok()
         };
         let Some(in_flight) = picked else {
             // Another endpoint may be connected by then.
@@ -283,7 +284,7 @@ impl Call {
         if !self.is_allowed(is_hedge) {
             return in_flight.end(Outcome::NotSent);
         }
-        if let Some(group) = group.filter(|it| *it != in_flight.endpoint().group) {
+        if let Some(group) = group.filter(|group| *group != in_flight.endpoint().group) {
             self.channel.metrics().retried_in_other_group(&group);
         }
         self.start(in_flight);

@@ -130,7 +130,10 @@ impl<I> Incoming<I> {
     }
 
     fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
-        let is_allowed = self.allow.as_ref().is_none_or(|it| it(identity.as_str()));
+        let is_allowed = self
+            .allow
+            .as_ref()
+            .is_none_or(|allow| allow(identity.as_str()));
         is_allowed && self.open.admit(identity, close)
     }
 
@@ -144,7 +147,7 @@ impl<I> Incoming<I> {
         };
         let handshakes_max = HANDSHAKES_MAX.min(*FILES / 8);
         if self.begun.len() >= handshakes_max {
-            self.begun.retain(|it| !it.is_finished());
+            self.begun.retain(|handshake| !handshake.is_finished());
         }
         if self.begun.len() >= handshakes_max
             && let Some(oldest) = self.begun.pop_front()
@@ -292,9 +295,10 @@ impl IncomingConnection {
             (None, None) => true,
         };
         let reason = "the caller is not accepted any more";
-        match is_accepted {
-            true => Ok(()),
-            false => Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
+        if is_accepted {
+            Ok(())
+        } else {
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, reason))
         }
     }
 }

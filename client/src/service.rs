@@ -225,12 +225,11 @@ impl ServiceChannel {
                 }
             }
         };
-        let deadline = match wait_for_ready || self.revision() > 0 {
-            true => deadline,
-            false => {
-                let first_view_by = tokio::time::Instant::now() + FIRST_VIEW_TIMEOUT;
-                Some(deadline.map_or(first_view_by, |deadline| deadline.min(first_view_by)))
-            }
+        let deadline = if wait_for_ready || self.revision() > 0 {
+            deadline
+        } else {
+            let first_view_by = tokio::time::Instant::now() + FIRST_VIEW_TIMEOUT;
+            Some(deadline.map_or(first_view_by, |deadline| deadline.min(first_view_by)))
         };
         let picked = match deadline {
             Some(deadline) => timeout_at(deadline, picked).await.ok().flatten(),
@@ -304,7 +303,7 @@ impl Shared {
         let last_error = &self.context.last_error;
         let picker = self.picker.load();
         let endpoints = picker.endpoints();
-        let stats = endpoints.iter().map(|it| it.stats());
+        let stats = endpoints.iter().map(|endpoint| endpoint.stats());
         let is_full = |stats: &&Arc<EndpointStats>| stats.is_connected() && !stats.is_available();
         Error::NoInstance {
             service: self.service.to_string(),

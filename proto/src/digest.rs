@@ -33,7 +33,7 @@ pub fn instance(instance: &Instance) -> u64 {
 /// Digest of a complete view, as [`crate::view::decode`] returns it.
 pub fn view(view: &View) -> u64 {
     let instances = view.instances.iter();
-    instances.fold(head(view), |sum, it| sum.wrapping_add(instance(it)))
+    instances.fold(head(view), |sum, listed| sum.wrapping_add(instance(listed)))
 }
 
 #[cfg(test)]

@@ -36,7 +36,7 @@ mod tests {
         );
         assert_eq!(parsed(i64::MIN, i32::MIN), None);
         assert_eq!(parsed(i64::MIN, i32::MAX), None);
-        let longest = parsed(i64::MAX, i32::MAX).map(|it| it.as_secs());
+        let longest = parsed(i64::MAX, i32::MAX).map(|duration| duration.as_secs());
         assert_eq!(longest, Some(i64::MAX as u64 + 2));
     }
 }

@@ -147,7 +147,13 @@ mod tests {
             BTreeMap::from([host, ("build".to_owned(), "6f1c2d9e".to_owned())])
         }));
         let bytes = encode(view).view;
-        assert_eq!(bytes.windows(8).filter(|it| it == b"6f1c2d9e").count(), 1);
+        assert_eq!(
+            bytes
+                .windows(8)
+                .filter(|window| window == b"6f1c2d9e")
+                .count(),
+            1
+        );
         let sent = View::decode(bytes).unwrap();
         assert_eq!(sent.instances[7].metadata["host"], "web-7");
     }

@@ -194,7 +194,9 @@ impl Audit {
         let mut written = locked(&inner.written);
         let before = written.unwrap_or(applied);
         *written = Some(applied.max(before));
-        let new = changes().into_iter().filter(|it| it.revision() > before);
+        let new = changes()
+            .into_iter()
+            .filter(|entry| entry.revision() > before);
         new.for_each(|entry| inner.send(entry));
     }
 
@@ -310,9 +312,10 @@ impl Writer {
             Entry::Instances(change) => {
                 for instance in &change.instances {
                     let identity = instance.registered_by();
-                    match self.instance_lines.allows(identity.as_str(), now) {
-                        true => self.push(Line::instance(&change, instance, self.cluster)),
-                        false => self.shared.drop_lines(1),
+                    if self.instance_lines.allows(identity.as_str(), now) {
+                        self.push(Line::instance(&change, instance, self.cluster))
+                    } else {
+                        self.shared.drop_lines(1)
                     }
                 }
             }
@@ -395,10 +398,10 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
     file.read_to_end(&mut tail).ok()?;
     let lines = tail.split(|byte| *byte == b'\n').rev();
     let mut written = lines.filter_map(|line| serde_json::from_slice::<Written>(line).ok());
-    let newest = written.find(|it| it.cluster == format!("{cluster:016x}"))?;
+    let newest = written.find(|line| line.cluster == format!("{cluster:016x}"))?;
     Some(Revision(newest.revision))
 }
 
-fn locked<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
-    it.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -278,7 +278,7 @@ impl ServeArgs {
         if snapshot_every == 0 {
             return Err(invalid("--snapshot-every", "0", "at least 1 entry"));
         }
-        if let Some(mib) = self.memory_limit.filter(|it| !MEMORY_MIB.contains(it)) {
+        if let Some(mib) = self.memory_limit.filter(|mib| !MEMORY_MIB.contains(mib)) {
             let rule = "must be 64 to 1048576; the unit is MiB";
             return Err(invalid("--memory-limit", mib.to_string(), rule));
         }
@@ -368,12 +368,13 @@ impl ServeArgs {
             Ok(credentials)
         });
         let credentials = loaded.map_err(|error| {
-            let command = match directory.exists() {
-                true => format!(
+            let command = if directory.exists() {
+                format!(
                     "cert issue replica/{} --host HOST --out {shown}",
                     self.id.unwrap_or(1)
-                ),
-                false => "cert cluster HOST...".to_owned(),
+                )
+            } else {
+                "cert cluster HOST...".to_owned()
             };
             let rule = format!("{error}. To make the files: trimtab {command}");
             invalid("--tls", shown, rule)
@@ -462,9 +463,10 @@ impl Config {
 
     /// The cluster to create or join when the data directory is empty.
     pub fn initial_cluster(&self) -> InitialCluster {
-        match self.join.is_empty() {
-            true => InitialCluster::New(self.members.clone()),
-            false => InitialCluster::Join(self.join.clone()),
+        if self.join.is_empty() {
+            InitialCluster::New(self.members.clone())
+        } else {
+            InitialCluster::Join(self.join.clone())
         }
     }
 

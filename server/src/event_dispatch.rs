@@ -80,11 +80,14 @@ impl EventDispatcher {
             let service = registry.service(name);
             let only = service.and_then(|service| service.route()?.weights.only());
             if let (Some(service), Some(only)) = (service, only) {
-                let carries = |it: &&Arc<Instance>| {
-                    it.group() == only && matches!(it.status(), Status::Ready | Status::Suspect)
+                let carries = |instance: &&Arc<Instance>| {
+                    instance.group() == only
+                        && matches!(instance.status(), Status::Ready | Status::Suspect)
                 };
                 let capacity = service.instances().filter(carries);
-                let capacity = capacity.map(|it| u64::from(it.capacity())).sum();
+                let capacity = capacity
+                    .map(|instance| u64::from(instance.capacity()))
+                    .sum();
                 self.watchers.lost(self.started.elapsed(), name, capacity);
             }
         }
@@ -100,8 +103,8 @@ fn is_served(service: &Service) -> bool {
     let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
     let mut ready = service
         .instances()
-        .filter(|it| it.status() == Status::Ready);
-    ready.any(|it| unserved.remove(it.group()) && unserved.is_empty())
+        .filter(|instance| instance.status() == Status::Ready);
+    ready.any(|instance| unserved.remove(instance.group()) && unserved.is_empty())
 }
 
 impl ApplyListener for EventDispatcher {

@@ -202,7 +202,7 @@ impl Node {
                 listeners.metrics,
             ]
             .into_iter()
-            .any(|it| it.is_some_and(|it| !it.ip().is_loopback())),
+            .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
         };
         let own = own(&storage, &advertised, connection_limit.dialer());
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
@@ -239,9 +239,10 @@ impl Node {
         };
         let handle = start::start(replica_config, storage, peers.clone(), dispatcher)?;
         let (watched, others) = (Arc::clone(&watchers), peers.clone());
-        let lost = match was_down {
-            true => LostCallers::after_restart(callers_file::read(&config.data_dir)),
-            false => LostCallers::default(),
+        let lost = if was_down {
+            LostCallers::after_restart(callers_file::read(&config.data_dir))
+        } else {
+            LostCallers::default()
         };
         let ack_collector = AckCollector::new(handle.status(), started, lost, watched, others);
         let (no_leader_sender, no_leader) = watch::channel(false);

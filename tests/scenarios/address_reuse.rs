@@ -65,8 +65,11 @@ async fn replace(
     dead: Vec<Process>,
     by: (&str, &str),
 ) -> Vec<Process> {
-    let ids: Vec<String> = dead.iter().map(|it| it.id.clone()).collect();
-    let addresses: Vec<String> = dead.iter().map(|it| it.server.address()).collect();
+    let ids: Vec<String> = dead.iter().map(|instance| instance.id.clone()).collect();
+    let addresses: Vec<String> = dead
+        .iter()
+        .map(|instance| instance.server.address())
+        .collect();
     drop(dead);
     let mut others = Vec::new();
     for (number, address) in (100..).zip(&addresses) {
@@ -87,8 +90,8 @@ async fn replace(
     )
     .await;
     let revision = async || balancer.revision();
-    eventually("the caller to use the new view", revision, |it| {
-        *it >= status.revision
+    eventually("the caller to use the new view", revision, |used| {
+        *used >= status.revision
     })
     .await;
     others
@@ -142,7 +145,11 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
 
     let alive = v1.remove(0);
     let v2 = replace(&cluster, &balancer, v1, ("catalog", "v2")).await;
-    let calls = || v2.iter().map(|it| it.server.calls()).sum::<u64>();
+    let calls = || {
+        v2.iter()
+            .map(|instance| instance.server.calls())
+            .sum::<u64>()
+    };
     let before = calls();
     for _ in 0..100 {
         assert_eq!(call(&balancer).await, alive.id);
@@ -165,7 +172,8 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
         let status = cluster.operator().describe("catalog").await;
         status.expect("described").instances
     };
-    let is_gone = |instances: &Vec<InstanceDetail>| instances.iter().all(|it| it.instance.id != id);
+    let is_gone =
+        |instances: &Vec<InstanceDetail>| instances.iter().all(|detail| detail.instance.id != id);
     eventually("the dead instance to be removed", instances, is_gone).await;
 }
 
@@ -207,7 +215,10 @@ async fn service_takes_address_of_another_service_only_from_its_host() {
         status.expect("described")
     };
     // No instance sends keepalives.
-    let taken = eventually("a to be removed", status, |it| status_of(it, "a").is_none()).await;
+    let taken = eventually("a to be removed", status, |status| {
+        status_of(status, "a").is_none()
+    })
+    .await;
     assert!(status_of(&taken, "b").is_some());
 }
 

@@ -64,7 +64,7 @@ async fn audit_files_of_all_replicas_have_the_same_changes_once() {
         .await;
     assert!(revoked.expect("revoked").changed);
     let changes = changes_of_all(&cluster, 5).await;
-    let kinds: Vec<&Value> = changes.iter().map(|it| &it["kind"]).collect();
+    let kinds: Vec<&Value> = changes.iter().map(|change| &change["kind"]).collect();
     let expected = ["registered", "created", "registered", "switch", "cluster"];
     assert_eq!(kinds, expected);
     let ann = "spiffe://trimtab/operator/ann";
@@ -129,16 +129,16 @@ async fn registrations_and_their_ends_are_in_the_audit_file() {
     deregistered.expect("deregistered");
 
     let lines = changes_of_all(&cluster, 5).await;
-    let of_instances = lines.iter().filter(|it| !it["instance"].is_null());
+    let of_instances = lines.iter().filter(|line| !line["instance"].is_null());
     let found: Vec<[&Value; 3]> = of_instances
-        .map(|it| {
+        .map(|line| {
             assert_eq!(
-                (&it["service"], &it["group"]),
+                (&line["service"], &line["group"]),
                 (&"cart".into(), &"v1".into())
             );
-            let id = it["instance"].as_str().expect("an id");
-            assert_eq!(it["address"], address_of(id));
-            [&it["kind"], &it["instance"], &it["identity"]]
+            let id = line["instance"].as_str().expect("an id");
+            assert_eq!(line["address"], address_of(id));
+            [&line["kind"], &line["instance"], &line["identity"]]
         })
         .collect();
     let (cart, ann) = (
@@ -184,8 +184,8 @@ async fn requests_of_operators_and_connections_of_revoked_clients_have_the_addre
     refused.expect_err("it is revoked");
     let of = |identity: &str, kind: &str, request: &str| {
         let lines = lines(&cluster, 1).into_iter();
-        let mut lines = lines.filter(|it| it["identity"] == identity && it["kind"] == kind);
-        lines.find(|it| it["request"] == request)
+        let mut lines = lines.filter(|line| line["identity"] == identity && line["kind"] == kind);
+        lines.find(|line| line["request"] == request)
     };
     let read = async || {
         let revoke = of("spiffe://trimtab/operator/ann", "requested", "Revoke");
@@ -215,7 +215,7 @@ async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue(
             .expect("a status")
             .alarms
     };
-    let is_raised = |alarms: &Vec<String>| alarms.iter().any(|it| it.contains("audit file"));
+    let is_raised = |alarms: &Vec<String>| alarms.iter().any(|alarm| alarm.contains("audit file"));
     eventually("an alarm", alarms, is_raised).await;
     fs::remove_dir(&file).expect("removed");
     eventually("no alarm", alarms, |alarms| !is_raised(alarms)).await;

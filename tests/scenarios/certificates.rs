@@ -65,7 +65,10 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     )
     .await;
     assert_eq!(status.watchers, 2);
-    let behind = status.callers_behind.iter().map(|it| &*it.watcher_id);
+    let behind = status
+        .callers_behind
+        .iter()
+        .map(|caller| &*caller.watcher_id);
     let expected = ["w1 of spiffe://trimtab/service/web"];
     assert_eq!(behind.collect::<Vec<_>>(), expected);
 
@@ -73,7 +76,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     let web = list
         .clients
         .iter()
-        .find(|it| it.role.as_deref() == Some("service/web"));
+        .find(|client| client.role.as_deref() == Some("service/web"));
     let web = web.expect("connected");
     assert_eq!((&*web.uses[0], web.connections), ("caller w1-name", 1));
 }
@@ -119,7 +122,9 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
             status.expect("no failed request").alarms
         },
         |alarms| {
-            let has_left = issued.elapsed().is_ok_and(|it| it > ALL_LEFT_AFTER);
+            let has_left = issued
+                .elapsed()
+                .is_ok_and(|elapsed| elapsed > ALL_LEFT_AFTER);
             has_left && !alarms.is_empty()
         },
     )
@@ -140,7 +145,7 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
 
     let after = cluster.status(leader).await;
     let terms = |status: &[trimtab_proto::v1::ReplicaStatus]| -> Vec<u64> {
-        status.iter().map(|it| it.term).collect()
+        status.iter().map(|replica| replica.term).collect()
     };
     assert_eq!(terms(&after), terms(&before), "there must be no election");
 }
@@ -244,9 +249,9 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
         change(request.instance.as_mut().expect("set"));
         request
     };
-    let other_group = with(&|it| it.group = "v2".to_owned());
-    let other_zone = with(&|it| it.zone = "b".to_owned());
-    let other_capacity = with(&|it| it.capacity = 1);
+    let other_group = with(&|instance| instance.group = "v2".to_owned());
+    let other_zone = with(&|instance| instance.zone = "b".to_owned());
+    let other_capacity = with(&|instance| instance.capacity = 1);
     let with_tls = RegisterRequest {
         tls: true,
         ..instance_of_cart("a", "a")
@@ -307,7 +312,7 @@ async fn instance_with_expired_certificate_returns_after_its_lease_ended() {
     eventually(
         "the instance to be removed",
         async || operator.list_services().await.expect("a list"),
-        |list| list.services.iter().all(|it| it.instances == 0),
+        |list| list.services.iter().all(|service| service.instances == 0),
     )
     .await;
     let why = refusal(&cluster, instance_of_cart("a", "b")).await;

@@ -166,7 +166,7 @@ fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
             world.shift(Target::SwitchTo(name(at)), None);
         }
     }
-    let sum: u32 = releases.iter().map(|it| it.weight).sum();
+    let sum: u32 = releases.iter().map(|release| release.weight).sum();
     let mut rest = WHOLE;
     let mut weights: Vec<(GroupName, u32)> = (releases.iter().enumerate())
         .filter(|(_, release)| release.weight > 0)
@@ -214,10 +214,14 @@ type Shares = BTreeMap<String, f64>;
 
 fn shares_by_registry(view: &ServiceView) -> Shares {
     let coverage = Coverage::of(view);
-    let sum: f64 = coverage.groups.iter().map(|it| f64::from(it.weight)).sum();
-    let carrying = coverage.groups.iter().filter(|it| it.weight > 0);
+    let sum: f64 = coverage
+        .groups
+        .iter()
+        .map(|group| f64::from(group.weight))
+        .sum();
+    let carrying = coverage.groups.iter().filter(|group| group.weight > 0);
     carrying
-        .map(|it| (it.name.to_string(), f64::from(it.weight) / sum))
+        .map(|group| (group.name.to_string(), f64::from(group.weight) / sum))
         .collect()
 }
 
@@ -260,9 +264,10 @@ fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
 
 /// The number of instances in these groups that have the status, and the sum of their capacities.
 fn count(view: &ServiceView, shares: &Shares, status: Status) -> (usize, u32) {
-    let found = (view.instances.iter())
-        .filter(|it| shares.contains_key(it.group().as_str()) && it.status() == status);
-    let capacities: Vec<u32> = found.map(|it| it.capacity()).collect();
+    let found = (view.instances.iter()).filter(|instance| {
+        shares.contains_key(instance.group().as_str()) && instance.status() == status
+    });
+    let capacities: Vec<u32> = found.map(|instance| instance.capacity()).collect();
     (capacities.len(), capacities.iter().sum())
 }
 

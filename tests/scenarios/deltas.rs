@@ -220,7 +220,7 @@ impl Stage {
             self.held = apply(self.held.take(), response);
         }
         let merged = merge_deltas(self.backlog.clone());
-        let is_delta = |it: &WatchResponse| matches!(it.kind, Some(Answer::Delta(_)));
+        let is_delta = |response: &WatchResponse| matches!(response.kind, Some(Answer::Delta(_)));
         assert!(!merged.windows(2).any(|two| two.iter().all(is_delta)));
         assert_eq!(merged.into_iter().fold(None, apply), self.held);
         let view = self.registry.view(&service());

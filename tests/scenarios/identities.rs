@@ -66,7 +66,7 @@ async fn history_has_the_proven_identity_beside_another_actor() {
     let changes = status.expect("a status").changes;
     let authors = changes
         .iter()
-        .map(|it| (&*it.actor, it.identity.as_deref()));
+        .map(|change| (&*change.actor, change.identity.as_deref()));
     assert_eq!(
         authors.collect::<Vec<_>>(),
         [("bob", Some(ANN)), ("bob", Some(ANN))]

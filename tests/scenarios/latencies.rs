@@ -100,9 +100,10 @@ async fn client_crate_reports_latencies_and_failures() {
         tokio::spawn(async move {
             let picked = picker.pick().await.expect("an instance");
             tokio::time::sleep(took).await;
-            match number < FAILED {
-                true => picked.failure(),
-                false => picked.success(),
+            if number < FAILED {
+                picked.failure()
+            } else {
+                picked.success()
             }
         })
     });
@@ -113,7 +114,7 @@ async fn client_crate_reports_latencies_and_failures() {
     let status = eventually(
         "the reported calls",
         async || operator.describe("catalog").await.expect("described"),
-        |status| status.group("v1").is_some_and(|it| it.calls == CALLS),
+        |status| status.group("v1").is_some_and(|group| group.calls == CALLS),
     )
     .await;
     let group = status.group("v1").expect("a group");

@@ -406,7 +406,13 @@ async fn raft_messages_of_replicas_that_are_no_members_are_refused() {
         let refused = send_heartbeat(&cluster, from).await.expect_err("refused");
         assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
     }
-    assert!(cluster.status(1).await.iter().all(|it| it.term < 1_000));
+    assert!(
+        cluster
+            .status(1)
+            .await
+            .iter()
+            .all(|replica| replica.term < 1_000)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -96,19 +96,26 @@ async fn policy_and_salt_reach_watchers_at_every_replica() {
     for watch in &mut watches {
         let route = route_of(watch, changed.revision).await;
         assert_eq!(route.salt, begun.revision);
-        let weights: Vec<u32> = route.weights.iter().map(|it| it.basis_points).collect();
+        let weights: Vec<u32> = route
+            .weights
+            .iter()
+            .map(|weight| weight.basis_points)
+            .collect();
         assert_eq!(weights, [9_900, 100]);
         let policy = route.policy.expect("a policy");
         assert_eq!(policy.fallback(), trimtab_proto::v1::FallbackPolicy::None);
         assert!(policy.prefer_zone);
         assert_eq!(policy.balancing(), v1::Balancing::ConsistentHash);
         assert_eq!(policy.subset_size, 50);
-        assert_eq!(policy.warm_up.map(|it| it.seconds), Some(30));
+        assert_eq!(policy.warm_up.map(|duration| duration.seconds), Some(30));
         let outliers = policy.outliers.expect("a policy for outliers");
         assert!(outliers.disabled);
         assert_eq!(outliers.consecutive_failures, 3);
         assert_eq!(outliers.max_ejected_percent, 20);
-        assert_eq!(outliers.base_ejection.map(|it| it.seconds), Some(10));
+        assert_eq!(
+            outliers.base_ejection.map(|duration| duration.seconds),
+            Some(10)
+        );
     }
     assert_eq!(current(&cluster).await.policy, every_policy());
 }

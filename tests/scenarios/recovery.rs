@@ -232,7 +232,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     };
     let refused = cluster.registration(3).deregister(for_other).await;
     assert_eq!(
-        refused.map_err(|it| it.code()).err(),
+        refused.map_err(|error| error.code()).err(),
         Some(Code::Unavailable)
     );
 
@@ -406,8 +406,12 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
             .state
             .registry
             .services()
-            .find(|it| it.name().as_str() == "marked");
-        let found = marked.is_some_and(|it| it.instances().any(|i| i.id().as_str() == mark));
+            .find(|service| service.name().as_str() == "marked");
+        let found = marked.is_some_and(|service| {
+            service
+                .instances()
+                .any(|instance| instance.id().as_str() == mark)
+        });
         assert!(found, "the file must contain the acknowledged instance");
     }
     stop.store(true, Ordering::Relaxed);

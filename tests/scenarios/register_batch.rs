@@ -90,7 +90,7 @@ async fn instances_of_one_batch_have_separate_leases() {
         .await
         .expect("the service is registered");
     assert_eq!(view.instances.len(), 100);
-    let found = view.instances.iter().find(|it| it.id == "i7");
+    let found = view.instances.iter().find(|instance| instance.id == "i7");
     assert_eq!(found.expect("registered").address, "127.0.0.1:4007");
 
     let named = |number| LeaseRef {

@@ -116,10 +116,12 @@ fn weights(response: &DiscoveryResponse) -> Vec<(String, u32)> {
     let route = response.resources[0].value.clone();
     let route = RouteConfiguration::decode(route).expect("a route");
     let action = route.virtual_hosts[0].routes[0].route.clone();
-    let weighted = action.and_then(|it| it.weighted_clusters).expect("weights");
+    let weighted = action
+        .and_then(|action| action.weighted_clusters)
+        .expect("weights");
     let clusters = weighted.clusters.into_iter();
     let weights: Vec<(String, u32)> = clusters
-        .map(|it| (it.name, it.weight.unwrap_or_default()))
+        .map(|cluster| (cluster.name, cluster.weight.unwrap_or_default()))
         .collect();
     let sum = weights.iter().map(|(_, weight)| weight).sum();
     assert_eq!(weighted.total_weight, Some(sum));

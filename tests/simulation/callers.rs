@@ -9,8 +9,8 @@ use trimtab_tests::simulated_caller::{Caller as Core, ConnectionState};
 
 use crate::calls::{Call, UnderWay};
 use crate::chance::Chance;
+use crate::connections::Connection;
 use crate::fleet::ZONES;
-use crate::lines::Line;
 use crate::lost_registry;
 use crate::packet::Flow;
 use crate::picks::Picks;
@@ -24,7 +24,7 @@ const BUSY_CALL_EVERY: u64 = 20;
 
 /// Something that a caller does at a scheduled time.
 #[derive(Debug, Clone)]
-pub(crate) enum Doing {
+pub(crate) enum CallerAction {
     /// Call every service once.
     Call,
     /// Handle the answer to a call.
@@ -46,7 +46,7 @@ pub(crate) enum Doing {
     /// Run the load balancing of a service, which has something due at this time.
     LookAfter(usize, u64),
     /// Run the load balancing of a service, because several calls to an instance failed.
-    Judge(usize),
+    CheckFailures(usize),
 }
 
 /// One calling process.
@@ -59,7 +59,7 @@ pub(crate) struct Caller {
     pub(crate) stream: Option<u64>,
     /// The previous stream.
     pub(crate) stream_before: Option<u64>,
-    pub(crate) lines: [BTreeMap<Arc<str>, Line>; 2],
+    pub(crate) connections: [BTreeMap<Arc<str>, Connection>; 2],
     /// The newest view of each service that calls use or will use soon.
     followed: [(u64, Option<u64>); 2],
     /// When the load balancing of each service runs next, if nothing happens before.
@@ -76,9 +76,10 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn new(number: usize, life: u64, replicas: u64, chance: &mut Chance) -> Self {
         let id = format!("c{number}-{life}");
-        let zone = match chance.per_mille(200) {
-            true => "",
-            false => ZONES[number % ZONES.len()],
+        let zone = if chance.per_mille(200) {
+            ""
+        } else {
+            ZONES[number % ZONES.len()]
         };
         let mut core = Core::new(&id, zone, &SERVICES, replicas as usize).expect("valid names");
         core.start_at(chance.index(replicas as usize));
@@ -89,7 +90,7 @@ impl Caller {
             chance: Chance::new(chance.number()),
             stream: None,
             stream_before: None,
-            lines: [BTreeMap::new(), BTreeMap::new()],
+            connections: [BTreeMap::new(), BTreeMap::new()],
             followed: [(0, None); 2],
             look_after_at: [u64::MAX; 2],
             waiting: Vec::new(),
@@ -102,7 +103,9 @@ impl Caller {
     }
 
     pub(crate) fn state_of(&self, service: usize, address: &str) -> Option<ConnectionState> {
-        self.lines[service].get(address).map(|line| line.state)
+        self.connections[service]
+            .get(address)
+            .map(|connection| connection.state)
     }
 
     /// The number of calls that wait for an instance, and the number of calls that an instance is processing.
@@ -112,21 +115,24 @@ impl Caller {
 
     /// The number of calls that wait although an instance is available.
     pub(crate) fn stuck_calls(&self) -> usize {
-        let is_stuck = |it: &&Call| self.picks[it.service].has_anyone();
+        let is_stuck = |call: &&Call| self.picks[call.service].has_anyone();
         self.waiting.iter().filter(is_stuck).count()
     }
 
     /// An instance has a new connection. Its ejection ends, and calls that have tried it may try it again.
     pub(crate) fn opened(&mut self, service: usize, id: &str) {
         self.picks[service].ejected.remove(id);
-        let under_way = self.under_way.values_mut().map(|it| &mut it.call);
+        let under_way = self
+            .under_way
+            .values_mut()
+            .map(|under_way| &mut under_way.call);
         let calls = under_way.chain(&mut self.waiting);
         for call in calls.filter(|call| call.service == service) {
             call.tried.retain(|tried| *tried != *id);
         }
     }
 
-    pub(crate) fn has_lines_to(&self, address: &str) -> Vec<usize> {
+    pub(crate) fn has_connections_to(&self, address: &str) -> Vec<usize> {
         (0..SERVICES.len())
             .filter(|service| self.state_of(*service, address) == Some(ConnectionState::Connected))
             .collect()
@@ -134,9 +140,9 @@ impl Caller {
 }
 
 impl World {
-    pub(crate) fn caller_at(&mut self, number: usize, wait: u64, doing: Doing) {
+    pub(crate) fn caller_at(&mut self, number: usize, wait: u64, action: CallerAction) {
         let life = self.callers[number].life;
-        self.at(self.now + wait, Event::Caller(number, life, doing));
+        self.at(self.now + wait, Event::Caller(number, life, action));
     }
 
     /// Starts or restarts a caller without any state.
@@ -147,62 +153,67 @@ impl World {
         let life = self.callers[number].life + 1;
         let replicas = self.replicas();
         self.callers[number] = Caller::new(number, life, replicas, &mut self.chance);
-        self.caller_at(number, 0, Doing::Open);
-        self.caller_at(number, 1, Doing::Call);
+        self.caller_at(number, 0, CallerAction::Open);
+        self.caller_at(number, 1, CallerAction::Call);
     }
 
     pub(crate) fn caller_does(
         &mut self,
         number: usize,
         life: u64,
-        doing: Doing,
+        action: CallerAction,
     ) -> Result<(), String> {
         if self.callers[number].life != life {
             return Ok(());
         }
-        match doing {
-            Doing::Call => {
+        match action {
+            CallerAction::Call => {
                 let is_busy = number == 0 && self.is_busy;
                 let every = if is_busy { BUSY_CALL_EVERY } else { CALL_EVERY };
-                self.caller_at(number, every, Doing::Call);
+                self.caller_at(number, every, CallerAction::Call);
                 self.call_all(number)?;
             }
-            Doing::Answered(call) => self.call_ended(number, call)?,
-            Doing::Open => self.connect_to_replica(number)?,
-            Doing::Look => self.look(number)?,
-            Doing::Report => {
+            CallerAction::Answered(call) => self.call_ended(number, call)?,
+            CallerAction::Open => self.connect_to_replica(number)?,
+            CallerAction::Look => self.look(number)?,
+            CallerAction::Report => {
                 let caller = &mut self.callers[number];
                 caller.core.report_load(Duration::from_millis(self.now));
                 if caller.core.is_open() {
-                    self.caller_at(number, 1_000, Doing::Report);
+                    self.caller_at(number, 1_000, CallerAction::Report);
                 }
                 self.flush(number)?;
             }
-            Doing::Follow(service) => self.follow(number, service)?,
-            Doing::Confirm(service) => {
+            CallerAction::Follow(service) => self.follow(number, service)?,
+            CallerAction::Confirm(service) => {
                 let caller = &mut self.callers[number];
                 let used = caller.core.used(SERVICES[service]);
                 caller.core.acknowledge(SERVICES[service], used);
                 caller.picks[service].floor = used;
                 self.flush(number)?;
             }
-            Doing::Connect(service, address, attempt) => {
+            CallerAction::Connect(service, address, attempt) => {
                 self.connect(number, service, &address, attempt)?;
             }
-            Doing::Ping(service, address) => {
-                let peer = self.callers[number].lines[service].get(&address);
-                if peer.is_some_and(|line| !self.reaches(number, line.peer)) {
-                    self.went(number, service, &address, ConnectionState::Disconnected)?;
+            CallerAction::Ping(service, address) => {
+                let peer = self.callers[number].connections[service].get(&address);
+                if peer.is_some_and(|connection| !self.reaches(number, connection.peer)) {
+                    self.set_connection_state(
+                        number,
+                        service,
+                        &address,
+                        ConnectionState::Disconnected,
+                    )?;
                 }
             }
-            Doing::LookAfter(service, at) => {
+            CallerAction::LookAfter(service, at) => {
                 // Skip this if another time was scheduled in the meantime.
                 if self.callers[number].look_after_at[service] == at {
                     self.callers[number].look_after_at[service] = u64::MAX;
                     self.look_again(number, service)?;
                 }
             }
-            Doing::Judge(service) => self.look_again(number, service)?,
+            CallerAction::CheckFailures(service) => self.look_again(number, service)?,
         }
         Ok(())
     }
@@ -223,7 +234,9 @@ impl World {
             return Ok(());
         }
         if planted == Some(Planted::CallerGoesBack) {
-            SERVICES.iter().for_each(|it| caller.core.forget_view(it));
+            SERVICES
+                .iter()
+                .for_each(|service| caller.core.forget_view(service));
         }
         let replica = caller.core.open(Duration::from_millis(self.now)) as u64 + 1;
         let stream = self.open_stream(number, replica);
@@ -239,7 +252,7 @@ impl World {
             return;
         };
         let due = self.streams[stream as usize].opened + due.as_millis() as u64 + 1;
-        self.caller_at(number, due.saturating_sub(self.now), Doing::Look);
+        self.caller_at(number, due.saturating_sub(self.now), CallerAction::Look);
     }
 
     fn open_for(&self, number: usize) -> Duration {
@@ -262,7 +275,7 @@ impl World {
         if let Some(stream) = self.callers[number].stream.take() {
             self.end_dies(stream, false);
         }
-        self.caller_at(number, wait.as_millis() as u64, Doing::Open);
+        self.caller_at(number, wait.as_millis() as u64, CallerAction::Open);
     }
 
     /// Sends the pending messages of the caller.
@@ -318,7 +331,7 @@ impl World {
                     Ok(None) => {}
                     Ok(Some(interval)) => {
                         let wait = self.chance.between(100, interval.as_millis() as u64);
-                        self.caller_at(number, wait, Doing::Report);
+                        self.caller_at(number, wait, CallerAction::Report);
                     }
                     Err(wait) => self.leave(number, wait),
                 }
@@ -354,7 +367,7 @@ impl World {
                 self.flush(number)?;
             }
             let wait = self.chance.between(0, 15);
-            self.caller_at(number, wait, Doing::Follow(service));
+            self.caller_at(number, wait, CallerAction::Follow(service));
         }
         Ok(())
     }
@@ -363,7 +376,10 @@ impl World {
         let now = Duration::from_millis(self.now);
         let before = self.callers[number].core.used(SERVICES[service]);
         let missed = self.missed(number, service);
-        self.counts.shrinks += missed.iter().filter(|it| !it.is_empty()).count() as u64;
+        self.counts.shrinks += missed
+            .iter()
+            .filter(|instances| !instances.is_empty())
+            .count() as u64;
         let caller = &mut self.callers[number];
         let rng = caller.chance.generator();
         let wishes = caller.core.apply_view(SERVICES[service], now, rng);
@@ -387,9 +403,9 @@ impl World {
         }
         let caller = &mut self.callers[number];
         let held = &caller.picks[service].held;
-        for (address, line) in &mut caller.lines[service] {
-            let is_held = held.values().any(|it| it.address == **address);
-            line.is_verified |= !is_held && line.state != ConnectionState::Disconnected;
+        for (address, connection) in &mut caller.connections[service] {
+            let is_held = held.values().any(|holding| holding.address == **address);
+            connection.is_verified |= !is_held && connection.state != ConnectionState::Disconnected;
         }
         self.warm_up(number, service, before);
         // Check now and again below: calls can start in between, and the next step may change the order of groups.
@@ -397,11 +413,12 @@ impl World {
         self.look_after(number, service, true)?;
         self.expect_picks(number, service)?;
         // The ack follows after the last call with an older picker has started.
-        let wait = match self.chance.per_mille(20) {
-            true => self.chance.between(5, 100),
-            false => self.chance.between(0, 2),
+        let wait = if self.chance.per_mille(20) {
+            self.chance.between(5, 100)
+        } else {
+            self.chance.between(0, 2)
         };
-        self.caller_at(number, wait, Doing::Confirm(service));
+        self.caller_at(number, wait, CallerAction::Confirm(service));
         self.try_waiting(number, service)
     }
 
@@ -427,7 +444,7 @@ impl World {
             let agreed = &mut self.callers[number].look_after_at[service];
             if at < *agreed {
                 *agreed = at;
-                self.caller_at(number, at - self.now, Doing::LookAfter(service, at));
+                self.caller_at(number, at - self.now, CallerAction::LookAfter(service, at));
             }
         }
         let caller = &mut self.callers[number];

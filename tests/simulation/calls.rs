@@ -5,7 +5,7 @@ use std::time::Duration;
 use trimtab_client::sticky::{BUCKETS, Bucket, StickyKey};
 use trimtab_tests::simulated_caller::{Attempts, Outcome, Picked};
 
-use crate::callers::Doing;
+use crate::callers::CallerAction;
 use crate::chance::Chance;
 use crate::planted::Planted;
 use crate::world::{SERVICES, World};
@@ -166,7 +166,7 @@ impl World {
             fails,
         };
         caller.under_way.insert(id, under_way);
-        self.caller_at(number, wait, Doing::Answered(id));
+        self.caller_at(number, wait, CallerAction::Answered(id));
     }
 
     /// An instance returns a response or an error.
@@ -190,7 +190,7 @@ impl World {
         let is_suspicious = caller.core.end_call(picked, outcome, &mut call.turn, now);
         if is_suspicious {
             let wait = self.chance.between(0, 3);
-            self.caller_at(number, wait, Doing::Judge(call.service));
+            self.caller_at(number, wait, CallerAction::CheckFailures(call.service));
         }
         if fails && call.is_repeatable {
             self.counts.repeats += 1;
@@ -203,7 +203,8 @@ impl World {
 
     pub(crate) fn try_waiting(&mut self, number: usize, service: usize) -> Result<(), String> {
         let all = std::mem::take(&mut self.callers[number].waiting);
-        let (now, later): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.service == service);
+        let (now, later): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|call| call.service == service);
         self.callers[number].waiting = later;
         for call in now {
             self.attempt(number, call, false)?;

@@ -52,7 +52,7 @@ impl Member {
 
 impl Carrying {
     pub(crate) fn has(&self, id: &str) -> bool {
-        self.instances.iter().any(|it| it.id == id)
+        self.instances.iter().any(|member| member.id == id)
     }
 }
 
@@ -69,7 +69,10 @@ pub(crate) fn expect(
     let policy = view.map_or_else(RoutePolicy::default, |view| view.route.policy);
     let mut groups: BTreeMap<&GroupName, GroupState> = BTreeMap::new();
     // If a view dropped a group together with its instances, the group carried calls before.
-    groups.extend(held.values().map(|it| (&it.group, GroupState::Standby)));
+    groups.extend(
+        held.values()
+            .map(|holding| (&holding.group, GroupState::Standby)),
+    );
     let of_view = view.into_iter().flat_map(|view| view.groups.iter());
     groups.extend(of_view.map(|(name, state)| (name, *state)));
     let weighted = groups.keys().map(|name| (name.to_string(), weight(name)));
@@ -100,7 +103,7 @@ pub(crate) fn expect(
             let carrying = carrying(weight(name), &members);
             expected
                 .groups
-                .extend(carrying.map(|it| (name.to_string(), it)));
+                .extend(carrying.map(|group| (name.to_string(), group)));
         }
         if !expected.groups.is_empty() {
             expected.weighted = level == 0;
@@ -121,26 +124,26 @@ fn members(
     let is_ejected = |id: &str| caller.picks[service].ejected.contains(id);
     let of_view = view.into_iter().flat_map(|view| view.instances.iter());
     let mut members: Vec<Member> = of_view
-        .filter(|it| it.group() == group)
-        .filter(|it| matches!(it.status(), Status::Ready | Status::Suspect))
-        .filter_map(|it| {
-            let state = caller.state_of(service, it.address().as_str())?;
+        .filter(|instance| instance.group() == group)
+        .filter(|instance| matches!(instance.status(), Status::Ready | Status::Suspect))
+        .filter_map(|instance| {
+            let state = caller.state_of(service, instance.address().as_str())?;
             Some(Member {
-                id: it.id().to_string(),
-                capacity: it.capacity(),
-                is_ready: it.status() == Status::Ready,
+                id: instance.id().to_string(),
+                capacity: instance.capacity(),
+                is_ready: instance.status() == Status::Ready,
                 state,
-                is_ejected: is_ejected(it.id().as_ref()),
+                is_ejected: is_ejected(instance.id().as_ref()),
             })
         })
         .collect();
-    let held = held.iter().filter(|(_, it)| it.group == *group);
-    members.extend(held.filter_map(|(id, it)| {
+    let held = held.iter().filter(|(_, holding)| holding.group == *group);
+    members.extend(held.filter_map(|(id, holding)| {
         Some(Member {
             id: id.clone(),
-            capacity: it.capacity,
+            capacity: holding.capacity,
             is_ready: false,
-            state: caller.state_of(service, &it.address)?,
+            state: caller.state_of(service, &holding.address)?,
             is_ejected: is_ejected(id),
         })
     }));
@@ -151,21 +154,24 @@ fn members(
 fn carrying(weight: u32, candidates: &[Member]) -> Option<Carrying> {
     if candidates
         .iter()
-        .all(|it| it.state == ConnectionState::Disconnected)
+        .all(|member| member.state == ConnectionState::Disconnected)
     {
         return None;
     }
     let connected = || {
         candidates
             .iter()
-            .filter(|it| it.state == ConnectionState::Connected)
+            .filter(|member| member.state == ConnectionState::Connected)
     };
-    let is_preferred = |it: &&Member| it.is_sound() && !it.is_ejected;
-    let whole: u32 = connected().map(|it| it.capacity).sum();
-    let preferred: u32 = connected().filter(is_preferred).map(|it| it.capacity).sum();
-    let panics = connected().any(|it| it.is_ready) && 2 * preferred < whole;
-    let all = panics || !connected().any(|it| it.is_ready);
-    let instances = connected().filter(|it| all || is_preferred(it));
+    let is_preferred = |member: &&Member| member.is_sound() && !member.is_ejected;
+    let whole: u32 = connected().map(|member| member.capacity).sum();
+    let preferred: u32 = connected()
+        .filter(is_preferred)
+        .map(|member| member.capacity)
+        .sum();
+    let panics = connected().any(|member| member.is_ready) && 2 * preferred < whole;
+    let all = panics || !connected().any(|member| member.is_ready);
+    let instances = connected().filter(|member| all || is_preferred(member));
     Some(Carrying {
         weight,
         has_connection: connected().next().is_some(),

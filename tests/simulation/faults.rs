@@ -108,7 +108,7 @@ impl World {
     fn stop_in_order(&mut self, replica: u64) -> Result<(), String> {
         let leader = (self.leader_in_office()).filter(|_| self.chance.per_mille(600));
         let replica = leader.unwrap_or(replica);
-        let host = self.seats[replica as usize - 1].host.as_ref();
+        let host = self.machines[replica as usize - 1].host.as_ref();
         self.counts.transfers += u64::from(host.is_some_and(|host| host.leads()));
         if host.is_none_or(|host| host.stopping) {
             return Ok(());
@@ -146,7 +146,7 @@ impl World {
             .leader_in_office()
             .filter(|_| self.chance.per_mille(500));
         let replica = leader.unwrap_or(replica);
-        if self.seats[replica as usize - 1].host.is_some() {
+        if self.machines[replica as usize - 1].host.is_some() {
             self.crash(replica);
         }
     }
@@ -154,10 +154,10 @@ impl World {
     /// The process is killed in the middle of one of its next writes.
     fn doom(&mut self, replica: u64) {
         let operations = self.chance.between(0, 25);
-        let seat = &mut self.seats[replica as usize - 1];
-        if seat.host.is_some() && seat.bad_until <= self.now {
-            seat.doomed = true;
-            seat.disk.doom_after(operations);
+        let machine = &mut self.machines[replica as usize - 1];
+        if machine.host.is_some() && machine.bad_until <= self.now {
+            machine.doomed = true;
+            machine.disk.doom_after(operations);
         }
     }
 
@@ -165,14 +165,15 @@ impl World {
         let until = self.now + self.chance.between(300, 4_000);
         let operations = self.chance.between(0, 25);
         let is_full = self.chance.per_mille(400);
-        let seat = &mut self.seats[replica as usize - 1];
-        if seat.doomed {
+        let machine = &mut self.machines[replica as usize - 1];
+        if machine.doomed {
             return;
         }
-        seat.bad_until = until;
-        match is_full {
-            true => seat.disk.leave_room(0),
-            false => seat.disk.fail_after(operations),
+        machine.bad_until = until;
+        if is_full {
+            machine.disk.leave_room(0)
+        } else {
+            machine.disk.fail_after(operations)
         }
         // An operator repairs the disk after some time.
         self.at(until, Event::Repaired { replica });
@@ -180,7 +181,7 @@ impl World {
 
     fn slow_disk(&mut self, replica: u64) {
         let until = self.now + self.chance.between(500, 6_000);
-        self.seats[replica as usize - 1].slow_until = until;
+        self.machines[replica as usize - 1].slow_until = until;
     }
 
     fn stop_for_a_while(&mut self, replica: u64) {
@@ -211,13 +212,19 @@ impl World {
     /// Sometimes gives the address of a dead instance to a new process, which registers there for the other service.
     fn reuse_address(&mut self, dead: usize) {
         let port = self.fleet[dead].port;
-        let was_reused = self.fleet.iter().filter(|it| it.port == port).count() > 1;
+        let was_reused = self
+            .fleet
+            .iter()
+            .filter(|instance| instance.port == port)
+            .count()
+            > 1;
         if was_reused || self.chance.per_mille(300) {
             return;
         }
-        let service = match self.fleet[dead].service.as_str() == SERVICES[0] {
-            true => SERVICES[1],
-            false => SERVICES[0],
+        let service = if self.fleet[dead].service.as_str() == SERVICES[0] {
+            SERVICES[1]
+        } else {
+            SERVICES[0]
         };
         let (number, replicas) = (self.fleet.len(), self.replicas());
         let names = (service, GROUPS[self.chance.index(GROUPS.len())]);
@@ -233,7 +240,7 @@ impl World {
             return;
         }
         for replica in 1..=self.replicas() {
-            if self.seats[replica as usize - 1].host.is_some() {
+            if self.machines[replica as usize - 1].host.is_some() {
                 self.crash(replica);
             }
         }
@@ -244,11 +251,12 @@ impl World {
     fn darken_a_zone(&mut self, replica: u64) {
         let zone = ZONES[self.chance.index(ZONES.len())];
         let until = self.now + self.chance.between(1_000, 12_000);
-        let replicas = match self.chance.per_mille(500) {
-            true => 1..=self.replicas(),
-            false => replica..=replica,
+        let replicas = if self.chance.per_mille(500) {
+            1..=self.replicas()
+        } else {
+            replica..=replica
         };
-        for instance in self.fleet.iter().filter(|it| it.zone() == zone) {
+        for instance in self.fleet.iter().filter(|instance| instance.zone() == zone) {
             for replica in replicas.clone() {
                 let (here, there) = (instance.node(), Node::Replica(replica));
                 self.network.cut(here, there, until);
@@ -313,7 +321,7 @@ impl World {
             return;
         }
         let rival = others[self.chance.index(others.len())];
-        let Some(host) = &self.seats[rival as usize - 1].host else {
+        let Some(host) = &self.machines[rival as usize - 1].host else {
             return;
         };
         let from = match host.leader_id() {
@@ -325,7 +333,7 @@ impl World {
             return;
         }
         self.counts.rivals += 1;
-        let disk_of = |id: u64| self.seats[id as usize - 1].disk_id;
+        let disk_of = |id: u64| self.machines[id as usize - 1].disk_id;
         let disks = (disk_of(from), disk_of(rival));
         let packet = campaign_now(from, rival, host.replica().term(), disks);
         let event = Event::Arrive {
@@ -342,11 +350,11 @@ impl World {
         // The effect of a changed bit must not count as the discovery of a planted bug.
         let is_wanted = self.setup.planted.is_none() && self.kinds & (1 << BIT_FLIPS) != 0;
         let happens = !self.healed && is_wanted;
-        let may = self.flipped.is_none_or(|it| it == replica) && self.may_lose(replica);
+        let may = self.flipped.is_none_or(|flipped| flipped == replica) && self.may_lose(replica);
         if happens && may && self.chance.per_mille(300) {
             self.flipped = Some(replica);
             self.counts.bit_flips += 1;
-            let disk = &self.seats[replica as usize - 1].disk;
+            let disk = &self.machines[replica as usize - 1].disk;
             flip_bit(disk, &mut self.chance);
         }
     }
@@ -357,12 +365,12 @@ impl World {
         self.network.heal();
         for replica in 1..=self.replicas() {
             let now = self.now;
-            let seat = &mut self.seats[replica as usize - 1];
-            seat.paused_until = seat.paused_until.min(now);
-            seat.slow_until = 0;
-            seat.bad_until = 0;
-            seat.doomed = false;
-            seat.disk.repair();
+            let machine = &mut self.machines[replica as usize - 1];
+            machine.paused_until = machine.paused_until.min(now);
+            machine.slow_until = 0;
+            machine.bad_until = 0;
+            machine.doomed = false;
+            machine.disk.repair();
             self.at(now, Event::Resume { replica });
             self.at(now + 1, Event::Restart { replica });
         }

@@ -275,9 +275,10 @@ impl Instance {
             zone: Zone::parse(self.zone()).expect("a zone"),
             capacity: Capacity::new(self.capacity).expect("in range"),
             metadata: Metadata::default(),
-            status: match self.starting {
-                true => DeclaredStatus::Starting,
-                false => DeclaredStatus::Ready,
+            status: if self.starting {
+                DeclaredStatus::Starting
+            } else {
+                DeclaredStatus::Ready
             },
             process_id: NonZeroU32::new(self.process_id),
             first_lease: None,

@@ -35,11 +35,11 @@ use trimtab_server::raft::transport::Report;
 use trimtab_server::watch::acks::Watchers;
 use trimtab_server::watch::views::Views;
 
-use self::observer::{Ear, Keeper};
+use self::observer::{Observer, SimulatedLessor};
 pub(crate) use self::others::campaign_now;
 use self::others::{Outgoing, UnknownSenders};
 use self::serving::{Asked, Gathering};
-use self::vault::Vault;
+use self::store::SimulatedStore;
 use crate::disk::Disk;
 use crate::packet::{Answer, Node, Outbox, Packet, Reply};
 use crate::planted::Planted;
@@ -47,7 +47,7 @@ use crate::planted::Planted;
 mod observer;
 mod others;
 mod serving;
-mod vault;
+mod store;
 
 /// Ticks without a leader after which an election may begin.
 const ELECTION_TICKS: usize = 10;
@@ -88,12 +88,12 @@ pub(crate) struct Done {
     /// The candidate that it voted for.
     pub(crate) voted_for: Option<u64>,
     /// Leases whose expiry was proposed, and the encoded command.
-    pub(crate) judged: Vec<(Vec<LeaseKey>, Bytes)>,
+    pub(crate) proposed_expiries: Vec<(Vec<LeaseKey>, Bytes)>,
 }
 
-/// The replica of a process, and its disk.
+/// What a process starts with: its replica and its disk.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Machine<'a> {
+pub(crate) struct StartParams<'a> {
     pub(crate) id: u64,
     /// The number of the process. It grows with each start of the replica.
     pub(crate) life: u64,
@@ -142,10 +142,10 @@ pub(crate) struct Host {
     pub(crate) is_halted: bool,
     pub(crate) now: u64,
     started: u64,
-    engine: ReadyHandler<Vault, Ear, Outgoing>,
+    engine: ReadyHandler<SimulatedStore, Observer, Outgoing>,
     disk_id: u64,
     incarnation: u64,
-    ear: Ear,
+    observer: Observer,
     watchers: Arc<Watchers>,
     streams: BTreeMap<u64, WatchStream>,
     news: Arc<News>,
@@ -169,33 +169,37 @@ pub(crate) struct Host {
 
 impl Host {
     /// Starts a process with the data on the disk. The error is the text that an operator reads.
-    pub(crate) fn start(setup: &Setup, machine: Machine<'_>, now: u64) -> Result<Self, String> {
+    pub(crate) fn start(setup: &Setup, params: StartParams<'_>, now: u64) -> Result<Self, String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
-        let Machine {
+        let StartParams {
             id,
             life,
             disk,
             disk_id,
             founds,
-        } = machine;
+        } = params;
         let identity = Identity::of_new(id, disk_id);
         let path = Path::new("a simulated disk");
         let mut storage =
             Storage::open_on(path, disk.attach(), SEGMENT_BYTES, identity).map_err(|e| text(&e))?;
         let was_down = storage.identity().cluster_id != 0;
         if !was_down {
-            let begun = match founds {
-                true => found(&mut storage, &setup.founders),
-                false => join(&mut storage, cluster_id(&setup.founders)),
+            let begun = if founds {
+                found(&mut storage, &setup.founders)
+            } else {
+                join(&mut storage, cluster_id(&setup.founders))
             };
             begun.map_err(|e| text(&e))?;
         }
-        let ear = Ear {
-            keeper: Arc::new(Mutex::new(Keeper::new(setup.leases, setup.planted))),
+        let observer = Observer {
+            lessor: Arc::new(Mutex::new(SimulatedLessor::new(
+                setup.leases,
+                setup.planted,
+            ))),
             views: Views::new(),
         };
-        let views = Arc::clone(&ear.views);
-        let mut store = Vault::new(storage, disk.clone(), setup.planted, views);
+        let views = Arc::clone(&observer.views);
+        let mut store = SimulatedStore::new(storage, disk.clone(), setup.planted, views);
         let saved = store.load().map_err(|e| text(&e))?;
         let saved = saved.ok_or("nothing was founded")?;
         let incarnation = id * 1_000_000 + life;
@@ -207,7 +211,7 @@ impl Host {
         };
         let parts = Parts {
             store,
-            listener: ear.clone(),
+            listener: observer.clone(),
             transport: Outgoing::default(),
         };
         let engine = ReadyHandler::start(&config, saved, parts).map_err(|e| text(&e))?;
@@ -223,7 +227,7 @@ impl Host {
             engine,
             disk_id,
             incarnation,
-            ear,
+            observer,
             watchers: Arc::default(),
             streams: BTreeMap::new(),
             waker: Waker::from(Arc::clone(&news)),
@@ -304,16 +308,18 @@ impl Host {
     }
 
     /// Looks for expired leases after `elapsed` of real time.
-    pub(crate) fn judge(&mut self, elapsed: Duration) -> Result<(), FatalError> {
+    pub(crate) fn check_leases(&mut self, elapsed: Duration) -> Result<(), FatalError> {
         let last = self.replica().last_index();
-        let judged = self.ear.keeper().judge(elapsed, last);
-        let Some(command) = judged else {
+        let proposed = self.observer.lessor().check_leases(elapsed, last);
+        let Some(command) = proposed else {
             return Ok(());
         };
         let bytes = encode_command(&command);
-        if let Command::ExpireLeases(judgement) = &command {
-            let keys = judgement.expire.iter().map(|expiry| expiry.key.clone());
-            self.done.judged.push((keys.collect(), bytes.clone()));
+        if let Command::ExpireLeases(expiries) = &command {
+            let keys = expiries.expire.iter().map(|expiry| expiry.key.clone());
+            self.done
+                .proposed_expiries
+                .push((keys.collect(), bytes.clone()));
         }
         let input = self.proposal(0, Vec::new(), bytes);
         self.round(vec![input], 0)

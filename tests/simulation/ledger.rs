@@ -28,7 +28,7 @@ use crate::registry_rules::check_step;
 
 /// The entry at one index.
 #[derive(Debug, PartialEq, Eq)]
-struct Line {
+struct RecordedEntry {
     term: u64,
     changes_members: bool,
     data: Bytes,
@@ -88,7 +88,13 @@ impl Heard {
 
     /// Records that a leader proposes to expire these leases now. This is wrong if the current leader received a
     /// keepalive within the TTL, as the fastest clock counts it, less two steps of the lease clock.
-    pub(crate) fn judged(&mut self, now: u64, keys: &[LeaseKey], command: Bytes, ledger: &Ledger) {
+    pub(crate) fn expiry_proposed(
+        &mut self,
+        now: u64,
+        keys: &[LeaseKey],
+        command: Bytes,
+        ledger: &Ledger,
+    ) {
         let mut unjust = Vec::new();
         for key in keys {
             let service = ledger.registry.service(&key.service);
@@ -98,7 +104,7 @@ impl Heard {
             };
             let lasts = lasts(instance.ttl()).saturating_sub(2 * 200);
             if now < reached.in_time + lasts {
-                let reason = format!("{key:?}: {reached:?}, judged at {now}");
+                let reason = format!("{key:?}: {reached:?}, proposed at {now}");
                 unjust.push((key.clone(), reason));
             }
         }
@@ -111,7 +117,7 @@ impl Heard {
 /// The applied entries, and the resulting states.
 #[derive(Debug)]
 pub(crate) struct Ledger {
-    lines: BTreeMap<u64, Line>,
+    entries: BTreeMap<u64, RecordedEntry>,
     registry: Registry,
     results: BTreeMap<u64, Result<Outcome, Rejection>>,
     /// The registry after each index. The copies share their memory.
@@ -158,7 +164,7 @@ impl Ledger {
         let mut registry = Registry::new();
         registry.skip(Position { index: 1, term: 1 });
         let mut ledger = Self {
-            lines: BTreeMap::new(),
+            entries: BTreeMap::new(),
             registry,
             results: BTreeMap::new(),
             states: BTreeMap::new(),
@@ -222,12 +228,14 @@ impl Ledger {
     /// The members after the last index at which a replica ended a round.
     pub(crate) fn members(&self) -> Arc<Members> {
         let newest = self.members.last_key_value();
-        newest.map(|(_, it)| Arc::clone(it)).unwrap_or_default()
+        newest
+            .map(|(_, members)| Arc::clone(members))
+            .unwrap_or_default()
     }
 
     /// Whether the entry at this index changed the members.
     pub(crate) fn changed_members(&self, index: u64) -> bool {
-        (self.lines.get(&index)).is_some_and(|line| line.changes_members)
+        (self.entries.get(&index)).is_some_and(|recorded| recorded.changes_members)
     }
 
     /// Checks the result that a client received for its command at this index.
@@ -253,7 +261,9 @@ impl Ledger {
         bytes: &Bytes,
     ) -> Result<(), String> {
         let found = self.views.get(&(service.clone(), revision));
-        let checksum = found.and_then(|it| it.as_ref()).map(|it| it.checksum);
+        let checksum = found
+            .and_then(|shown| shown.as_ref())
+            .map(|shown| shown.checksum);
         if checksum == Some(trimtab_proto::checksum(bytes)) {
             return Ok(());
         }
@@ -268,7 +278,11 @@ impl Ledger {
         digest: u64,
     ) -> Result<(), String> {
         let found = self.views.get(&(service.clone(), revision));
-        if found.and_then(|it| it.as_ref()).map(|it| it.digest) == Some(digest) {
+        if found
+            .and_then(|shown| shown.as_ref())
+            .map(|shown| shown.digest)
+            == Some(digest)
+        {
             return Ok(());
         }
         Err(format!(
@@ -312,11 +326,11 @@ impl Ledger {
     pub(crate) fn may_be_retained(&self, service: &ServiceName, instance: &InstanceId) -> bool {
         let all = (service.clone(), 0)..=(service.clone(), u64::MAX);
         let newest_first = self.views.range(all).rev();
-        let newest_first = newest_first.map(|((_, revision), it)| (*revision, it.as_ref()));
-        let reused = newest_first.clone().find_map(|(_, it)| it);
-        let reused = reused.map_or(0, |it| it.view.address_reuse.0);
-        let lists = |it: &Shown| it.view.instances.get(instance).is_some();
-        let without = newest_first.take_while(|(_, it)| !it.is_some_and(lists));
+        let newest_first = newest_first.map(|((_, revision), shown)| (*revision, shown.as_ref()));
+        let reused = newest_first.clone().find_map(|(_, shown)| shown);
+        let reused = reused.map_or(0, |shown| shown.view.address_reuse.0);
+        let lists = |shown: &Shown| shown.view.instances.get(instance).is_some();
+        let without = newest_first.take_while(|(_, shown)| !shown.is_some_and(lists));
         without.last().is_some_and(|(removed, _)| removed > reused)
     }
 
@@ -324,7 +338,7 @@ impl Ledger {
     pub(crate) fn newest_revisions(&self) -> BTreeMap<ServiceName, u64> {
         let services = self.registry.services();
         services
-            .filter_map(|it| Some((it.name().clone(), self.newest(it.name())?.0)))
+            .filter_map(|service| Some((service.name().clone(), self.newest(service.name())?.0)))
             .collect()
     }
 
@@ -332,34 +346,34 @@ impl Ledger {
         let index = entry.index;
         let command = command_of(&entry).map_err(|error| error.to_string())?;
         let change = change_of(&entry).map_err(|error| error.to_string())?;
-        let line = Line {
+        let recorded = RecordedEntry {
             term: entry.term,
             changes_members: entry.get_entry_type() != EntryType::EntryNormal,
             data: entry.take_data(),
             context: entry.take_context(),
         };
-        if let Some(known) = self.lines.get(&index) {
-            if *known == line {
+        if let Some(known) = self.entries.get(&index) {
+            if *known == recorded {
                 return Ok(());
             }
             return Err(format!("replicas applied different entries at {index}"));
         }
         let last = self.registry.applied();
-        if index != last.index + 1 || line.term < last.term {
+        if index != last.index + 1 || recorded.term < last.term {
             return Err(format!(
                 "entry {index} of term {} after {last:?}",
-                line.term
+                recorded.term
             ));
         }
         let at = Position {
             index,
-            term: line.term,
+            term: recorded.term,
         };
         if let Some(command) = command {
             let before = self.registry.clone();
             let applied = self.registry.apply(at, &command);
             check_step((&before, &self.registry), at, &command, &applied)?;
-            self.check_living(&line.data, &command, &applied, heard)?;
+            self.check_living(&recorded.data, &command, &applied, heard)?;
             self.results.insert(index, applied.outcome.clone());
             self.note_views(&applied.events);
         } else {
@@ -368,7 +382,7 @@ impl Ledger {
                 self.registry.record(change);
             }
         }
-        self.lines.insert(index, line);
+        self.entries.insert(index, recorded);
         self.times.insert(index, self.now);
         self.note_state();
         Ok(())
@@ -386,7 +400,7 @@ impl Ledger {
                 continue;
             };
             let view = self.registry.view(service).map(Shown::new);
-            let revision = view.as_ref().map_or(index, |it| it.view.revision.0);
+            let revision = view.as_ref().map_or(index, |shown| shown.view.revision.0);
             self.views.insert((service.clone(), revision), view);
         }
     }

@@ -16,7 +16,7 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 use trimtab_server::watch::encode::encode_view;
 
-use crate::callers::Doing;
+use crate::callers::CallerAction;
 use crate::fleet::Instance;
 use crate::world::{SERVICES, World};
 
@@ -46,7 +46,10 @@ impl Former {
             let applied = registry.apply(Position { index, term: 1 }, &register);
             applied.outcome.expect("registered");
         }
-        let names: Vec<_> = registry.services().map(|it| it.name().clone()).collect();
+        let names: Vec<_> = registry
+            .services()
+            .map(|service| service.name().clone())
+            .collect();
         let views = names
             .into_iter()
             .filter_map(|name| Some((name.clone(), registry.view(&name)?)));
@@ -105,7 +108,7 @@ impl World {
             .core
             .on_broken(Duration::ZERO, caller.chance.generator());
         for service in 0..SERVICES.len() {
-            self.caller_at(number, 0, Doing::Follow(service));
+            self.caller_at(number, 0, CallerAction::Follow(service));
         }
     }
 

@@ -14,6 +14,7 @@
 mod callers;
 mod calls;
 mod chance;
+mod connections;
 mod counts;
 mod decisions;
 #[path = "../../server/src/raft/storage/testing.rs"]
@@ -23,8 +24,8 @@ mod faults;
 mod fleet;
 mod host;
 mod ledger;
-mod lines;
 mod lost_registry;
+mod machines;
 mod network;
 mod operator;
 mod packet;
@@ -35,7 +36,6 @@ mod registry_rules;
 mod rolling;
 mod run;
 mod scripts;
-mod seats;
 mod streams;
 mod switches;
 mod trace;

@@ -8,8 +8,8 @@ use trimtab_server::raft::membership::{Member, Members};
 
 use crate::faults::{LOST_DISKS, MEMBERS};
 use crate::host::Host;
+use crate::machines::ReplicaMachine;
 use crate::packet::{Answer, Call, Node, Packet, Reply, Request};
-use crate::seats::Seat;
 use crate::world::{Event, World};
 
 /// The number of spare machines, which have no replica at first.
@@ -69,9 +69,9 @@ impl World {
 
     /// Adds a machine on which nothing runs yet.
     fn add_spare(&mut self, id: u64) {
-        let mut seat = Seat::new(id, &mut self.chance);
-        seat.is_out = true;
-        self.seats.push(seat);
+        let mut machine = ReplicaMachine::new(id, &mut self.chance);
+        machine.is_out = true;
+        self.machines.push(machine);
     }
 
     /// The operator checks the cluster. It starts a change, or repeats one without an answer.
@@ -124,15 +124,15 @@ impl World {
     /// Stops replicas that wait to join and will not become members.
     fn send_away(&mut self, members: &Members) {
         let waits = |id: &u64| {
-            let seat = &self.seats[*id as usize - 1];
-            let host = seat.host.as_ref();
+            let machine = &self.machines[*id as usize - 1];
+            let host = machine.host.as_ref();
             host.is_some_and(|host| host.replica().membership().is_empty())
-                && !members.membership.has(*id, seat.disk_id)
+                && !members.membership.has(*id, machine.disk_id)
                 && members.membership.get(*id).is_none()
         };
         let waiting: Vec<u64> = (1..=self.replicas()).filter(waits).collect();
         for id in waiting {
-            self.put_away(id);
+            self.take_out_of_service(id);
         }
     }
 
@@ -193,7 +193,7 @@ impl World {
     fn lose_a_disk(&mut self, members: &Members) {
         let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
         let id = all[self.chance.index(all.len())];
-        let is_flipped = self.flipped.is_some_and(|it| it != id);
+        let is_flipped = self.flipped.is_some_and(|flipped| flipped != id);
         if !self.has_kind(LOST_DISKS) || is_flipped || !self.may_lose(id) {
             return;
         }
@@ -209,24 +209,24 @@ impl World {
     fn give_an_empty_disk(&mut self, id: u64) -> u64 {
         self.operator.disks += 1;
         let disk_id = DISK_ID_FIRST + self.operator.disks;
-        self.seats[id as usize - 1].change_disk(disk_id);
+        self.machines[id as usize - 1].change_disk(disk_id);
         self.flipped = self.flipped.filter(|flipped| *flipped != id);
         disk_id
     }
 
     fn is_off(&self, id: u64) -> bool {
-        self.seats[id as usize - 1].host.is_none()
+        self.machines[id as usize - 1].host.is_none()
     }
 
     /// Whether a member will not return, because it has stopped for good or has another disk.
     fn is_gone(&self, members: &Members, id: u64) -> bool {
-        let seat = &self.seats[id as usize - 1];
-        seat.is_out || !members.membership.has(id, seat.disk_id)
+        let machine = &self.machines[id as usize - 1];
+        machine.is_out || !members.membership.has(id, machine.disk_id)
     }
 
     /// Whether the replica with its current disk is not a member: not yet, or not any more.
     pub(crate) fn is_removed(&self, id: u64) -> bool {
-        let disk_id = self.seats[id as usize - 1].disk_id;
+        let disk_id = self.machines[id as usize - 1].disk_id;
         !self.ledger.members().membership.has(id, disk_id)
     }
 
@@ -326,23 +326,23 @@ impl World {
         let members = self.ledger.members();
         let known = &members.membership;
         for (id, member) in known.iter() {
-            let disk_id = self.seats[id as usize - 1].disk_id;
+            let disk_id = self.machines[id as usize - 1].disk_id;
             if member.disk_id != disk_id {
                 return Err(format!(
                     "member {id} lost its disk and was not removed: {known:?}"
                 ));
             }
         }
-        for seat in self.seats.iter().filter(|seat| !seat.is_out) {
+        for machine in self.machines.iter().filter(|machine| !machine.is_out) {
             // A replica that waits to join serves nothing, and may continue to wait. So may a removed replica that
             // knows no running replica.
-            let is_there = |id: &u64| self.seats[*id as usize - 1].host.is_some();
+            let is_there = |id: &u64| self.machines[*id as usize - 1].host.is_some();
             let waits = |host: &Host| !host.others().iter().any(is_there);
-            let waits = seat.host.as_ref().is_some_and(waits);
-            if !waits && !known.has(seat.id, seat.disk_id) {
+            let waits = machine.host.as_ref().is_some_and(waits);
+            if !waits && !known.has(machine.id, machine.disk_id) {
                 return Err(format!(
                     "replica {} runs on disk {} and is not among {known:?}",
-                    seat.id, seat.disk_id
+                    machine.id, machine.disk_id
                 ));
             }
         }
@@ -350,11 +350,11 @@ impl World {
         if members.is_between() || voters > VOTERS_MAX {
             return Err(format!("in the end there are {:?}", members.roles));
         }
-        let members_seats = self
-            .seats
+        let member_machines = self
+            .machines
             .iter()
-            .filter(|seat| known.has(seat.id, seat.disk_id));
-        let hosts = members_seats.filter_map(|seat| seat.host.as_ref());
+            .filter(|machine| known.has(machine.id, machine.disk_id));
+        let hosts = member_machines.filter_map(|machine| machine.host.as_ref());
         let differs = |host: &&Host| {
             let knows = host.replica().members();
             !knows.membership.is_empty() && *knows != members

@@ -65,7 +65,7 @@ impl Picks {
 
     /// Counts a call, and checks that the calls of each group are close to its share.
     fn count(&mut self, group: &str) -> Result<(), String> {
-        let Some(expected) = self.expected.as_ref().filter(|it| it.weighted) else {
+        let Some(expected) = self.expected.as_ref().filter(|expected| expected.weighted) else {
             self.run = None;
             return Ok(());
         };
@@ -75,7 +75,9 @@ impl Picks {
             .is_some_and(|run| expected.has_shares(run))
         {
             let groups = expected.groups.iter();
-            let shares: Vec<_> = groups.map(|(name, it)| (name.clone(), it.weight)).collect();
+            let shares: Vec<_> = groups
+                .map(|(name, group)| (name.clone(), group.weight))
+                .collect();
             self.run = Some(Run {
                 tolerance: 2.0 * expected.weights.len().saturating_sub(1).max(1) as f64,
                 shares,
@@ -105,7 +107,7 @@ impl Picks {
 
 impl Expected {
     fn has_shares(&self, run: &Run) -> bool {
-        let shares = self.groups.iter().map(|(name, it)| (name, it.weight));
+        let shares = self.groups.iter().map(|(name, group)| (name, group.weight));
         let of_run = run.shares.iter().map(|(name, weight)| (name, *weight));
         self.weighted && shares.eq(of_run)
     }
@@ -115,13 +117,16 @@ impl Expected {
     /// Checks a retry. It must go to an instance that the call has not tried, and first to one of the same group. If
     /// there is no such instance, it may go to any.
     fn check_repeat(&self, call: &Call, (group, instance): (&str, &str)) -> Result<(), String> {
-        let is_new = |it: &Member| !call.tried.contains(&it.id);
-        let has_new = |it: &Carrying| it.instances.iter().any(is_new);
-        let is_again = call.tried.iter().any(|it| it == instance);
+        let is_new = |member: &Member| !call.tried.contains(&member.id);
+        let has_new = |group: &Carrying| group.instances.iter().any(is_new);
+        let is_again = call.tried.iter().any(|tried| tried == instance);
         if is_again && self.groups.values().any(has_new) {
             return Err(format!("{instance} is tried again before {self:?}"));
         }
-        let home = self.groups.get(&call.failed_in).filter(|it| has_new(it));
+        let home = self
+            .groups
+            .get(&call.failed_in)
+            .filter(|group| has_new(group));
         let leaves = call.failed_in != group && call.tie == Tie::Nothing;
         if call.attempts == 1 && leaves && home.is_some() {
             return Err(format!(
@@ -185,7 +190,10 @@ impl World {
             return wrong(format!("picked by {}, not {used}", picked.revision()));
         }
         let (group, instance) = (picked.group(), picked.instance());
-        let carrying = expected.groups.get(group).filter(|it| it.has(instance));
+        let carrying = expected
+            .groups
+            .get(group)
+            .filter(|carrying| carrying.has(instance));
         if carrying.is_none() {
             return wrong(format!(
                 "picked {instance} of {group}, not one of {expected:?}"
@@ -246,9 +254,9 @@ impl World {
         revision: u64,
     ) -> Result<(), String> {
         let at = &self.streams[stream as usize];
-        let seat = &self.seats[at.replica as usize - 1];
-        let floor = seat.newest_at_start.get(service).copied().unwrap_or(0);
-        if seat.life == at.replica_life && revision < floor {
+        let machine = &self.machines[at.replica as usize - 1];
+        let floor = machine.newest_at_start.get(service).copied().unwrap_or(0);
+        if machine.life == at.replica_life && revision < floor {
             return Err(format!(
                 "caller {number} was shown {revision} of {service} by replica {}, which began \
                  when {floor} was known",
@@ -283,7 +291,7 @@ impl World {
         let Ok(mut view) = View::decode(update.view.clone()) else {
             return;
         };
-        let policy = view.route.as_mut().and_then(|it| it.policy.as_mut());
+        let policy = view.route.as_mut().and_then(|route| route.policy.as_mut());
         if let Some(policy) = policy {
             policy.set_fallback(trimtab_proto::v1::FallbackPolicy::Standby);
         }

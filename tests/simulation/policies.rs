@@ -49,13 +49,15 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
         FallbackPolicy::Dark,
         FallbackPolicy::Dark,
     ];
-    let subset = match chance.per_mille(350) {
-        true => chance.between(1, 4) as u32,
-        false => 0,
+    let subset = if chance.per_mille(350) {
+        chance.between(1, 4) as u32
+    } else {
+        0
     };
-    let warm_up = match chance.per_mille(400) {
-        true => chance.between(300, 8_000),
-        false => 0,
+    let warm_up = if chance.per_mille(400) {
+        chance.between(300, 8_000)
+    } else {
+        0
     };
     RoutePolicy {
         fallback: fallbacks[chance.index(fallbacks.len())],

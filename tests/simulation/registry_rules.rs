@@ -49,7 +49,7 @@ pub(crate) fn check_step(
     if let Ok(Outcome::Shifted(routed) | Outcome::RolledBack(routed)) = &applied.outcome {
         let here = routed.changes.iter().all(|change| {
             let service = now.service(&change.service);
-            service.is_some_and(|it| it.route_revision() == at.revision())
+            service.is_some_and(|service| service.route_revision() == at.revision())
         });
         if routed.effect == Effect::Changed && !here {
             return wrong("a change is not of one revision");
@@ -61,7 +61,7 @@ pub(crate) fn check_step(
 /// Whether two registries are equal, except for the requests that services remember.
 fn is_same(before: &Registry, now: &Registry) -> bool {
     let is_same = |(before, now): (&Service, &Service)| {
-        let revisions = |it: &Service| (it.revision(), it.route_revision());
+        let revisions = |service: &Service| (service.revision(), service.route_revision());
         before.view() == now.view()
             && revisions(before) == revisions(now)
             && before.history().eq(now.history())
@@ -73,8 +73,9 @@ fn is_same(before: &Registry, now: &Registry) -> bool {
 /// Whether a SUSPECT instance has the address of a newer one. Each instance in the simulation is a separate process.
 fn keeps_a_reused_address(registry: &Registry) -> bool {
     let all = || registry.services().flat_map(|service| service.instances());
-    let mut suspects = all().filter(|it| it.suspect_since().is_some());
-    suspects.any(|old| all().any(|it| it.address() == old.address() && it.lease > old.lease))
+    let mut suspects = all().filter(|instance| instance.suspect_since().is_some());
+    suspects
+        .any(|old| all().any(|other| other.address() == old.address() && other.lease > old.lease))
 }
 
 fn has_lit_a_new_group(before: &Service, now: &Service) -> bool {
@@ -106,10 +107,14 @@ fn is_salted_right(before: &Service, now: &Service, at: Position) -> bool {
 /// may be gone.
 fn rolled_back_exactly(service: &Service) -> bool {
     let mut changes = service.history();
-    let Some(newest) = changes.next().filter(|it| it.kind == ChangeKind::Rollback) else {
+    let Some(newest) = changes
+        .next()
+        .filter(|change| change.kind == ChangeKind::Rollback)
+    else {
         return true;
     };
-    let Some(origin) = (service.history()).find(|it| Some(it.revision) == newest.restored) else {
+    let Some(origin) = (service.history()).find(|change| Some(change.revision) == newest.restored)
+    else {
         return true;
     };
     let is_there = |name| {
@@ -118,6 +123,7 @@ fn rolled_back_exactly(service: &Service) -> bool {
         })
     };
     let mut groups = origin.after.weights.iter();
-    changes.any(|it| it.origin() == origin.revision && it.after.weights == newest.after.weights)
-        || !groups.all(|(name, _)| is_there(name))
+    changes.any(|change| {
+        change.origin() == origin.revision && change.after.weights == newest.after.weights
+    }) || !groups.all(|(name, _)| is_there(name))
 }

@@ -57,31 +57,33 @@ pub(crate) fn run(seed: u64, planted: Option<Planted>) -> Result<Counts, String>
     counts.expired = world.ledger.expired;
     let operations = || world.scripts.iter().flat_map(|script| &script.operations);
     counts.operations = operations().count() as u64;
-    counts.unanswered = operations().filter(|it| it.answer.is_none()).count() as u64;
+    counts.unanswered = operations()
+        .filter(|operation| operation.answer.is_none())
+        .count() as u64;
     Ok(counts)
 }
 
 fn check_end(world: &World) -> Result<(), String> {
     let last = world.ledger.registry().applied().index;
     world.check_members()?;
-    for seat in world.seats.iter().filter(|seat| !seat.is_out) {
-        let applied = seat.host.as_ref().map(|host| host.replica().applied());
-        if world.is_removed(seat.id) {
+    for machine in world.machines.iter().filter(|machine| !machine.is_out) {
+        let applied = machine.host.as_ref().map(|host| host.replica().applied());
+        if world.is_removed(machine.id) {
             continue;
         }
         if applied != Some(last) {
             return Err(format!(
                 "replica {} is at {applied:?}, not at {last}",
-                seat.id
+                machine.id
             ));
         }
     }
     for instance in &world.fleet {
         let service = world.ledger.registry().service(&instance.service);
         let found = service.and_then(|service| service.instance(&instance.id));
-        let is_well = found.is_some_and(|it| {
-            let holds = instance.lease.as_ref().map(|key| key.lease) == Some(it.lease);
-            holds && it.status() == Status::Ready
+        let is_well = found.is_some_and(|registered| {
+            let holds = instance.lease.as_ref().map(|key| key.lease) == Some(registered.lease);
+            holds && registered.status() == Status::Ready
         });
         match instance.life {
             Life::Alive if !is_well => {

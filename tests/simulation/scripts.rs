@@ -118,7 +118,11 @@ impl Script {
     }
 
     fn follow(&mut self, now: u64, chance: &mut Chance, out: &mut Outbox) {
-        let Some(following) = self.following.as_mut().filter(|it| now < it.until) else {
+        let Some(following) = self
+            .following
+            .as_mut()
+            .filter(|following| now < following.until)
+        else {
             self.following = None;
             return;
         };
@@ -137,7 +141,11 @@ impl Script {
     }
 
     fn told_acks(&mut self, now: u64, call: u64, is_complete: bool) {
-        if let Some(following) = self.following.as_mut().filter(|it| it.call == call) {
+        if let Some(following) = self
+            .following
+            .as_mut()
+            .filter(|following| following.call == call)
+        {
             following.ask_at = now;
             if is_complete {
                 self.following = None;
@@ -150,7 +158,7 @@ impl Script {
         if let Answered::Changed(revision, routes) = told
             && chance.per_mille(600)
         {
-            let changed = |it: &&ServiceName| routes.contains_key(&it.to_string());
+            let changed = |service: &&ServiceName| routes.contains_key(&service.to_string());
             self.following = Some(Following {
                 services: self.services.iter().filter(changed).cloned().collect(),
                 revision: *revision,
@@ -294,9 +302,10 @@ impl Script {
         for (_, read) in chosen {
             let expected = chance.per_mille(700).then_some(read.revision);
             let weights = weights(read, chance);
-            let policy = match chance.per_mille(500) {
-                true => read.policy,
-                false => policy(chance),
+            let policy = if chance.per_mille(500) {
+                read.policy
+            } else {
+                policy(chance)
             };
             let route = in_words(&weights, &policy);
             asked.push((read.service.to_string(), expected, route));
@@ -343,9 +352,10 @@ impl Script {
     fn adjust(&self, at: usize, change: Change, chance: &mut Chance) -> (Option<Ask>, Command) {
         let read = &self.known[at];
         let none = || InstanceId::parse("none").expect("an id");
-        let instance = match read.instances.is_empty() {
-            true => none(),
-            false => read.instances[chance.index(read.instances.len())].clone(),
+        let instance = if read.instances.is_empty() {
+            none()
+        } else {
+            read.instances[chance.index(read.instances.len())].clone()
         };
         let adjust = AdjustInstance {
             service: read.service.clone(),
@@ -369,9 +379,10 @@ impl Script {
             matches!(state, GroupState::Standby | GroupState::RolledBack)
         };
         let idle: Vec<_> = read.groups.iter().filter(idle).collect();
-        let group = match idle.is_empty() {
-            true => GroupName::parse("none").expect("a name"),
-            false => idle[chance.index(idle.len())].0.clone(),
+        let group = if idle.is_empty() {
+            GroupName::parse("none").expect("a name")
+        } else {
+            idle[chance.index(idle.len())].0.clone()
         };
         change.force = false;
         let teardown = Teardown {

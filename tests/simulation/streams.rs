@@ -37,7 +37,7 @@ impl World {
             caller,
             caller_life: self.callers[caller].life,
             replica,
-            replica_life: self.seats[replica as usize - 1].life,
+            replica_life: self.machines[replica as usize - 1].life,
             opened: self.now,
             served_since: [None; SERVICES.len()],
             ended: None,
@@ -108,9 +108,10 @@ impl World {
         }
         at.is_broken = true;
         let (caller, replica) = (Node::Caller(at.caller), Node::Replica(at.replica));
-        let (from, to) = match at_replica {
-            true => (replica, caller),
-            false => (caller, replica),
+        let (from, to) = if at_replica {
+            (replica, caller)
+        } else {
+            (caller, replica)
         };
         let longest = match self.network.cut_until(self.now, from, to) {
             Some(_) => unnoticed_by(!at_replica),
@@ -143,7 +144,7 @@ impl World {
     pub(crate) fn ping(&mut self, stream: u64) {
         let at = &self.streams[stream as usize];
         let (caller, replica) = (Node::Caller(at.caller), Node::Replica(at.replica));
-        let is_stuck = self.seats[at.replica as usize - 1].paused_until > self.now;
+        let is_stuck = self.machines[at.replica as usize - 1].paused_until > self.now;
         let is_cut = self.network.cut_until(self.now, caller, replica).is_some()
             || self.network.cut_until(self.now, replica, caller).is_some();
         if is_stuck || is_cut {
@@ -159,8 +160,8 @@ impl World {
             return self.heard(caller, life, stream, flow);
         }
         let replica = at.replica;
-        let seat = &self.seats[replica as usize - 1];
-        if seat.life != at.replica_life || seat.host.is_none() {
+        let machine = &self.machines[replica as usize - 1];
+        if machine.life != at.replica_life || machine.host.is_none() {
             // No process there knows the stream.
             self.end_dies(stream, true);
             return Ok(());
@@ -169,11 +170,11 @@ impl World {
             at.ended.get_or_insert(self.now);
         }
         // A replica refuses the streams of callers until it has caught up, and may have noticed the end of this one.
-        let is_open = (seat.host.as_ref()).is_some_and(|host| host.has_stream(stream));
+        let is_open = (machine.host.as_ref()).is_some_and(|host| host.has_stream(stream));
         if is_open
             && let Flow::Request(request) = &flow
             && let Some(Kind::Subscribe(subscribe)) = &request.kind
-            && let Some(service) = SERVICES.iter().position(|it| *it == subscribe.service)
+            && let Some(service) = SERVICES.iter().position(|name| *name == subscribe.service)
         {
             at.served_since[service] = Some(self.now);
         }
@@ -191,8 +192,9 @@ impl World {
 }
 
 fn unnoticed_by(replica: bool) -> u64 {
-    match replica {
-        true => UNNOTICED_BY_REPLICA_MAX,
-        false => UNNOTICED_MAX,
+    if replica {
+        UNNOTICED_BY_REPLICA_MAX
+    } else {
+        UNNOTICED_MAX
     }
 }

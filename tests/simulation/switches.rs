@@ -15,7 +15,8 @@ impl World {
             return Ok(());
         };
         let following = self.scripts[script].following.as_ref();
-        let Some(following) = following.filter(|it| tally.is_complete && it.call == answer.id)
+        let Some(following) =
+            following.filter(|following| tally.is_complete && following.call == answer.id)
         else {
             return Ok(());
         };
@@ -37,13 +38,13 @@ impl World {
     /// docs/internals/promises.md says which callers `--wait` can miss.
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
-        let seat = &self.seats[at.replica as usize - 1];
-        let lives = seat.life == at.replica_life;
+        let machine = &self.machines[at.replica as usize - 1];
+        let lives = machine.life == at.replica_life;
         let was_served = |ended| lives && self.now < ended + BACK_WITHIN.as_millis() as u64;
-        let is_served = (seat.host.as_ref())
+        let is_served = (machine.host.as_ref())
             .is_some_and(|host| host.has_stream(stream) || at.ended.is_some_and(was_served));
         // The others cannot know a removed replica that has not noticed its removal.
-        let known = tally.members.contains(&(at.replica, seat.disk_id));
+        let known = tally.members.contains(&(at.replica, machine.disk_id));
         is_served && (known || !self.is_removed(at.replica))
     }
 
@@ -62,7 +63,7 @@ impl World {
         }
         for (number, name) in SERVICES.iter().enumerate() {
             let is_served = at.served_since[number].is_some_and(|served| served < since);
-            if !is_served || !services.iter().any(|it| it.as_ref() == *name) {
+            if !is_served || !services.iter().any(|service| service.as_ref() == *name) {
                 continue;
             }
             let used = own(caller.core.used(name));

@@ -17,7 +17,7 @@ impl Trace {
         self.add(now);
         match event {
             Event::Tick { replica, life } => self.all(&[1, *replica, *life]),
-            Event::Judge { replica, life } => self.all(&[2, *replica, *life]),
+            Event::CheckLeases { replica, life } => self.all(&[2, *replica, *life]),
             Event::Arrive { from, to, packet } => {
                 self.all(&[3, number_of(*from), number_of(*to)]);
                 match packet {

@@ -45,18 +45,20 @@ fn may_get_calls(view: &ServiceView, group: &GroupName) -> bool {
 
 fn instances(view: Option<&ServiceView>) -> impl Iterator<Item = &Instance> {
     let instances = view.into_iter().flat_map(|view| view.instances.iter());
-    instances.map(|it| &**it)
+    instances.map(|instance| &**instance)
 }
 
 fn has(view: Option<&ServiceView>, id: &str) -> bool {
-    instances(view).any(|it| it.id().to_string() == id)
+    instances(view).any(|instance| instance.id().to_string() == id)
 }
 
 /// Whether there is a connection that has not broken since the registry last
 /// listed the instance.
 fn is_verified(caller: &Caller, service: usize, address: &str) -> bool {
-    let line = caller.lines[service].get(address);
-    line.is_some_and(|line| line.state == ConnectionState::Connected && line.is_verified)
+    let connection = caller.connections[service].get(address);
+    connection.is_some_and(|connection| {
+        connection.state == ConnectionState::Connected && connection.is_verified
+    })
 }
 
 /// Removes the instances that the caller no longer keeps, by this view and these connections.
@@ -67,11 +69,11 @@ pub(crate) fn still_held(
     service: usize,
     now: u64,
 ) {
-    held.retain(|id, it| {
-        is_verified(caller, service, &it.address)
-            && now < it.until
+    held.retain(|id, holding| {
+        is_verified(caller, service, &holding.address)
+            && now < holding.until
             && !has(view, id)
-            && is_in_use(view, &it.group)
+            && is_in_use(view, &holding.group)
     });
 }
 
@@ -90,17 +92,19 @@ impl World {
         let current = self.ledger.view_at(&name, used);
         let dropped = instances(current)
             .filter(|instance| current.is_some_and(|view| may_get_calls(view, instance.group())))
-            .filter(|it| it.status() == Status::Ready && !has(next, it.id().as_ref()))
-            .filter(|it| is_in_use(next, it.group()))
-            .filter(|it| is_verified(caller, service, it.address().as_str()));
-        let missed = dropped.map(|it| {
+            .filter(|instance| {
+                instance.status() == Status::Ready && !has(next, instance.id().as_ref())
+            })
+            .filter(|instance| is_in_use(next, instance.group()))
+            .filter(|instance| is_verified(caller, service, instance.address().as_str()));
+        let missed = dropped.map(|instance| {
             let holding = Holding {
-                group: it.group().clone(),
-                address: it.address().to_string(),
-                capacity: it.capacity(),
+                group: instance.group().clone(),
+                address: instance.address().to_string(),
+                capacity: instance.capacity(),
                 until: self.now + HELD_FOR,
             };
-            (it.id().to_string(), holding)
+            (instance.id().to_string(), holding)
         });
         Some(missed.collect())
     }

@@ -41,7 +41,9 @@ impl On {
 fn route_of(view: &ServiceView) -> impl Iterator<Item = (String, GroupState, u32)> {
     view.groups.iter().map(|(name, state)| {
         let mut weights = view.route.weights.iter();
-        let weight = weights.find(|(it, _)| *it == name).map_or(0, |it| it.1);
+        let weight = weights
+            .find(|(group, _)| *group == name)
+            .map_or(0, |(_, weight)| weight);
         (name.to_string(), *state, weight)
     })
 }
@@ -77,7 +79,7 @@ impl Ramp {
         let weights = before.map_or_else(Weights::new, |before| self.weights(before, now));
         let has_weight = |name: &String| {
             let mut route = route_of(after);
-            route.any(|(it, _, weight)| it == *name && weight > 0)
+            route.any(|(group, _, weight)| group == *name && weight > 0)
         };
         let goes_on = |on: &On| on.step(now) < STEPS && on.warming.iter().all(has_weight);
         self.on = self.on.take().filter(goes_on);
@@ -87,7 +89,7 @@ impl Ramp {
         }
         let was_dark = |name: &str| {
             let mut groups = before.into_iter().flat_map(|view| view.groups.iter());
-            let state = groups.find(|(it, _)| it.as_ref() == name);
+            let state = groups.find(|(group, _)| group.as_ref() == name);
             state.is_none_or(|(_, state)| *state == GroupState::Dark)
         };
         let had_none = |name: &str| weights.get(name).copied().unwrap_or(0) == 0;

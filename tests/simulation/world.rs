@@ -7,7 +7,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_server::lease::LeaseSettings;
 use trimtab_server::raft::membership::Member;
 
-use crate::callers::{Caller, Doing};
+use crate::callers::{Caller, CallerAction};
 use crate::chance::Chance;
 use crate::counts::Counts;
 use crate::faults::{LOST_DISKS, MEMBERS, ROLLING};
@@ -16,13 +16,13 @@ use crate::history::{Model, Routes, Told};
 use crate::host::{Host, Setup};
 use crate::ledger::{Heard, Ledger};
 use crate::lost_registry::Former;
+use crate::machines::ReplicaMachine;
 use crate::network::Network;
 use crate::operator::Operator;
 use crate::packet::{Answer, Call, Flow, Node, Outbox, Packet, Reply, Request};
 use crate::planted::Planted;
 use crate::rolling::Rolling;
 use crate::scripts::{Script, what_it_asks};
-use crate::seats::Seat;
 use crate::streams::Stream;
 use crate::trace::Trace;
 use trimtab_server::raft::transport::Report;
@@ -47,7 +47,7 @@ pub(crate) enum Event {
         replica: u64,
         life: u64,
     },
-    Judge {
+    CheckLeases {
         replica: u64,
         life: u64,
     },
@@ -89,7 +89,7 @@ pub(crate) enum Event {
         stream: u64,
     },
     /// An action of a caller. The second number identifies its process.
-    Caller(usize, u64, Doing),
+    Caller(usize, u64, CallerAction),
     Actor(Node),
     Fault,
     Operator,
@@ -104,7 +104,7 @@ pub(crate) struct World {
     agenda: BTreeMap<(u64, u64), Event>,
     pub(crate) chance: Chance,
     pub(crate) setup: Setup,
-    pub(crate) seats: Vec<Seat>,
+    pub(crate) machines: Vec<ReplicaMachine>,
     pub(crate) network: Network,
     pub(crate) fleet: Vec<Instance>,
     pub(crate) scripts: Vec<Script>,
@@ -159,12 +159,12 @@ impl World {
         // The longest pause of scripts between two requests, in milliseconds.
         let rest = [0, 0, 1_500, 5_000][chance.index(4)];
         let services = SERVICES.map(|name| ServiceName::parse(name).expect("a name"));
-        let seats = (1..=replicas).map(|id| Seat::new(id, &mut chance));
+        let machines = (1..=replicas).map(|id| ReplicaMachine::new(id, &mut chance));
         let mut world = Self {
             now: 0,
             moment: 0,
             agenda: BTreeMap::new(),
-            seats: seats.collect(),
+            machines: machines.collect(),
             network: Network::default(),
             fleet: Vec::new(),
             scripts: (0..SCRIPTS)
@@ -238,7 +238,7 @@ impl World {
     }
 
     pub(crate) fn replicas(&self) -> u64 {
-        self.seats.len() as u64
+        self.machines.len() as u64
     }
 
     pub(crate) fn mass_expiry_hold(&self) -> u64 {
@@ -300,12 +300,12 @@ impl World {
     pub(crate) fn happen(&mut self, event: Event) -> Result<(), String> {
         if let Some(replica) = self.paused(&event) {
             self.note_heard(&event);
-            self.seats[replica].inbox.push(event);
+            self.machines[replica].inbox.push(event);
             return Ok(());
         }
         match event {
             Event::Tick { replica, life } => self.tick(replica, life),
-            Event::Judge { replica, life } => self.judge(replica, life),
+            Event::CheckLeases { replica, life } => self.check_leases(replica, life),
             Event::Arrive { to, from, packet } => {
                 let event = Event::Arrive { to, from, packet };
                 self.note_heard(&event);
@@ -329,13 +329,13 @@ impl World {
                 self.ping(stream);
                 Ok(())
             }
-            Event::Caller(number, life, doing) => self.caller_does(number, life, doing),
+            Event::Caller(number, life, action) => self.caller_does(number, life, action),
             Event::Resume { replica } => self.resume(replica),
             Event::Restart { replica } => self.restart(replica),
             Event::Repaired { replica } => {
-                let seat = &self.seats[replica as usize - 1];
-                if seat.bad_until <= self.now {
-                    seat.disk.repair();
+                let machine = &self.machines[replica as usize - 1];
+                if machine.bad_until <= self.now {
+                    machine.disk.repair();
                 }
                 Ok(())
             }
@@ -355,7 +355,7 @@ impl World {
     /// The index of the paused replica that an event must wait for. `None` if it need not wait.
     fn paused(&self, event: &Event) -> Option<usize> {
         let replica = match event {
-            Event::Tick { replica, .. } | Event::Judge { replica, .. } => *replica,
+            Event::Tick { replica, .. } | Event::CheckLeases { replica, .. } => *replica,
             Event::Arrive {
                 to: Node::Replica(replica),
                 ..
@@ -369,9 +369,9 @@ impl World {
             _ => return None,
         };
         let place = replica as usize - 1;
-        let seat = &self.seats[place];
+        let machine = &self.machines[place];
         // An event that arrives at the moment of the resume comes after those that wait.
-        (seat.paused_until > self.now || !seat.inbox.is_empty()).then_some(place)
+        (machine.paused_until > self.now || !machine.inbox.is_empty()).then_some(place)
     }
 
     /// Records a keepalive that reached the current leader. It counts from now on, even if the leader is paused.
@@ -395,7 +395,10 @@ impl World {
 
     /// The current leader: the one with the latest term, if several replicas believe that they lead.
     pub(crate) fn leader_in_office(&self) -> Option<u64> {
-        let hosts = self.seats.iter().filter_map(|seat| seat.host.as_ref());
+        let hosts = self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.host.as_ref());
         let leaders = hosts.filter(|host| host.leads());
         leaders
             .max_by_key(|host| host.replica().term())
@@ -427,7 +430,7 @@ impl World {
                 if is_lost && instance.awaits(answer.id) {
                     let held = instance.lease.as_ref().is_some_and(|key| {
                         let service = self.ledger.registry().service(&key.service);
-                        let holder = service.and_then(|it| it.instance(&key.instance));
+                        let holder = service.and_then(|service| service.instance(&key.instance));
                         holder.is_some_and(|holder| holder.lease == key.lease)
                     });
                     if held {
@@ -457,7 +460,7 @@ impl World {
 
     /// The answer of a machine on which no process runs, and its receiver.
     fn refusal(&self, replica: u64, packet: &Packet) -> Option<(Node, Packet)> {
-        let is_off = self.seats[replica as usize - 1].host.is_none();
+        let is_off = self.machines[replica as usize - 1].host.is_none();
         match packet {
             Packet::Call(Call { id, path, .. }) if is_off => match path[..] {
                 [asker @ (Node::Instance(_) | Node::Operator)] => {

@@ -49,17 +49,26 @@ fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
     route.policy = delta.policy.or(route.policy);
     route.salt = delta.salt.unwrap_or(route.salt);
     view.groups.retain(|group| {
-        let is_replaced = delta.groups.iter().any(|it| it.name == group.name);
+        let is_replaced = delta
+            .groups
+            .iter()
+            .any(|changed| changed.name == group.name);
         !is_replaced && !delta.removed_groups.contains(&group.name)
     });
     view.groups.extend(delta.groups.iter().cloned());
     view.instances.retain(|instance| {
-        let is_replaced = delta.instances.iter().any(|it| it.id == instance.id);
+        let is_replaced = delta
+            .instances
+            .iter()
+            .any(|changed| changed.id == instance.id);
         !is_replaced && !delta.removed_instances.contains(&instance.id)
     });
     for instance in &mut view.instances {
-        let status = delta.statuses.iter().find(|it| it.id == instance.id);
-        instance.status = status.map_or(instance.status, |it| it.status);
+        let status = delta
+            .statuses
+            .iter()
+            .find(|change| change.id == instance.id);
+        instance.status = status.map_or(instance.status, |change| change.status);
     }
     view.instances.extend(delta.instances.iter().cloned());
     view.instances.sort_by(|a, b| a.id.cmp(&b.id));

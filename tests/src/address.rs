@@ -29,7 +29,7 @@ pub fn unused_address() -> SocketAddr {
             Err(_) => {
                 let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
                 return listener
-                    .and_then(|it| it.local_addr())
+                    .and_then(|listener| listener.local_addr())
                     .expect("a free port");
             }
         }

@@ -63,7 +63,9 @@ impl Certificates {
     /// # Panics
     /// When the disk is full.
     pub fn trust(directory: &Path, certificates: &[&Certificates]) {
-        let ca = |it: &&Certificates| fs::read_to_string(it.of("reader").join(CA_FILE));
+        let ca = |certificates: &&Certificates| {
+            fs::read_to_string(certificates.of("reader").join(CA_FILE))
+        };
         let cas: Result<String, _> = certificates.iter().map(ca).collect();
         fs::write(directory.join("new"), cas.expect("read")).expect("written");
         fs::rename(directory.join("new"), directory.join(CA_FILE)).expect("replaced");

@@ -131,7 +131,10 @@ impl Cluster {
             .map(|(id, address)| (*id, address.to_string()))
             .collect();
         config.snapshot_every = self.snapshot_every;
-        config.tls = self.certificates.as_ref().map(|it| it.replica(id));
+        config.tls = self
+            .certificates
+            .as_ref()
+            .map(|certificates| certificates.replica(id));
         config.audit = config.tls.is_some().then(|| self.audit_file(id));
         config.listeners.xds = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
         config

@@ -143,7 +143,8 @@ fn tier(order: &[&[&str]], module: &str) -> Option<usize> {
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
     };
     let tiers = order.iter().enumerate();
-    let entries = tiers.flat_map(|(tier, modules)| modules.iter().map(move |it| (tier, it)));
+    let entries =
+        tiers.flat_map(|(tier, modules)| modules.iter().map(move |module| (tier, module)));
     let containing = entries.filter(|(_, entry)| contains(entry));
     containing
         .max_by_key(|(_, entry)| entry.len())

@@ -54,7 +54,9 @@ pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
         return None;
     };
     let sent = stream.get_ref().1.peer_certificates()?;
-    let owned = sent.iter().map(|it| it.clone().into_owned());
+    let owned = sent
+        .iter()
+        .map(|certificate| certificate.clone().into_owned());
     Some(CertificateChain(owned.collect()))
 }
 

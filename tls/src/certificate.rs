@@ -104,7 +104,8 @@ impl Certificate {
 fn is_identity(uri: &str) -> bool {
     let scheme = uri.split_once("://").map(|(scheme, _)| scheme);
     let is_dns = |scheme: &str| scheme.to_ascii_lowercase().starts_with("dns");
-    scheme.is_some_and(|scheme| !is_dns(scheme)) && uri.chars().all(|it| it.is_ascii_graphic())
+    scheme.is_some_and(|scheme| !is_dns(scheme))
+        && uri.chars().all(|character| character.is_ascii_graphic())
 }
 
 /// In seconds since 1970.

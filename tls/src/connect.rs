@@ -38,7 +38,7 @@ pub enum ConnectError {
 
 impl From<io::Error> for ConnectError {
     fn from(error: io::Error) -> Self {
-        let cause = error.get_ref().and_then(|it| it.downcast_ref());
+        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
         let reason = match cause {
             Some(rustls::Error::InvalidMessage(_)) => return ConnectError::NoTls,
             Some(rustls::Error::InvalidCertificate(error)) => match error {
@@ -104,9 +104,10 @@ pub async fn handshake(
 /// Waits until the server has sent data, and so has accepted the certificate of the client. Most HTTP/2 servers send
 /// data at once.
 pub async fn first_data(stream: &mut TlsStream<TcpStream>) -> Result<(), ConnectError> {
-    match stream.fill_buf().await?.is_empty() {
-        true => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
-        false => Ok(()),
+    if stream.fill_buf().await?.is_empty() {
+        Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())
+    } else {
+        Ok(())
     }
 }
 

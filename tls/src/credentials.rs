@@ -127,7 +127,7 @@ impl Credentials {
 
     /// Reads the files of the directory that `TRIMTAB_TLS` names. `None`: it is not set, or empty.
     pub fn from_env() -> Result<Option<Credentials>, TlsError> {
-        let directory = std::env::var_os(TLS_VARIABLE).filter(|it| !it.is_empty());
+        let directory = std::env::var_os(TLS_VARIABLE).filter(|directory| !directory.is_empty());
         let load = |directory: OsString| Credentials::load(directory.as_ref(), GRACE_MAX);
         directory.map(load).transpose()
     }
@@ -330,9 +330,10 @@ impl Loaded {
     ) -> Result<Arc<ClientVerifier>, String> {
         let (roots, provider) = (Arc::clone(&self.roots), Arc::clone(&PROVIDER));
         let builder = WebPkiClientVerifier::builder_with_provider(roots, provider);
-        let builder = match is_optional {
-            true => builder.allow_unauthenticated(),
-            false => builder,
+        let builder = if is_optional {
+            builder.allow_unauthenticated()
+        } else {
+            builder
         };
         Ok(Arc::new(ClientVerifier {
             inner: builder.build().map_err(|error| error.to_string())?,

@@ -190,7 +190,7 @@ fn ca_parameters(key: &KeyPair) -> Result<CertificateParams, rcgen::Error> {
         .iter()
         .rev()
         .take(4)
-        .map(|it| format!("{it:02x}"))
+        .map(|byte| format!("{byte:02x}"))
         .collect();
     let mut parameters = CertificateParams::new([])?;
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -231,11 +231,12 @@ fn check_is_private(directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::MetadataExt as _;
     let user = rustix::process::geteuid().as_raw();
     let found = fs::metadata(directory)?;
-    match [0, user].contains(&found.uid()) && found.mode() & 0o002 == 0 {
-        true => Ok(()),
-        false => Err(io::Error::other(
+    if [0, user].contains(&found.uid()) && found.mode() & 0o002 == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::other(
             "other users can write to this directory, so they could read the key; name a new directory",
-        )),
+        ))
     }
 }
 

@@ -49,7 +49,7 @@ impl RoleMapping {
     /// `own` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
     /// `service/{name}=spiffe://corp/ns/*/sa/{name}`.
     pub fn new(own: &Identity, mappings: &[String]) -> Result<RoleMapping, MappingError> {
-        let mappings = mappings.iter().map(|it| Mapping::parse(it));
+        let mappings = mappings.iter().map(|mapping| Mapping::parse(mapping));
         Ok(RoleMapping {
             mappings: mappings.collect::<Result<_, _>>()?,
             trust_domain: own.trust_domain().map(Into::into),
@@ -164,18 +164,19 @@ impl Mapping {
         if !pattern.starts_with("spiffe://") && !pattern.starts_with("dns:") {
             return error("a pattern begins with spiffe:// or dns:");
         }
-        let names = segments(pattern).filter(|it| *it == NAME).count();
-        let whole = segments(pattern).all(|it| it == NAME || !it.contains('{'));
-        let stars = segments(pattern).all(|it| it == "*" || !it.contains('*'));
+        let names = segments(pattern).filter(|segment| *segment == NAME).count();
+        let whole = segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));
+        let stars = segments(pattern).all(|segment| segment == "*" || !segment.contains('*'));
         if !whole || !stars {
             return error("{name} and * stand for a whole segment between two separators");
         }
         match (role.has_placeholder(), names) {
             (true, 1) | (false, 0) => Ok(Mapping {
                 role,
-                pattern: match pattern.starts_with("dns:") {
-                    true => pattern.to_ascii_lowercase(),
-                    false => pattern.to_owned(),
+                pattern: if pattern.starts_with("dns:") {
+                    pattern.to_ascii_lowercase()
+                } else {
+                    pattern.to_owned()
                 },
             }),
             _ => error("{name} must be both in the role and once in the pattern, or in neither"),
@@ -202,15 +203,16 @@ impl Mapping {
 }
 
 /// Characters of names in roles.
-fn is_allowed(it: char) -> bool {
-    it.is_ascii_alphanumeric() || "._-@".contains(it)
+fn is_allowed(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "._-@".contains(character)
 }
 
 /// The parts of a URI between slashes, or those of a DNS name between dots.
 fn segments(name: &str) -> impl Iterator<Item = &str> {
-    let separators: &[char] = match name.starts_with("dns:") {
-        true => &[':', '.'],
-        false => &['/'],
+    let separators: &[char] = if name.starts_with("dns:") {
+        &[':', '.']
+    } else {
+        &['/']
     };
     name.split(separators)
 }
@@ -220,7 +222,10 @@ mod tests {
     use super::*;
 
     fn role(own: &str, mappings: &[&str], identity: &str) -> Option<String> {
-        let mappings: Vec<String> = mappings.iter().map(|it| (*it).to_owned()).collect();
+        let mappings: Vec<String> = mappings
+            .iter()
+            .map(|mapping| (*mapping).to_owned())
+            .collect();
         let mapping = RoleMapping::new(&own.into(), &mappings).expect("valid mappings");
         mapping.role(&identity.into()).map(|role| role.to_string())
     }

@@ -289,12 +289,13 @@ impl ClientVerifier {
             }
         }
         let certificate = certificate?;
-        match self.revoked.contains(&certificate.identity) {
-            true => Err(Refusal {
+        if self.revoked.contains(&certificate.identity) {
+            Err(Refusal {
                 error: CertificateError::Revoked.into(),
                 certificate: Some(certificate),
-            }),
-            false => Ok(certificate),
+            })
+        } else {
+            Ok(certificate)
         }
     }
 

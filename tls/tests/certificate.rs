@@ -9,17 +9,17 @@ use trimtab_tls::Certificate;
 fn identity(uris: &[&str], dns_names: &[&str]) -> Result<String, String> {
     let uris = uris
         .iter()
-        .map(|it| SanType::URI((*it).try_into().expect("ASCII")));
+        .map(|uri| SanType::URI((*uri).try_into().expect("ASCII")));
     let dns_names = dns_names
         .iter()
-        .map(|it| SanType::DnsName((*it).try_into().expect("ASCII")));
+        .map(|name| SanType::DnsName((*name).try_into().expect("ASCII")));
     let mut parameters = CertificateParams::default();
     parameters.subject_alt_names = uris.chain(dns_names).collect();
     let key = KeyPair::generate().expect("a key");
     let certificate = parameters.self_signed(&key).expect("a certificate");
     let parsed = Certificate::parse(certificate.der());
     parsed
-        .map(|it| it.identity.to_string())
+        .map(|certificate| certificate.identity.to_string())
         .map_err(|error| error.to_string())
 }
 

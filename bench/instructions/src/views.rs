@@ -105,7 +105,7 @@ fn apply_in_caller(counter: &mut Counter, instances: usize) -> Result<(), Failur
 /// Returns the encoded delta from revision `known` to the latest view.
 fn encoded_delta(views: &Views, name: &ServiceName, known: u64) -> Result<Bytes, Failure> {
     let latest = views.latest(name);
-    let step = latest.present().and_then(|it| it.delta_since(known));
+    let step = latest.present().and_then(|view| view.delta_since(known));
     step.ok_or_else(|| Failure(format!("nothing is told of {name}")))
 }
 

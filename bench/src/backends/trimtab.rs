@@ -139,7 +139,9 @@ impl Backend for Trimtab {
 
 impl Trimtab {
     fn credentials(&self) -> Option<&Credentials> {
-        self.certificates.as_ref().map(|it| &it.client)
+        self.certificates
+            .as_ref()
+            .map(|certificates| &certificates.client)
     }
 }
 

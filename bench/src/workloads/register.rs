@@ -40,7 +40,7 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     }
     let many = move |worker: usize, number: usize| {
         let numbers = number * PER_SERVICE..(number + 1) * PER_SERVICE;
-        let instances: Vec<_> = numbers.map(|it| Instance::new("many", it)).collect();
+        let instances: Vec<_> = numbers.map(|index| Instance::new("many", index)).collect();
         let client = client.clone();
         async move { client.register_many(worker, &instances, TTL).await }
     };

@@ -99,17 +99,17 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
                 format!("no client with this identity was connected, and it had registered no instance. If it is misspelled: trimtab auth restore {identity}")
             });
             let replicas = context.admin.cluster_status().await;
-            let replicas = replicas.map_or_else(|_| Vec::new(), |it| it.replicas);
-            let is_open = replicas.iter().any(|it| it.accepts_plain_text);
+            let replicas = replicas.map_or_else(|_| Vec::new(), |status| status.replicas);
+            let is_open = replicas.iter().any(|replica| replica.accepts_plain_text);
             let open = is_open.then(|| {
                 "the owner can still connect without TLS, and then has all rights. To end that, restart all replicas without --allow-plain-text".to_owned()
             });
             let replica = ended.is_replica.then(|| {
                 "clients that start from now on still take the owner for a replica, until its certificate ends. Remove its address from TRIMTAB_ENDPOINTS, DNS and xDS configurations, or replace the CA".to_owned()
             });
-            let silent = replicas.iter().filter(|it| !it.reachable);
-            let silent = silent.map(|it| {
-                let id = it.id;
+            let silent = replicas.iter().filter(|replica| !replica.reachable);
+            let silent = silent.map(|replica| {
+                let id = replica.id;
                 format!("replica {id} did not answer. If it runs, it may accept {identity} until it reaches the others. Stop it if it is cut off from them")
             });
             let warnings = [warning, open, replica].into_iter().flatten();
@@ -128,12 +128,13 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
                 identity: args.identity.to_string(),
                 changed: by(&args.author).restore(args.identity.as_str()).await?,
             };
-            context.output.result(&restored, |it| match it.changed {
-                true => format!(
+            context.output.result(&restored, |restored| if restored.changed {
+format!(
                     "{0} is accepted again, with all its certificates. If one of its keys was stolen: trimtab auth revoke {0}\n",
-                    it.identity
-                ),
-                false => format!("{} was not revoked\n", it.identity),
+                    restored.identity
+                )
+} else {
+format!("{} was not revoked\n", restored.identity)
             })
         }
         Verb::Callers(args) => callers::run(args, context).await,
@@ -169,8 +170,8 @@ fn describe(revoked: &Revoked) -> String {
 }
 
 fn list(revoked: &[Revocation], uses_tls: bool) -> String {
-    let entry = |it: &Revocation| {
-        let change = &it.change;
+    let entry = |revocation: &Revocation| {
+        let change = &revocation.change;
         let author = author(
             uses_tls,
             change.identity.as_deref(),
@@ -178,7 +179,11 @@ fn list(revoked: &[Revocation], uses_tls: bool) -> String {
             &change.reason,
         );
         let when = format_age(change.at);
-        wrapped("-", PLAIN, &format!("{}, {when}{author}", it.identity))
+        wrapped(
+            "-",
+            PLAIN,
+            &format!("{}, {when}{author}", revocation.identity),
+        )
     };
     revoked.iter().map(entry).collect()
 }

@@ -102,9 +102,10 @@ fn parse_role(text: &str) -> Result<Role, String> {
 }
 
 fn parse_host(text: &str) -> Result<String, &'static str> {
-    match credentials::is_host(text) {
-        true => Ok(text.to_owned()),
-        false => Err("must be a DNS name or IP address, without a port"),
+    if credentials::is_host(text) {
+        Ok(text.to_owned())
+    } else {
+        Err("must be a DNS name or IP address, without a port")
     }
 }
 
@@ -147,7 +148,9 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
             let open = OpenDirectory::open(&args.out).ok();
             let out = open.as_ref().map_or(&*args.out, OpenDirectory::path);
             let renewed = check_replacement(args, out, &authority)?;
-            let lifetime = args.lifetime.or(renewed.filter(|it| !it.is_zero()));
+            let lifetime = args
+                .lifetime
+                .or(renewed.filter(|lifetime| !lifetime.is_zero()));
             let lifetime = lifetime.unwrap_or(LIFETIME);
             let issued = issue(&authority, &args.role, &hosts, lifetime)?;
             let written = match renewed {
@@ -224,11 +227,11 @@ fn cluster(args: &ClusterArgs, output: Output) -> Result<(), CliError> {
             "{}: the CA. Keep its key off the replicas, and keep a copy\n",
             ca.display()
         );
-        for it in written {
-            let role = it.role.as_deref().unwrap_or_default();
-            text.push_str(&format!("{}: {role}, until {}\n", it.directory, it.ends));
+        for certificate in written {
+            let role = certificate.role.as_deref().unwrap_or_default();
+            text.push_str(&format!("{}: {role}, until {}\n", certificate.directory, certificate.ends));
         }
-        let yours = written.last().map_or("", |it| &it.directory);
+        let yours = written.last().map_or("", |certificate| &certificate.directory);
         text + &format!(
             "Start each replica with --tls and its directory. For yourself: export TRIMTAB_TLS={yours}\n"
         )
@@ -260,23 +263,23 @@ pub(crate) fn not_written(directory: &Path) -> impl FnOnce(io::Error) -> CliErro
 
 fn show(directory: &Path, output: Output) -> Result<(), CliError> {
     let described = describe(directory)?;
-    output.result(&described, |it| {
-        let role = match &it.role {
+    output.result(&described, |described| {
+        let role = match &described.role {
             Some(role) => role.clone(),
             None => "none, unless the replicas have a --role-mapping for it".to_owned(),
         };
-        let expired = if it.expired { " (EXPIRED)" } else { "" };
-        let begins = match &it.begins {
+        let expired = if described.expired { " (EXPIRED)" } else { "" };
+        let begins = match &described.begins {
             Some(begins) => format!("begins     {begins} (NOT VALID YET)\n"),
             None => String::new(),
         };
-        let cas = match it.cas {
+        let cas = match described.cas {
             1 => "1 CA, ends".to_owned(),
             cas => format!("{cas} CAs, its own ends"),
         };
         format!(
             "directory  {}\nidentity   {}\nrole       {role}\n{begins}ends       {}{expired}\ntrusts     {cas} {}\n",
-            it.directory, it.identity, it.ends, it.ca_ends
+            described.directory, described.identity, described.ends, described.ca_ends
         )
     })
 }
@@ -304,7 +307,7 @@ fn describe(directory: &Path) -> Result<Described, CliError> {
 fn with_common_hosts(hosts: &[String]) -> Vec<String> {
     let mut all = hosts.to_vec();
     for host in COMMON_HOSTS {
-        if !all.iter().any(|it| it == host) {
+        if !all.iter().any(|listed| listed == host) {
             all.push(host.to_owned());
         }
     }
@@ -315,10 +318,11 @@ fn with_common_hosts(hosts: &[String]) -> Vec<String> {
 fn user_name() -> String {
     let user = env::var("USER").or_else(|_| env::var("LOGNAME"));
     let mut user = user.unwrap_or_default();
-    user.retain(|it| it.is_ascii_alphanumeric() || "._-".contains(it));
-    match user.is_empty() {
-        true => "admin".to_owned(),
-        false => user,
+    user.retain(|character| character.is_ascii_alphanumeric() || "._-".contains(character));
+    if user.is_empty() {
+        "admin".to_owned()
+    } else {
+        user
     }
 }
 

@@ -178,10 +178,7 @@ fn added_text(added: &AddedReplica) -> String {
 }
 
 fn changed_text(change: &MembersChange, what: &str) -> String {
-    let already = match change.changed {
-        true => "",
-        false => " already",
-    };
+    let already = if change.changed { "" } else { " already" };
     let ids = |ids: &[u64]| {
         ids.iter()
             .map(u64::to_string)

@@ -98,9 +98,9 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
     let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
     let id = &made.instance_id;
     let status = admin.describe(&made.service).await;
-    let instances = status.map(|it| it.instances).unwrap_or_default();
+    let instances = status.map(|status| status.instances).unwrap_or_default();
     // The adjustment of an instance that is not registered cannot be checked here.
-    let Some(now) = instances.iter().find(|it| it.instance.id == *id) else {
+    let Some(now) = instances.iter().find(|detail| detail.instance.id == *id) else {
         return Ok(());
     };
     let holds = match made.adjustment {

@@ -214,7 +214,8 @@ impl Settings {
             subset_size: self.subset.map_or(now.subset_size, |Subset(size)| size),
             warm_up: self.warm_up.map_or(now.warm_up, |WarmUp(span)| span),
             outliers: OutlierPolicy {
-                enabled: (self.eject_after).map_or(outliers.enabled, |it| it.0.is_some()),
+                enabled: (self.eject_after)
+                    .map_or(outliers.enabled, |eject_after| eject_after.0.is_some()),
                 consecutive_failures: (self.eject_after)
                     .and_then(failures)
                     .unwrap_or(outliers.consecutive_failures),

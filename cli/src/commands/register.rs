@@ -89,10 +89,10 @@ pub(crate) async fn run(
         id: registration.id(),
         address: &args.address,
     };
-    output.line(&registered, |it| {
+    output.line(&registered, |registered| {
         format!(
             "{} of {} {} is registered at {}\n",
-            it.id, it.service, it.group, it.address
+            registered.id, registered.service, registered.group, registered.address
         )
     })?;
     if output.is_attended() {

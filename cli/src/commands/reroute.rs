@@ -83,18 +83,21 @@ enum Outcome {
 }
 
 pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), CliError> {
-    let statuses = match args.services.is_empty() {
-        true => context.admin.describe_all().await?.services,
-        false => {
-            let mut statuses = Vec::with_capacity(args.services.len());
-            for service in &args.services {
-                statuses.push(context.admin.describe(service).await?);
-            }
-            statuses
+    let statuses = if args.services.is_empty() {
+        context.admin.describe_all().await?.services
+    } else {
+        let mut statuses = Vec::with_capacity(args.services.len());
+        for service in &args.services {
+            statuses.push(context.admin.describe(service).await?);
         }
+        statuses
     };
     context.note_if_stale(statuses.iter().any(|status| status.possibly_stale));
-    if let Some(left) = statuses.iter().filter_map(|it| it.registers_within).max() {
+    if let Some(left) = statuses
+        .iter()
+        .filter_map(|status| status.registers_within)
+        .max()
+    {
         let message = "instances are still registering after the restore; nothing was changed";
         let hint = format!("repeat the command in {}", format_duration(left));
         return Err(CliError::new(ExitCode::Refused, message).hint(hint));
@@ -113,7 +116,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     }
     context.output.result(&report, text)?;
     changed?;
-    let is_open = |it: &&Rerouted| !matches!(it.result, Outcome::Rerouted { .. });
+    let is_open = |rerouted: &&Rerouted| !matches!(rerouted.result, Outcome::Rerouted { .. });
     match report.services.iter().filter(is_open).count() {
         0 => Ok(()),
         open => Err(CliError::new(
@@ -167,7 +170,9 @@ fn plan(status: &ServiceStatus) -> Option<Rerouted> {
         group.ready > 0 && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
     };
     let able = status.groups.iter().filter(able);
-    let ready: BTreeMap<String, u32> = able.map(|it| (it.name.clone(), it.ready)).collect();
+    let ready: BTreeMap<String, u32> = able
+        .map(|group| (group.name.clone(), group.ready))
+        .collect();
     let mut names = ready.keys();
     let result = match (&status.fallback_route, names.next(), names.next()) {
         (Some(reported), ..) => Outcome::Rerouted {
@@ -196,12 +201,12 @@ fn plan(status: &ServiceStatus) -> Option<Rerouted> {
 fn text(report: &Report) -> String {
     let mut table = Table::new(&["SERVICE", "ROUTE", "READY", "RESULT"]);
     let mut choices = String::new();
-    for it in &report.services {
-        let ready = it.ready.iter();
+    for rerouted in &report.services {
+        let ready = rerouted.ready.iter();
         let ready: Vec<String> = ready
             .map(|(name, ready)| format!("{name}: {ready}"))
             .collect();
-        let result = match &it.result {
+        let result = match &rerouted.result {
             Outcome::Rerouted { to } if report.dry_run => {
                 Cell::styled(format!("would be {}", route_line(to)), GOOD)
             }
@@ -214,17 +219,18 @@ fn text(report: &Report) -> String {
             Outcome::Unchanged => Cell::styled("not changed", BAD),
         };
         table.row([
-            it.service.clone().into(),
-            it.route.clone().into(),
-            match ready.is_empty() {
-                true => NOTHING.into(),
-                false => ready.join(", ").into(),
+            rerouted.service.clone().into(),
+            rerouted.route.clone().into(),
+            if ready.is_empty() {
+                NOTHING.into()
+            } else {
+                ready.join(", ").into()
             },
             result,
         ]);
-        if it.result == Outcome::SeveralReady {
-            for group in it.ready.keys() {
-                choices.push_str(&format!("trimtab switch {} {group}\n", it.service));
+        if rerouted.result == Outcome::SeveralReady {
+            for group in rerouted.ready.keys() {
+                choices.push_str(&format!("trimtab switch {} {group}\n", rerouted.service));
             }
         }
     }

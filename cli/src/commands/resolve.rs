@@ -46,7 +46,10 @@ fn table(view: &ServiceView) -> String {
         ">CAPACITY",
         "STATUS",
     ];
-    let has_tls = view.instances.iter().any(|it| it.tls_identity.is_some());
+    let has_tls = view
+        .instances
+        .iter()
+        .any(|instance| instance.tls_identity.is_some());
     columns.extend(has_tls.then_some("TLS IDENTITY"));
     let mut table = Table::new(&columns);
     for instance in &view.instances {

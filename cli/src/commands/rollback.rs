@@ -51,7 +51,10 @@ pub(crate) struct RollbackArgs {
 
 pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), CliError> {
     let mut targets = targets(args)?;
-    let services: Vec<String> = targets.iter().map(|it| it.service.clone()).collect();
+    let services: Vec<String> = targets
+        .iter()
+        .map(|target| target.service.clone())
+        .collect();
     let names: Vec<&str> = services.iter().map(String::as_str).collect();
     let expected = args.change.expected_revisions(&names)?;
     for (target, expected) in targets.iter_mut().zip(expected) {

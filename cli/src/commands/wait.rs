@@ -89,6 +89,7 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
 
 fn ready_in(view: &ServiceView, group: &str) -> u32 {
     let instances = view.instances.iter();
-    let ready = instances.filter(|it| it.group == group && it.status == InstanceStatus::Ready);
+    let ready = instances
+        .filter(|instance| instance.group == group && instance.status == InstanceStatus::Ready);
     ready.count() as u32
 }

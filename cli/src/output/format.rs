@@ -52,9 +52,10 @@ pub(crate) fn author(uses_tls: bool, identity: Option<&str>, actor: &str, reason
             let name = identity.rsplit('/').next().unwrap_or_default();
             // The default actor is user@host.
             let user = actor.split('@').next().unwrap_or_default();
-            match actor.is_empty() || user == name {
-                true => format!(" by {identity}"),
-                false => format!(" by {identity} (says: {actor})"),
+            if actor.is_empty() || user == name {
+                format!(" by {identity}")
+            } else {
+                format!(" by {identity} (says: {actor})")
             }
         }
     };
@@ -67,8 +68,9 @@ pub(crate) fn author(uses_tls: bool, identity: Option<&str>, actor: &str, reason
 /// The role of an identity that `trimtab cert` issued. Others stay as they are.
 fn short_identity(identity: &str) -> &str {
     let own = identity.strip_prefix("spiffe://");
-    let own = own.and_then(|it| it.strip_prefix(TRUST_DOMAIN));
-    own.and_then(|it| it.strip_prefix('/')).unwrap_or(identity)
+    let own = own.and_then(|rest| rest.strip_prefix(TRUST_DOMAIN));
+    own.and_then(|path| path.strip_prefix('/'))
+        .unwrap_or(identity)
 }
 
 /// Formats a whole number with commas: 1,204.

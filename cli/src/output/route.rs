@@ -12,9 +12,10 @@ use crate::output::table::NOTHING;
 /// Returns every setting with its value, in the order and with the names of the flags.
 pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
     let outliers = &policy.outliers;
-    let eject_after = match outliers.enabled {
-        true => outliers.consecutive_failures.to_string(),
-        false => "off".to_owned(),
+    let eject_after = if outliers.enabled {
+        outliers.consecutive_failures.to_string()
+    } else {
+        "off".to_owned()
     };
     [
         ("balancing", policy.balancing.to_string()),

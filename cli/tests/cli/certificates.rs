@@ -123,7 +123,7 @@ impl Stage {
     fn run(&self, arguments: &[&str], tls: Option<&Path>) -> Done {
         let endpoints = self.replicas.endpoints();
         let mut arguments = [arguments, &["--endpoints", &endpoints]].concat();
-        let tls = tls.map(|it| it.to_str().unwrap().to_owned());
+        let tls = tls.map(|directory| directory.to_str().unwrap().to_owned());
         if let Some(tls) = &tls {
             arguments.extend(["--tls", tls]);
         }
@@ -137,8 +137,8 @@ impl Stage {
         let operator = self.certificates.of("operator/ann");
         let list = self.run(&list, Some(&operator)).json();
         let clients = list["clients"].as_array().unwrap().iter();
-        let clients = clients.filter(|it| it["disconnected_at"].is_null() == are_connected);
-        clients.map(|it| it["uses"].to_string()).collect()
+        let clients = clients.filter(|client| client["disconnected_at"].is_null() == are_connected);
+        clients.map(|client| client["uses"].to_string()).collect()
     }
 
     /// Drains an instance, and waits until all callers have confirmed it.
@@ -337,7 +337,7 @@ fn replica_without_grace_waits_for_its_new_certificate() {
         let replicas = status.json()["replicas"].as_array().unwrap().clone();
         replicas
             .iter()
-            .any(|it| it["id"] == 3 && it["reachable"] == true)
+            .any(|replica| replica["id"] == 3 && replica["reachable"] == true)
     };
     assert!(!is_reachable(&stage));
     stage

@@ -103,7 +103,7 @@ fn client_with_certificate_gets_the_place_of_a_connection_that_sends_nothing() {
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
     let [replica, caller] = ["replica/1", "service/cart"].map(|role| certificates.of(role));
-    let [replica, caller] = [&replica, &caller].map(|it| it.to_str().unwrap());
+    let [replica, caller] = [&replica, &caller].map(|directory| directory.to_str().unwrap());
     let serve = ["serve", "--listen", "127.0.0.1:0", "--data-dir", data];
     let flags = ["--tls", replica, "--output", "json"];
     let replica = start_with_few_files(&[&serve[..], &flags].concat());
@@ -245,7 +245,9 @@ async fn replica_near_its_memory_limit_closes_the_connections_of_the_largest_ide
     }
 
     let status = std::fs::read_to_string(format!("/proc/{}/status", replica.id())).unwrap();
-    let mut words = status.split_whitespace().skip_while(|it| *it != "VmHWM:");
+    let mut words = status
+        .split_whitespace()
+        .skip_while(|word| *word != "VmHWM:");
     let peak_kib: usize = words.nth(1).unwrap().parse().unwrap();
     // Without the limit it is above 350 MiB. The check runs at intervals, so a slow machine needs a margin.
     assert!(peak_kib < 256 << 10, "{peak_kib} KiB");
@@ -256,7 +258,7 @@ async fn replica_near_its_memory_limit_closes_the_connections_of_the_largest_ide
     let ping = frame(6, 0, 0, b"12345678");
     other.write_all(&ping).await.unwrap();
     let mut received = Vec::new();
-    while !received.windows(8).any(|it| it == b"12345678") {
+    while !received.windows(8).any(|window| window == b"12345678") {
         let read = tokio::time::timeout(PATIENCE, other.read_buf(&mut received)).await;
         assert!(read.unwrap().unwrap() > 0, "the other identity was closed");
     }

@@ -95,8 +95,12 @@ fn pages() -> Vec<(String, String)> {
     let mut pages = Vec::new();
     while let Some(path) = paths.pop() {
         if path.is_dir() {
-            paths.extend(fs::read_dir(path).unwrap().map(|it| it.unwrap().path()));
-        } else if path.extension().is_some_and(|it| it == "md") {
+            paths.extend(
+                fs::read_dir(path)
+                    .unwrap()
+                    .map(|entry| entry.unwrap().path()),
+            );
+        } else if path.extension().is_some_and(|extension| extension == "md") {
             pages.push((
                 path.display().to_string(),
                 fs::read_to_string(path).unwrap(),
@@ -147,6 +151,6 @@ fn commands(line: &str) -> Vec<String> {
         words.collect::<Vec<_>>().join(" ")
     });
     let is_command =
-        |it: &String| it.starts_with(|first: char| first.is_alphabetic() || first == '-');
+        |line: &String| line.starts_with(|first: char| first.is_alphabetic() || first == '-');
     commands.filter(is_command).collect()
 }

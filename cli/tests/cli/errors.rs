@@ -63,7 +63,7 @@ fn a_registry_without_a_quorum_is_unavailable() {
     let told: Vec<&str> = done
         .stderr
         .lines()
-        .filter(|it| it.starts_with("error:"))
+        .filter(|line| line.starts_with("error:"))
         .collect();
     let cause = "error: nothing was changed: no quorum: replicas 2, 3 do not answer";
     assert_eq!(told, [cause], "{}", done.stderr);
@@ -149,7 +149,11 @@ fn lose_answers_from(id: &'static str, registry: &str) -> String {
         for caller in listener.incoming().map_while(Result::ok) {
             let replica = TcpStream::connect(&registry).unwrap();
             let (asked, answered) = (Arc::clone(&is_cut), Arc::clone(&is_cut));
-            let has_id = move |bytes: &[u8]| bytes.windows(id.len()).any(|it| it == id.as_bytes());
+            let has_id = move |bytes: &[u8]| {
+                bytes
+                    .windows(id.len())
+                    .any(|window| window == id.as_bytes())
+            };
             let there = (caller.try_clone().unwrap(), replica.try_clone().unwrap());
             forward(there.0, there.1, move |bytes| {
                 asked.fetch_or(has_id(bytes), Ordering::SeqCst);

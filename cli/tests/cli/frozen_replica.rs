@@ -69,10 +69,10 @@ fn ready(status: &Value) -> Vec<(String, u64)> {
     instances
         .iter()
         .filter(|instance| instance["status"] == "ready")
-        .map(|it| {
+        .map(|instance| {
             (
-                it["id"].as_str().unwrap().to_owned(),
-                it["lease"].as_u64().unwrap(),
+                instance["id"].as_str().unwrap().to_owned(),
+                instance["lease"].as_u64().unwrap(),
             )
         })
         .collect()

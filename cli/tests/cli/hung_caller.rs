@@ -19,10 +19,12 @@ use crate::process::{Registry, run};
 const HANGS_FOR: &str = "16s";
 
 fn releases(registry: &Registry) -> (Vec<Instance>, Vec<Process>) {
-    let instances: Vec<Instance> = ["v41", "v42"].map(|it| Instance::start(it, it)).into();
+    let instances: Vec<Instance> = ["v41", "v42"]
+        .map(|group| Instance::start(group, group))
+        .into();
     let groups = instances.iter().zip(["v41", "v42"]);
-    let registered =
-        groups.map(|(it, group)| registry.register("catalog", group, group, &it.address()));
+    let registered = groups
+        .map(|(instance, group)| registry.register("catalog", group, group, &instance.address()));
     let registered = registered.collect();
     (instances, registered)
 }
@@ -71,7 +73,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let hung = caller(&registry, "web-1");
     let _well = caller(&registry, "web-2");
     let hung_xds = hung_xds_client(&registry, "edge-9");
-    registry.until(&["status", "catalog"], |it| it["watchers"] == 3);
+    registry.until(&["status", "catalog"], |status| status["watchers"] == 3);
 
     hung.signal(Signal::STOP);
     let switch = ["switch", "catalog", "v42", "--wait", "--timeout", HANGS_FOR];
@@ -105,7 +107,7 @@ fn replaced_change_is_reported_while_a_caller_hangs() {
     let registry = Registry::start();
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
-    registry.until(&["status", "catalog"], |it| it["watchers"] == 1);
+    registry.until(&["status", "catalog"], |status| status["watchers"] == 1);
     hung.signal(Signal::STOP);
     let endpoint = registry.endpoint.clone();
     let waits = thread::spawn(move || {

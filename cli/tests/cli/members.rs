@@ -48,7 +48,7 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
     assert_eq!(again["changed"], false);
 
     let promote = ["cluster", "promote", "2"];
-    let promoted = registry.until(&promote, |it| it["voters"] == json!([1, 2]));
+    let promoted = registry.until(&promote, |members| members["voters"] == json!([1, 2]));
     assert_eq!(promoted["learners"], json!([]));
     let led = registry.json(&["cluster", "transfer", "2"]);
     assert_eq!(led, json!({ "leader_id": 2 }));
@@ -67,7 +67,11 @@ fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
     let again = registry.run(&["cluster", "remove", "2"]);
     assert_eq!(again.stdout, "replica 2 is removed already; 1 vote\n");
     let history = registry.json(&["cluster", "history"]);
-    let whats = history.as_array().unwrap().iter().map(|it| &it["what"]);
+    let whats = history
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|change| &change["what"]);
     let add = format!("add replica 2 at {address}");
     let expected = ["remove replica 2", "promote replica 2", &add];
     assert_eq!(whats.collect::<Vec<_>>(), expected);
@@ -97,7 +101,7 @@ impl Grown {
                 added["address"] == **address
             });
             let promote = ["cluster", "promote", id];
-            founder.until(&promote, |it| it["learners"] == json!([]));
+            founder.until(&promote, |members| members["learners"] == json!([]));
         }
         Self {
             founder,
@@ -181,7 +185,7 @@ fn second_registry_steps_back_when_members_of_the_first_return() {
     let mut data = std::fs::read_dir(founder.data_dir()).unwrap();
     let kept = data.find_map(|entry| std::fs::read_dir(entry.unwrap().path()).ok());
     let mut kept = kept.unwrap().map(|file| file.unwrap().path());
-    assert!(kept.any(|file| file.extension().is_some_and(|it| it == "wal")));
+    assert!(kept.any(|file| file.extension().is_some_and(|extension| extension == "wal")));
 }
 
 #[test]

@@ -238,7 +238,7 @@ fn is_told(registry: &Registry, opening: &[u8]) -> bool {
     let (mut told, mut buffer) = (Vec::new(), [0; 4_096]);
     while let Ok(length @ 1..) = stream.read(&mut buffer) {
         told.extend_from_slice(&buffer[..length]);
-        if told.windows(7).any(|it| it == b"catalog") {
+        if told.windows(7).any(|window| window == b"catalog") {
             return true;
         }
     }

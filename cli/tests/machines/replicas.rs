@@ -239,7 +239,9 @@ impl Replicas {
     pub(crate) fn caught_up(&self, network: &Network, id: u64) {
         let others = self.others(&[id]);
         let newest = wait_until("the other replicas to answer", || {
-            let applied = others.iter().filter_map(|it| self.applied(network, *it));
+            let applied = others
+                .iter()
+                .filter_map(|other| self.applied(network, *other));
             applied.max()
         });
         wait_until(&format!("replica {id} to catch up"), || {

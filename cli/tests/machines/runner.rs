@@ -70,9 +70,10 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             "NOTICE: {} scenarios SKIPPED: no network namespaces here: {reason}",
             chosen.len()
         );
-        return match is_ci() {
-            true => ExitCode::FAILURE,
-            false => ExitCode::SUCCESS,
+        return if is_ci() {
+            ExitCode::FAILURE
+        } else {
+            ExitCode::SUCCESS
         };
     }
     play_all(chosen)

@@ -100,7 +100,9 @@ impl Fixture {
     /// Waits until an instance has this status. Returns the lease of the first instance.
     pub(crate) async fn until_status(&self, wanted: InstanceStatus) -> u64 {
         let is_so = |instances: &Vec<InstanceDetail>| {
-            instances.iter().any(|it| it.instance.status == wanted)
+            instances
+                .iter()
+                .any(|detail| detail.instance.status == wanted)
         };
         let what = format!("{wanted}");
         let instances = eventually(&what, async || self.instances().await, is_so).await;

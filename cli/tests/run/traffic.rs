@@ -47,7 +47,11 @@ impl Traffic {
 
     /// Waits until the calls that are in flight now have ended.
     async fn turn_over(&self) {
-        let counts = || self.answered.iter().map(|it| it.load(Ordering::SeqCst));
+        let counts = || {
+            self.answered
+                .iter()
+                .map(|count| count.load(Ordering::SeqCst))
+        };
         let before: Vec<u64> = counts().collect();
         let are_over = || counts().zip(&before).all(|(now, before)| now > before + 1);
         eventually("more calls", async || are_over(), |over| *over).await;

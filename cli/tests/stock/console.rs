@@ -57,7 +57,7 @@ impl Console {
     pub(crate) fn weights(&self, percent: &[(&str, u32)]) {
         let weights = percent
             .iter()
-            .map(|(group, it)| ((*group).to_owned(), it * 100));
+            .map(|(group, percent)| ((*group).to_owned(), percent * 100));
         self.shift(ShiftTarget::Weights(weights.collect()));
     }
 
@@ -137,7 +137,8 @@ impl Console {
             while let Some(progress) = acks.next().await? {
                 // Without laggards, only `complete` counts: a replica may not have reported its callers yet.
                 let laggards = &progress.laggards;
-                let is_told = !laggards.is_empty() && laggards.iter().all(|it| it.kind == DNS);
+                let is_told =
+                    !laggards.is_empty() && laggards.iter().all(|laggard| laggard.kind == DNS);
                 let is_done = progress.complete || is_told;
                 last = Some(progress);
                 if is_done {

@@ -54,8 +54,8 @@ impl Instances {
         self.running.insert(id.to_owned(), process);
         wait_until(&format!("{id} to be ready"), || {
             let mut instances = console.status()?.instances.into_iter();
-            let is_ready = |it: InstanceDetail| {
-                it.instance.id == id && it.instance.status == InstanceStatus::Ready
+            let is_ready = |detail: InstanceDetail| {
+                detail.instance.id == id && detail.instance.status == InstanceStatus::Ready
             };
             instances.any(is_ready).then_some(())
         });

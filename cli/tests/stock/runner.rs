@@ -15,11 +15,17 @@ use crate::scenarios::{ALL, Scenario};
 /// flags of test programs have no effect.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
-    let names: Vec<&String> = arguments.iter().filter(|it| !it.starts_with('-')).collect();
+    let names: Vec<&String> = arguments
+        .iter()
+        .filter(|argument| !argument.starts_with('-'))
+        .collect();
     let is_meant = |scenario: &&Scenario| {
-        let fits = |name: &&String| match has("--exact") {
-            true => scenario.name == name.as_str(),
-            false => scenario.name.contains(name.as_str()),
+        let fits = |name: &&String| {
+            if has("--exact") {
+                scenario.name == name.as_str()
+            } else {
+                scenario.name.contains(name.as_str())
+            }
         };
         names.is_empty() || names.iter().any(fits)
     };
@@ -45,7 +51,10 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             return exit_code_of_skip();
         }
     };
-    let failed = chosen.iter().filter(|it| !play(it, &installs)).count();
+    let failed = chosen
+        .iter()
+        .filter(|scenario| !play(scenario, &installs))
+        .count();
     println!(
         "\nstock clients: {} passed, {failed} failed",
         chosen.len() - failed

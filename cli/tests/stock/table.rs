@@ -56,9 +56,12 @@ impl Table {
 }
 
 fn line(what: &str, cells: &[Cell]) -> String {
-    let cells = cells.iter().map(|cell| match cell.held {
-        true => cell.text.clone(),
-        false => format!("**WRONG: {}**", cell.text),
+    let cells = cells.iter().map(|cell| {
+        if cell.held {
+            cell.text.clone()
+        } else {
+            format!("**WRONG: {}**", cell.text)
+        }
     });
     format!("| {what} | {} |", cells.collect::<Vec<_>>().join(" | "))
 }

@@ -109,12 +109,16 @@ impl Load {
         let lost: Vec<_> = written
             .shifts
             .range(oldest..)
-            .filter(|it| !kept.contains(it))
+            .filter(|revision| !kept.contains(revision))
             .collect();
         assert!(lost.is_empty(), "lost shifts: {lost:?}");
 
         let jobs = operator.resolve(GROWING, true).await.expect("a view");
-        let jobs: BTreeSet<&str> = jobs.instances.iter().map(|it| it.id.as_str()).collect();
+        let jobs: BTreeSet<&str> = jobs
+            .instances
+            .iter()
+            .map(|instance| instance.id.as_str())
+            .collect();
         let mut registered = written.registrations.iter().map(Registration::id);
         assert!(registered.all(|id| jobs.contains(id)), "lost registrations");
 
@@ -182,7 +186,11 @@ async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
             let Ok(view) = operator.resolve(service, false).await else {
                 continue;
             };
-            let instances = view.instances.into_iter().map(|it| it.id).collect();
+            let instances = view
+                .instances
+                .into_iter()
+                .map(|instance| instance.id)
+                .collect();
             let (revision, earlier) = last.entry(service).or_default();
             assert!(
                 view.revision >= *revision,

@@ -57,7 +57,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     }
     let is_upgraded = |status: &ClusterStatus| {
         let mut releases = status.replicas.iter().map(|replica| &replica.version);
-        status.cluster_version == 2 && releases.all(|it| it == next_release::VERSION)
+        status.cluster_version == 2 && releases.all(|release| release == next_release::VERSION)
     };
     replicas.status("cluster version 2", is_upgraded).await;
     let mut newest = 0;
@@ -119,7 +119,7 @@ async fn check_tickets(replicas: &Replicas) {
         let history = history.expect("a history");
         let tickets = history
             .iter()
-            .filter(|it| it.subject.as_deref() == Some(TICKET));
+            .filter(|change| change.subject.as_deref() == Some(TICKET));
         assert_eq!(tickets.count(), IDS.len(), "replica {id}: {history:#?}");
     }
 }

@@ -163,7 +163,7 @@ impl Replicas {
         };
         let are_equal = |checksums: &Result<Vec<u64>, String>| {
             let checksums = checksums.as_deref().unwrap_or_default();
-            !checksums.is_empty() && checksums.iter().all(|it| *it == checksums[0])
+            !checksums.is_empty() && checksums.iter().all(|checksum| *checksum == checksums[0])
         };
         let equal = eventually("equal states of all replicas", checksums, are_equal).await;
         assert!(are_equal(&equal), "{equal:?}");

@@ -56,7 +56,7 @@ impl AdminClient {
             .await?;
         let mut clients: Vec<_> = answer.clients.into_iter().map(connected_client).collect();
         clients.sort_by(|a, b| {
-            let key = |it: &ConnectedClient| (it.identity.clone(), it.address.clone());
+            let key = |client: &ConnectedClient| (client.identity.clone(), client.address.clone());
             key(a).cmp(&key(b))
         });
         Ok(ClientList {
@@ -68,7 +68,7 @@ impl AdminClient {
 }
 
 fn connected_client(wire: wire::ConnectedClient) -> ConnectedClient {
-    let given = |text: String| Some(text).filter(|it| !it.is_empty());
+    let given = |text: String| Some(text).filter(|text| !text.is_empty());
     ConnectedClient {
         identity: given(wire.identity),
         address: wire.address,

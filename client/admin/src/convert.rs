@@ -294,7 +294,7 @@ fn instance(wire: wire::Instance) -> Instance {
         zone: wire.zone,
         capacity: wire.capacity,
         metadata: wire.metadata,
-        tls_identity: Some(wire.tls_identity).filter(|it| !it.is_empty()),
+        tls_identity: Some(wire.tls_identity).filter(|identity| !identity.is_empty()),
     }
 }
 

@@ -85,9 +85,9 @@ impl AdminClient {
                     .await
             })
             .await?;
-        let revoked = answer.revoked.into_iter().map(|it| Revocation {
-            identity: it.identity,
-            change: cluster_change(it.change.unwrap_or_default()),
+        let revoked = answer.revoked.into_iter().map(|revocation| Revocation {
+            identity: revocation.identity,
+            change: cluster_change(revocation.change.unwrap_or_default()),
         });
         Ok(revoked.collect())
     }

@@ -379,7 +379,10 @@ pub struct ServiceStatus {
 impl ServiceStatus {
     /// Whether a group with weight has a ready instance.
     pub fn is_route_ready(&self) -> bool {
-        let mut weighted = self.groups.iter().filter(|it| it.intended_basis_points > 0);
+        let mut weighted = self
+            .groups
+            .iter()
+            .filter(|group| group.intended_basis_points > 0);
         weighted.any(|group| group.ready > 0)
     }
 
@@ -392,7 +395,10 @@ impl ServiceStatus {
 
     /// Groups with weight that have no READY and no STARTING instance.
     pub fn lost_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        let weighted = self.groups.iter().filter(|it| it.intended_basis_points > 0);
+        let weighted = self
+            .groups
+            .iter()
+            .filter(|group| group.intended_basis_points > 0);
         weighted.filter(|group| group.ready + group.starting == 0)
     }
 

@@ -44,7 +44,7 @@ impl SnapshotDownload {
     ) -> Self {
         Self {
             parts,
-            piece_timeout: deadline.map_or(PIECE_TIMEOUT, |it| it.min(PIECE_TIMEOUT)),
+            piece_timeout: deadline.map_or(PIECE_TIMEOUT, |deadline| deadline.min(PIECE_TIMEOUT)),
             received: Received::default(),
         }
     }

@@ -139,26 +139,32 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
     /// Reports for each instance whether it takes calls, and why not.
     pub fn explain(&self, service: &str, now: Instant) -> Explanation {
         let source = self.source();
-        let endpoints = source.endpoints.iter().map(|it| (&*it.id, it));
+        let endpoints = source
+            .endpoints
+            .iter()
+            .map(|endpoint| (&*endpoint.id, endpoint));
         let endpoints: BTreeMap<&str, &Arc<Endpoint<C>>> = endpoints.collect();
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
-            let localities = position.into_iter().flat_map(|it| self.localities(it));
+            let localities = position
+                .into_iter()
+                .flat_map(|position| self.localities(position));
             let localities: BTreeMap<&str, Locality> = localities
-                .map(|(it, locality)| (&*it.id, locality))
+                .map(|(endpoint, locality)| (&*endpoint.id, locality))
                 .collect();
             let instances = group.instances.iter().map(|instance| {
                 let endpoint = endpoints.get(&*instance.id).copied();
-                let stats = endpoint.map(|it| it.stats());
+                let stats = endpoint.map(|endpoint| endpoint.stats());
                 InstanceExplanation {
                     id: instance.id.to_string(),
                     address: instance.address.to_string(),
                     zone: instance.zone.to_string(),
                     status: instance.status.name(),
                     capacity: instance.capacity,
-                    connection: endpoint.map(|it| it.connection.state()),
-                    ejected: endpoint.is_some_and(|it| it.is_ejected()),
-                    consecutive_failures: stats.map_or(0, |it| it.outliers.consecutive_failures()),
+                    connection: endpoint.map(|endpoint| endpoint.connection.state()),
+                    ejected: endpoint.is_some_and(|endpoint| endpoint.is_ejected()),
+                    consecutive_failures: stats
+                        .map_or(0, |stats| stats.outliers.consecutive_failures()),
                     in_flight: stats.map_or(0, |stats| stats.in_flight()),
                     latency: stats.and_then(|stats| stats.expected_latency(now)),
                     verdict: verdict(instance, endpoint, position.is_some(), &localities),
@@ -228,8 +234,8 @@ fn note<C: Connection>(
     let share = position.map_or(0.0, |position| picker.share(position));
     let is_named = |names: &[Arc<str>]| names.contains(&group.name);
     let instances = group.instances.iter();
-    let takes_calls = instances.filter(|it| localities.contains_key(&*it.id));
-    let mut suspects = takes_calls.map(|it| it.status == InstanceStatus::Suspect);
+    let takes_calls = instances.filter(|instance| localities.contains_key(&*instance.id));
+    let mut suspects = takes_calls.map(|instance| instance.status == InstanceStatus::Suspect);
     if is_named(&fallback.unreachable) {
         Some(Note::Unreachable)
     } else if is_named(&picker.source().warming_up) {

@@ -119,7 +119,10 @@ impl EndpointSetMetrics {
         gauge!("trimtab_client_revision", service.clone()).set(revision as f64);
         let unreachable = f64::from(unreachable_weight) / 10_000.0;
         gauge!("trimtab_client_unreachable_share", service).set(unreachable);
-        let gone = self.groups.keys().filter(|it| !groups.contains_key(*it));
+        let gone = self
+            .groups
+            .keys()
+            .filter(|group| !groups.contains_key(*group));
         let gone = gone.map(|group| (group, EndpointCounts::default()));
         let current = groups.iter().map(|(group, counts)| (group, *counts));
         for (group, counts) in gone.chain(current) {

@@ -133,9 +133,10 @@ impl Attempts {
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
         for Attempt { in_flight, .. } in self.0.drain(..) {
             let had_more_time = in_flight.context().started < winner.context().started;
-            in_flight.end(match had_more_time {
-                true => Outcome::Failure,
-                false => Outcome::Superseded,
+            in_flight.end(if had_more_time {
+                Outcome::Failure
+            } else {
+                Outcome::Superseded
             });
         }
     }

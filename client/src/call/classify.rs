@@ -87,9 +87,10 @@ pub(crate) fn outcome_of_head(
 pub(crate) fn outcome_of_error(error: &hyper::Error) -> Outcome {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
     let Some(cause): Option<&h2::Error> = cause else {
-        return match error.is_user() {
-            true => Outcome::Superseded,
-            false => Outcome::ConnectionLost,
+        return if error.is_user() {
+            Outcome::Superseded
+        } else {
+            Outcome::ConnectionLost
         };
     };
     match cause.reason() {

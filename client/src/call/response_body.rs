@@ -75,7 +75,9 @@ impl ResponseBody {
     /// The address of the instance. Empty after the call has ended.
     fn address(&self) -> String {
         let endpoint = self.in_flight.as_ref().map(InFlight::endpoint);
-        endpoint.map_or_else(String::new, |it| it.connection.address().to_string())
+        endpoint.map_or_else(String::new, |endpoint| {
+            endpoint.connection.address().to_string()
+        })
     }
 
     /// Whether the deadline was exceeded. The process may still wait for the body, or the caller may read more slowly
@@ -103,7 +105,7 @@ impl ResponseBody {
             after: self
                 .limit
                 .take()
-                .map_or_else(Default::default, |it| it.after),
+                .map_or_else(Default::default, |limit| limit.after),
         };
         self.end(outcome);
         error.into()

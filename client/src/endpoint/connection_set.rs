@@ -233,7 +233,10 @@ impl ConnectionSet {
     /// calls since the last time.
     pub(crate) fn tick(&self) -> bool {
         self.change(|state| {
-            let has_calls = state.connections.iter().any(|it| it.calls > 0);
+            let has_calls = state
+                .connections
+                .iter()
+                .any(|connection| connection.calls > 0);
             let connections = state.connections.iter_mut();
             let open = connections.filter(|connection| connection.sender.is_some());
             // The first connection stays open, for the next call.
@@ -279,7 +282,11 @@ impl ConnectionSet {
 
     fn change_connection(&self, id: u64, change: impl FnOnce(&mut Connection)) {
         self.change(|state| {
-            if let Some(connection) = state.connections.iter_mut().find(|it| it.id == id) {
+            if let Some(connection) = state
+                .connections
+                .iter_mut()
+                .find(|connection| connection.id == id)
+            {
                 change(connection);
             }
         });
@@ -297,7 +304,10 @@ impl State {
     /// otherwise use up the files of this process: it closes each connection for new calls, and never answers the calls
     /// on it.
     fn abort_retired(&self) {
-        let retired = self.connections.iter().filter(|it| it.sender.is_none());
+        let retired = self
+            .connections
+            .iter()
+            .filter(|connection| connection.sender.is_none());
         let old = retired.rev().skip(RETIRED_MAX);
         old.for_each(|connection| connection.spawner.abort());
     }

@@ -117,9 +117,10 @@ impl Subchannel {
         let stream_freed = Arc::clone(&context.stream_freed);
         let subchannel = Arc::new(Self {
             tls_identity: tls_identity.cloned(),
-            scheme: match context.tls.applies_to(tls_identity) {
-                true => Scheme::HTTPS,
-                false => Scheme::HTTP,
+            scheme: if context.tls.applies_to(tls_identity) {
+                Scheme::HTTPS
+            } else {
+                Scheme::HTTP
             },
             suspicion: Arc::clone(&context.suspicion),
             ..Self::new(address, stream_freed)

@@ -38,7 +38,11 @@ impl OpenConnections {
             self.open.retain(|(_, close)| !close.is_closed());
         }
         if self.open.len() >= max {
-            let own = self.open.iter().filter(|(it, _)| it == identity).count();
+            let own = self
+                .open
+                .iter()
+                .filter(|(other, _)| other == identity)
+                .count();
             if !self.end_newest(own + 1) {
                 return false;
             }
@@ -87,7 +91,7 @@ mod tests {
         let mut of_eve: Vec<_> = (0..5).filter_map(|_| connect("eve")).collect();
         assert_eq!(of_eve.len(), 3);
         let of_web = connect("web").expect("admitted");
-        let are_ended = of_eve.iter_mut().map(|it| it.try_recv().is_ok());
+        let are_ended = of_eve.iter_mut().map(|closed| closed.try_recv().is_ok());
         assert_eq!(are_ended.collect::<Vec<_>>(), [false, false, true]);
         assert!(connect("eve").is_none());
         drop(of_web);
@@ -103,7 +107,7 @@ mod tests {
         };
         let mut of_eve: Vec<_> = (0..100).flat_map(|_| connect(&mut open, "eve")).collect();
         open.free_files(10);
-        let ended = of_eve.iter_mut().flat_map(|it| it.try_recv());
+        let ended = of_eve.iter_mut().flat_map(|closed| closed.try_recv());
         assert_eq!(ended.count(), FREED);
         assert!(connect(&mut open, "eve").is_none());
         assert!(connect(&mut open, "web").is_some());

@@ -111,11 +111,12 @@ impl RegisteredInstance {
                 let known = request.cluster_id;
                 let registered = RegistrationClient::new(channel).register(request).await?;
                 let found = registered.get_ref().cluster_id;
-                match [0, found].contains(&known) {
-                    true => Ok(registered),
-                    false => Err(Status::unavailable(
+                if [0, found].contains(&known) {
+                    Ok(registered)
+                } else {
+                    Err(Status::unavailable(
                         "the replica belongs to another cluster",
-                    )),
+                    ))
                 }
             }
         });

@@ -197,7 +197,9 @@ impl<'a> KeepaliveStream<'a> {
     ) -> Result<Ended, Ended> {
         loop {
             let next = self.send_due(&sender)?;
-            let overdue = self.unanswered_since.map(|it| it + self.response_timeout);
+            let overdue = self
+                .unanswered_since
+                .map(|since| since + self.response_timeout);
             tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => self.on_response(response)?,
@@ -316,7 +318,7 @@ impl<'a> KeepaliveStream<'a> {
         };
         let lease = self.leases.lock().get(&key).cloned();
         let is_current = |lease: &Arc<Lease>| lease.grant().number == reference.lease;
-        if let Some(lease) = lease.filter(|it| reference.lease != 0 && is_current(it)) {
+        if let Some(lease) = lease.filter(|lease| reference.lease != 0 && is_current(lease)) {
             apply(&lease);
         }
     }

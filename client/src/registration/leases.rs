@@ -217,7 +217,11 @@ impl Leases {
             return;
         }
         drop(known_routes);
-        for lease in self.lock().values().filter(|it| it.key.service == service) {
+        for lease in self
+            .lock()
+            .values()
+            .filter(|lease| lease.key.service == service)
+        {
             let number = lease.grant().number;
             lease.lose(number);
         }

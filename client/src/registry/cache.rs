@@ -156,7 +156,7 @@ impl Cache {
         if !cached
             .endpoints
             .iter()
-            .any(|it| self.endpoints.contains(it))
+            .any(|endpoint| self.endpoints.contains(endpoint))
         {
             let endpoints = cached.endpoints.join(", ");
             return Err(malformed(format!("it is from the registry at {endpoints}")));

@@ -158,7 +158,11 @@ impl Replicas {
     pub fn set_revoked(&self, revoked: &wire::RevokedIdentities) {
         if let Some(credentials) = &self.inner.credentials {
             let identities = revoked.identities.iter();
-            credentials.set_revoked(identities.map(|it| it.as_str().into()).collect());
+            credentials.set_revoked(
+                identities
+                    .map(|identity| identity.as_str().into())
+                    .collect(),
+            );
         }
         *self.away_since() = None;
     }
@@ -175,7 +179,7 @@ impl Replicas {
             .inner
             .replicas
             .iter()
-            .map(|it| it.with_tls(credentials));
+            .map(|replica| replica.with_tls(credentials));
         Self {
             inner: Arc::new(Inner {
                 replicas: replicas.collect(),

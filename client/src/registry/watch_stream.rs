@@ -89,7 +89,7 @@ async fn exchange(
                     return Ok(broken("the replica ended the stream"));
                 };
                 let began = std::time::Instant::now();
-                let error = arrived.iter().find_map(|it| it.as_ref().err().map(describe));
+                let error = arrived.iter().find_map(|message| message.as_ref().err().map(describe));
                 for response in merge_deltas(arrived.into_iter().map_while(Result::ok).collect()) {
                     if let Some(Response::Revoked(revoked)) = &response.kind
                         && protocol.is_established()

@@ -68,6 +68,6 @@ impl Clients {
     /// Returns the registered instance with this id.
     pub fn registration(&self, service: &str, id: &str) -> Option<&RegisteredInstance> {
         let mut all = self.registrations.iter();
-        all.find(|it| it.service == service && it.instance.id == id)
+        all.find(|registration| registration.service == service && registration.instance.id == id)
     }
 }

@@ -74,11 +74,11 @@ impl Discovery for FakeDiscovery {
     ) -> Result<Response<wire::ListServicesResponse>, Status> {
         let after = request.into_inner().after;
         let state = self.0.state();
-        let services = state.services().filter(|it| *it.name() > *after);
-        let services = services.map(|it| wire::ServiceSummary {
-            service: it.name().to_owned(),
-            revision: it.revision(),
-            instances: it.instances().count() as u32,
+        let services = state.services().filter(|service| *service.name() > *after);
+        let services = services.map(|service| wire::ServiceSummary {
+            service: service.name().to_owned(),
+            revision: service.revision(),
+            instances: service.instances().count() as u32,
             ..wire::ServiceSummary::default()
         });
         Ok(Response::new(wire::ListServicesResponse {
@@ -134,12 +134,13 @@ impl Session {
                 let is_known = matches!(&answer, Answer::View(view)
                     if view.revision == known.known_revision
                         && view.checksum == known.known_checksum);
-                let answer = match is_known {
-                    true => Answer::Unchanged(wire::Unchanged {
+                let answer = if is_known {
+                    Answer::Unchanged(wire::Unchanged {
                         service: known.service,
                         revision: known.known_revision,
-                    }),
-                    false => answer,
+                    })
+                } else {
+                    answer
                 };
                 return self.send(answer).await;
             }

@@ -89,7 +89,7 @@ impl FakeService {
     pub fn set_weights(&mut self, weights: &[(&str, u32)]) {
         let weights = weights.iter();
         self.weights = weights
-            .map(|(group, it)| ((*group).to_owned(), *it))
+            .map(|(group, weight)| ((*group).to_owned(), *weight))
             .collect();
     }
 
@@ -106,7 +106,7 @@ impl FakeService {
     /// Sets the status of an instance. Returns false if it does not exist.
     pub fn set_status(&mut self, id: &str, status: InstanceStatus) -> bool {
         let instance = self.instances.get_mut(id);
-        instance.map(|it| it.status = status).is_some()
+        instance.map(|instance| instance.status = status).is_some()
     }
 
     /// Removes an instance. Returns false if it does not exist.
@@ -143,7 +143,7 @@ impl FakeService {
     /// [`Error::Invalid`]: the weights do not sum to 10,000.
     pub(crate) fn at(mut self, revision: u64, before: Option<&Self>) -> Result<Self, Error> {
         self.weights.retain(|_, weight| *weight > 0);
-        let sum: u64 = self.weights.values().map(|it| u64::from(*it)).sum();
+        let sum: u64 = self.weights.values().map(|weight| u64::from(*weight)).sum();
         if !self.weights.is_empty() && sum != u64::from(WHOLE) {
             return Err(Error::Invalid(format!(
                 "the weights of {} sum to {sum}; they must sum to {WHOLE}, or there must be none",
@@ -175,7 +175,7 @@ impl FakeService {
         let groups: BTreeSet<&String> = self
             .weights
             .keys()
-            .chain(self.instances.values().map(|it| &it.group))
+            .chain(self.instances.values().map(|instance| &instance.group))
             .collect();
         let groups = groups.into_iter().map(|name| wire::Group {
             name: name.clone(),

@@ -170,7 +170,8 @@ impl State {
 
     pub(crate) fn acknowledged(&mut self, stream: u64, ack: &wire::Ack) {
         let watcher = self.watchers.get_mut(&stream);
-        if let Some(confirmed) = watcher.and_then(|it| it.services.get_mut(&ack.service)) {
+        if let Some(confirmed) = watcher.and_then(|watcher| watcher.services.get_mut(&ack.service))
+        {
             *confirmed = ack.revision.max(*confirmed);
         }
     }
@@ -273,7 +274,7 @@ impl State {
             service.put(instance);
             service.welcome(&said.id);
         });
-        for id in others.into_iter().map(|it| it.id).chain([said.id]) {
+        for id in others.into_iter().map(|other| other.id).chain([said.id]) {
             let lease = Lease {
                 number: revision,
                 ttl,
@@ -327,9 +328,9 @@ impl State {
                 )));
             }
         };
-        let revision = self.change(&service, |it| {
-            it.set_status(&id, status);
-            it.welcome(&id);
+        let revision = self.change(&service, |service| {
+            service.set_status(&id, status);
+            service.welcome(&id);
         });
         Ok(wire::SetStatusResponse { revision })
     }
@@ -346,8 +347,8 @@ impl State {
         let key = (service.to_owned(), id.to_owned());
         self.leases.remove(&key);
         self.retiring.remove(&key);
-        self.change(service, |it| {
-            it.take_away(id);
+        self.change(service, |service| {
+            service.take_away(id);
         })
     }
 
@@ -375,7 +376,7 @@ impl State {
     pub(crate) fn clients(&self) -> Clients {
         let registrations = self.leases.iter().filter_map(|((service, id), lease)| {
             let mut instances = self.services.get(service)?.instances();
-            let found = instances.find(|it| it.id == *id)?;
+            let found = instances.find(|instance| instance.id == *id)?;
             Some(RegisteredInstance {
                 service: service.clone(),
                 instance: Instance {

@@ -68,7 +68,10 @@ async fn failing_canary(instances: usize, fault: Fault) -> Scene {
 fn share_of(balancer: &Balancer, group: &str) -> f64 {
     let explanation = balancer.explain();
     let mut groups = explanation.groups.into_iter();
-    groups.find(|it| it.name == group).unwrap().share
+    groups
+        .find(|explained| explained.name == group)
+        .unwrap()
+        .share
 }
 
 async fn no_retry_safe_call_fails(instances: usize) {

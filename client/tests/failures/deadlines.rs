@@ -120,9 +120,10 @@ async fn first_response_of_hedged_attempts_counts() {
     let asked = async || -> Vec<u64> { instances.iter().map(Instance::calls).collect() };
     eventually("a call to each instance", asked, |calls| *calls == [1, 1]).await;
     // The first attempt has the longer time limit.
-    let first = match instances[0].time_left() > instances[1].time_left() {
-        true => &instances[0],
-        false => &instances[1],
+    let first = if instances[0].time_left() > instances[1].time_left() {
+        &instances[0]
+    } else {
+        &instances[1]
     };
     first.heal();
     let answer = timeout(PATIENCE, call).await.expect("a response");

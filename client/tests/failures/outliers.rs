@@ -91,8 +91,9 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
     instances[0].fail(Fault::Stuck);
     let stuck = || {
         let groups = balancer.explain().groups;
-        let mut all = groups.into_iter().flat_map(|it| it.instances);
-        all.find(|it| *it.id == *instances[0].id).expect("listed")
+        let mut all = groups.into_iter().flat_map(|group| group.instances);
+        all.find(|instance| *instance.id == *instances[0].id)
+            .expect("listed")
     };
     let before = instances[0].calls();
     let calls = async {

@@ -27,7 +27,10 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 
 fn is_kept(dir: &Path) -> bool {
     let name = |path: &PathBuf| path.to_string_lossy().into_owned();
-    files(dir).iter().map(name).any(|it| it.ends_with(".view"))
+    files(dir)
+        .iter()
+        .map(name)
+        .any(|name| name.ends_with(".view"))
 }
 
 /// Starts a registry with cluster id 7, and a client that caches revision 10 of `catalog`. Then stops both.

@@ -47,7 +47,7 @@ async fn callers_follow_and_acknowledge_published_views() {
     );
     assert_eq!(clients.acknowledged("catalog"), Some(first));
 
-    let second = registry.change("catalog", |it| it.set_weights(&[("v2", 10_000)]));
+    let second = registry.change("catalog", |service| service.set_weights(&[("v2", 10_000)]));
     let second = second.unwrap();
     let confirmed =
         |clients: &trimtab_testing::Clients| clients.acknowledged("catalog") == Some(second);
@@ -57,9 +57,9 @@ async fn callers_follow_and_acknowledge_published_views() {
 
     // The old group is STANDBY. It takes the calls when the new group has no instance for them.
     registry
-        .change("catalog", |it| {
+        .change("catalog", |service| {
             for instance in &v2 {
-                assert!(it.set_status(&instance.id, InstanceStatus::Draining));
+                assert!(service.set_status(&instance.id, InstanceStatus::Draining));
             }
         })
         .unwrap();
@@ -77,10 +77,10 @@ async fn invalid_weights_are_refused() {
         .publish(catalog(&[("v1", 9_000)], &[]))
         .unwrap_err();
     assert!(error.to_string().contains("sum to 9000"), "{error}");
-    let error = registry.change("catalog", |it| it.set_policy(Policy::default()));
+    let error = registry.change("catalog", |service| service.set_policy(Policy::default()));
     assert!(matches!(error, Err(Error::NotFound(_))), "{error:?}");
     registry.publish(catalog(&[("v1", 10_000)], &[])).unwrap();
-    let error = registry.change("catalog", |it| it.set_weights(&[("v1", 10_001)]));
+    let error = registry.change("catalog", |service| service.set_weights(&[("v1", 10_001)]));
     assert!(matches!(error, Err(Error::Invalid(_))), "{error:?}");
 }
 
@@ -94,7 +94,7 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
     let client = Client::new(&registry.endpoint()).unwrap();
     let balancer = client.service("catalog").await.unwrap();
     registry.set_silent(true);
-    let while_silent = registry.change("catalog", |it| it.set_weights(&[("v1", 10_000)]));
+    let while_silent = registry.change("catalog", |service| service.set_weights(&[("v1", 10_000)]));
     let while_silent = while_silent.unwrap();
     for _ in 0..20 {
         call(&balancer).await;
@@ -132,7 +132,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
         .unwrap();
     let renewed = |clients: &trimtab_testing::Clients| {
         let found = clients.registration("catalog", "a");
-        found.is_some_and(|it| it.keepalives > 2)
+        found.is_some_and(|registration| registration.keepalives > 2)
     };
     let clients = registry.until("renewals", renewed).await.unwrap();
     let said = &clients.registrations[0];

@@ -165,7 +165,7 @@ async fn layer_reports_failures_and_avoids_unreachable_endpoints() {
         .instance(healthy.instance("b", "v1"));
     registry.publish(catalog).unwrap();
     let client = Client::new(&registry.endpoint()).unwrap();
-    let layer = ResolveLayer::new(client).with(|it| it.wait_for_ready(true));
+    let layer = ResolveLayer::new(client).with(|builder| builder.wait_for_ready(true));
     let caller = caller(&layer);
     while dying.calls.load(Ordering::SeqCst) == 0 || healthy.calls.load(Ordering::SeqCst) == 0 {
         caller

@@ -73,7 +73,7 @@ impl Liar {
                 .lock()
                 .unwrap()
                 .iter()
-                .filter(|it| **it == lease)
+                .filter(|renewed| **renewed == lease)
                 .count()
         };
         until("five keepalives of the lease", || renewed() >= 5).await;

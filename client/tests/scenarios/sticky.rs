@@ -64,7 +64,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     ask(&balancer, &keys[7]).await;
     let asked = [&v1, &v2]
         .into_iter()
-        .find(|it| it.group == groups[&7])
+        .find(|instance| instance.group == groups[&7])
         .unwrap();
     let bucket = bucket_of_call(asked).unwrap();
     assert_eq!(ask(&balancer, &bucket).await, groups[&7]);
@@ -95,7 +95,7 @@ async fn sticky_key_keeps_its_group_and_its_bucket_is_sent() {
     // The weight of v2 increases. Keys that used v2 stay at v2.
     let more = [("v1", 2_000), ("v2", 8_000)];
     let revision = registry
-        .change("catalog", |it| it.set_weights(&more))
+        .change("catalog", |service| service.set_weights(&more))
         .unwrap();
     until("the new weights", || balancer.revision() >= revision).await;
     for (number, key) in keys.iter().enumerate().filter(|(n, _)| groups[n] == "v2") {
@@ -117,7 +117,7 @@ async fn explain_names_why_an_instance_gets_no_calls() {
     let verdict = |group: usize, id: &str| {
         let explanation = balancer.explain();
         let instances = &explanation.groups.get(group)?.instances;
-        Some(instances.iter().find(|it| it.id == id)?.verdict)
+        Some(instances.iter().find(|instance| instance.id == id)?.verdict)
     };
     until("the expected verdicts", || {
         verdict(0, "gone") == Some(Verdict::NotConnected)
@@ -152,7 +152,7 @@ async fn a_new_group_warms_up_while_a_caller_runs() {
     let balancer = client.service("catalog").await.unwrap();
     let all = [("v2", 10_000)];
     let revision = registry
-        .change("catalog", |it| it.set_weights(&all))
+        .change("catalog", |service| service.set_weights(&all))
         .unwrap();
     let mut shares = Vec::new();
     until("the end of the warm-up", || {

@@ -66,7 +66,7 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
 /// Makes calls until every instance has received one. Then all are connected.
 async fn all_called(balancer: &Balancer, instances: &[Instance]) {
     let begun = Time::now();
-    while !instances.iter().all(|it| it.calls() > 0) {
+    while !instances.iter().all(|instance| instance.calls() > 0) {
         call(balancer).await;
         assert!(begun.elapsed() < PATIENCE, "an instance got no calls");
     }
@@ -122,7 +122,10 @@ async fn drained_and_torn_down_instances_get_no_calls() {
     assert_eq!(calls(&v1), before);
 
     // All instances of v2 drain. Then a view drops them.
-    let draining = v2.iter().map(|it| described(it, Draining)).collect();
+    let draining = v2
+        .iter()
+        .map(|instance| described(instance, Draining))
+        .collect();
     registry
         .state
         .publish(view(12, &[("v2", 10_000)], &[("v2", Active)], draining));

@@ -242,7 +242,9 @@ impl Victim {
         for wish in wishes {
             match wish {
                 ConnectionCommand::Open(address) => self.addresses.push(address.to_string()),
-                ConnectionCommand::Close(address) => self.addresses.retain(|it| **it != *address),
+                ConnectionCommand::Close(address) => {
+                    self.addresses.retain(|open| **open != *address)
+                }
                 ConnectionCommand::Retry(_) => {}
             }
         }
@@ -264,9 +266,10 @@ impl Victim {
                 return;
             };
             assert_eq!(picked.revision(), self.revision);
-            let outcome = match attempt < 2 {
-                true => Outcome::Failure,
-                false => Outcome::Success,
+            let outcome = if attempt < 2 {
+                Outcome::Failure
+            } else {
+                Outcome::Success
             };
             let (turn, now) = (&mut turn, self.now);
             self.caller.end_call(picked, outcome, turn, now);

@@ -65,9 +65,10 @@ impl AddressConflict {
     /// The instance that has the address, with its service. A later one has it only if it may take it.
     pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
         self.instances.iter().reduce(|holder, later| {
-            match takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
-                true => later,
-                false => holder,
+            if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
+                later
+            } else {
+                holder
             }
         })
     }
@@ -135,7 +136,7 @@ impl Registry {
     pub fn address_conflicts(&self, service: &ServiceName) -> Vec<AddressConflict> {
         let own = self.service(service).into_iter();
         let instances = own.flat_map(Service::instances);
-        let addresses: BTreeSet<&Address> = instances.map(|it| it.address()).collect();
+        let addresses: BTreeSet<&Address> = instances.map(|instance| instance.address()).collect();
         let conflicts = addresses.into_iter().filter_map(|address| {
             let is_called = |name: &ServiceName, instance: &Instance| {
                 let service = self.service(name);
@@ -144,7 +145,7 @@ impl Registry {
             };
             let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
             let called: Vec<_> = registered
-                .filter(|(name, it)| is_called(name, it))
+                .filter(|(name, instance)| is_called(name, instance))
                 .collect();
             let own: Vec<_> = called.iter().filter(|(name, _)| *name == service).collect();
             // A service may register the address of another one, but callers of the other one need not care.
@@ -153,10 +154,12 @@ impl Registry {
             };
             let instances: Vec<(ServiceName, Arc<Instance>)> = (called.iter())
                 .filter(concerns)
-                .map(|&(name, it)| (name.clone(), Arc::clone(it)))
+                .map(|&(name, instance)| (name.clone(), Arc::clone(instance)))
                 .collect();
             let (_, first) = instances.first()?;
-            let is_shared = instances.iter().any(|(_, it)| !it.has_process_of(first));
+            let is_shared = instances
+                .iter()
+                .any(|(_, instance)| !instance.has_process_of(first));
             let is_own = instances.iter().any(|(name, _)| name == service);
             (is_shared && is_own).then(|| AddressConflict {
                 address: address.clone(),
@@ -252,11 +255,13 @@ impl Registry {
         if earlier().next().is_none_or(has_it) {
             return Default::default();
         }
-        let losing = earlier().filter(|it| takes_address((service, instance), *it));
+        let losing = earlier().filter(|other| takes_address((service, instance), *other));
         let (suspect, trusted): (Vec<_>, Vec<_>) =
-            losing.partition(|(_, it)| it.suspect_since().is_some());
+            losing.partition(|(_, other)| other.suspect_since().is_some());
         let keys = |found: Vec<(&ServiceName, &Arc<Instance>)>| {
-            let keys = found.into_iter().map(|(service, it)| it.lease_key(service));
+            let keys = found
+                .into_iter()
+                .map(|(service, other)| other.lease_key(service));
             keys.collect()
         };
         (keys(suspect), keys(trusted))

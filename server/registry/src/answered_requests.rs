@@ -131,7 +131,10 @@ impl Registry {
                 .started
                 .is_some_and(|started| started < request.revision)
         };
-        match found().find(is_older).and_then(|it| it.refusal.clone()) {
+        match found()
+            .find(is_older)
+            .and_then(|request| request.refusal.clone())
+        {
             Some(refusal) => Err(Rejection::Repeated(refusal)),
             None => Ok(None),
         }
@@ -156,8 +159,8 @@ impl Service {
         }
         // Each rollback of the last change undoes a different change.
         let is_repeatable = *asked != Asked::Rollback(Undo::LastChange);
-        let is_same = |it: &&AnsweredRequest| is_repeatable && it.asked == *asked;
-        match self.newer(started, asked).find(|it| !is_same(it)) {
+        let is_same = |request: &&AnsweredRequest| is_repeatable && request.asked == *asked;
+        match self.newer(started, asked).find(|request| !is_same(request)) {
             None => Ok(()),
             Some(newer) => Err(Rejection::Superseded {
                 service: self.name.clone(),
@@ -170,9 +173,9 @@ impl Service {
     /// The requests about the same route or instance that were carried out after `revision`, newest first.
     fn newer(&self, revision: Revision, asked: &Asked) -> impl Iterator<Item = &AnsweredRequest> {
         let requests = self.requests.iter().rev().map(Arc::as_ref);
-        requests.filter(move |it| {
-            let is_about_the_same = it.asked.instance() == asked.instance();
-            it.revision > revision && it.refusal.is_none() && is_about_the_same
+        requests.filter(move |request| {
+            let is_about_the_same = request.asked.instance() == asked.instance();
+            request.revision > revision && request.refusal.is_none() && is_about_the_same
         })
     }
 
@@ -189,8 +192,9 @@ impl Service {
     fn describe(&self, asked: &Asked) -> String {
         let instance = asked.instance().and_then(|id| self.instance(id));
         match (asked.instance(), instance, &self.route) {
-            (Some(_), Some(it), _) => {
-                let (id, status, capacity) = (it.id(), it.status(), it.capacity());
+            (Some(_), Some(instance), _) => {
+                let (id, status, capacity) =
+                    (instance.id(), instance.status(), instance.capacity());
                 format!("instance {id} is {status} now, with capacity {capacity}")
             }
             (Some(id), None, _) => format!("instance {id} is gone"),
@@ -204,7 +208,7 @@ impl Service {
     fn remember(&mut self, request: AnsweredRequest) {
         if !request.request_id.is_empty() {
             self.requests
-                .retain(|it| it.request_id != request.request_id);
+                .retain(|other| other.request_id != request.request_id);
         }
         if self.requests.len() >= REQUESTS_MAX
             && let Some(oldest) = self.requests.pop_front()

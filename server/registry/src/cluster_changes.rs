@@ -58,9 +58,10 @@ impl Registry {
     /// The identity is revoked.
     pub fn check_identity(&self, identity: &Identity) -> Result<(), Rejection> {
         let is_revoked = |name: Cow<'_, str>| self.revoked().contains_key(&*name);
-        match identity.names().any(is_revoked) {
-            true => Err(Rejection::Revoked(identity.clone())),
-            false => Ok(()),
+        if identity.names().any(is_revoked) {
+            Err(Rejection::Revoked(identity.clone()))
+        } else {
+            Ok(())
         }
     }
 
@@ -96,33 +97,36 @@ impl Registry {
             restore,
             change,
         } = asked;
-        let changes = |it: &&Identity| self.cluster.revoked.contains_key(*it) == *restore;
+        let changes =
+            |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
         let identities: BTreeSet<&Identity> = identities.iter().filter(changes).collect();
-        let (replaced, removed) = match restore {
-            true => (Vec::new(), Vec::new()),
-            false => {
-                let removed = self.registered_by(&identities);
-                (
-                    self.check_revocation(&identities, &removed, change)?,
-                    removed,
-                )
-            }
+        let (replaced, removed) = if restore {
+            (Vec::new(), Vec::new())
+        } else {
+            let removed = self.registered_by(&identities);
+            (
+                self.check_revocation(&identities, &removed, change)?,
+                removed,
+            )
         };
         let mut events = Vec::with_capacity(identities.len());
-        let restored = replaced.iter().map(|it| (it, true));
-        for (identity, restore) in restored.chain(identities.iter().map(|it| (*it, *restore))) {
+        let restored = replaced.iter().map(|identity| (identity, true));
+        for (identity, restore) in
+            restored.chain(identities.iter().map(|identity| (*identity, *restore)))
+        {
             let verb = if restore { "restore" } else { "revoke" };
             let record = self.record_at(at, format!("{verb} {identity}"), change);
             events.push(Event::ClusterChanged(Arc::clone(&record)));
             let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
-            match restore {
-                true => revoked.remove(identity),
-                false => revoked.insert(identity.clone(), record),
+            if restore {
+                revoked.remove(identity)
+            } else {
+                revoked.insert(identity.clone(), record)
             };
         }
         let changed = !identities.is_empty();
         for of_service in removed.chunk_by(|a, b| a.service == b.service) {
-            let ids: Vec<&InstanceId> = of_service.iter().map(|it| &it.instance).collect();
+            let ids: Vec<&InstanceId> = of_service.iter().map(|key| &key.instance).collect();
             let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
             events.extend(self.remove(at, change.at_ms, kind, &of_service[0].service, &ids));
         }
@@ -140,16 +144,16 @@ impl Registry {
         removed: &[LeaseKey],
         change: &Change,
     ) -> Result<Vec<Identity>, Rejection> {
-        let own = |it: &&&Identity| has_name(&change.author.identity, it);
+        let own = |identity: &&&Identity| has_name(&change.author.identity, identity);
         if let Some(own) = identities.iter().find(own) {
             return Err(Rejection::OwnIdentity(Identity::clone(own)));
         }
         let of_services = removed.chunk_by(|a, b| a.service == b.service);
         for leases in of_services.filter(|_| !change.force) {
-            let ids: BTreeSet<&InstanceId> = leases.iter().map(|it| &it.instance).collect();
+            let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
             if let Some(service) = self.service(&leases[0].service) {
                 let what = "the instances of this identity";
-                service.check_ready_without(what, |it| ids.contains(it.id()))?;
+                service.check_ready_without(what, |instance| ids.contains(instance.id()))?;
             }
         }
         let revoked = &self.cluster.revoked;
@@ -159,7 +163,8 @@ impl Registry {
         }
         let is_by_revoked = |(_, change): &(&Identity, &Arc<ClusterChange>)| {
             let author = &change.author.identity;
-            self.check_identity(author).is_err() || identities.iter().any(|it| has_name(author, it))
+            self.check_identity(author).is_err()
+                || identities.iter().any(|identity| has_name(author, identity))
         };
         let mut replaced: Vec<_> = revoked.iter().filter(is_by_revoked).collect();
         replaced.sort_by_key(|(_, change)| Reverse(change.revision));
@@ -173,19 +178,22 @@ impl Registry {
                         .to_owned(),
             });
         }
-        Ok(replaced.into_iter().map(|(it, _)| it.clone()).collect())
+        Ok(replaced
+            .into_iter()
+            .map(|(identity, _)| identity.clone())
+            .collect())
     }
 
     /// The instances that these identities registered, ordered by service.
     fn registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
         let is_theirs = |instance: &&Arc<Instance>| {
             let owner = instance.registered_by();
-            identities.iter().any(|it| has_name(owner, it))
+            identities.iter().any(|identity| has_name(owner, identity))
         };
         let services = self.services();
         let found = services.flat_map(|service| {
             let instances = service.instances().filter(is_theirs);
-            instances.map(|it| it.lease_key(service.name()))
+            instances.map(|instance| instance.lease_key(service.name()))
         });
         found.collect()
     }
@@ -193,5 +201,5 @@ impl Registry {
 
 /// Whether `name` is this identity, or one of its DNS names.
 fn has_name(identity: &Identity, name: &Identity) -> bool {
-    identity.names().any(|it| it == name.as_str())
+    identity.names().any(|own_name| own_name == name.as_str())
 }

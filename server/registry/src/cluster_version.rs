@@ -41,9 +41,10 @@ impl Registry {
     /// Some replicas may not be able to apply the command.
     pub fn check_cluster_version(&self, command: &Command) -> Result<(), Rejection> {
         let (needed, current) = (command.cluster_version(), self.cluster_version);
-        match needed <= current {
-            true => Ok(()),
-            false => Err(Rejection::ClusterVersion { needed, current }),
+        if needed <= current {
+            Ok(())
+        } else {
+            Err(Rejection::ClusterVersion { needed, current })
         }
     }
 

@@ -108,9 +108,10 @@ pub struct RegisterBatch {
 
 impl From<RegisterBatch> for Command {
     fn from(alike: RegisterBatch) -> Self {
-        match alike.others.is_empty() {
-            true => Self::Register(alike.first),
-            false => Self::RegisterBatch(alike),
+        if alike.others.is_empty() {
+            Self::Register(alike.first)
+        } else {
+            Self::RegisterBatch(alike)
         }
     }
 }

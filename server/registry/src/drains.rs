@@ -48,7 +48,7 @@ impl Service {
             return Ok(false);
         };
         let before = self.drains.get(id);
-        if before.is_some_and(|it| it.until_ms.is_none()) && for_ms.is_none() {
+        if before.is_some_and(|drain| drain.until_ms.is_none()) && for_ms.is_none() {
             return Ok(false);
         }
         if before.is_none() && self.drains.len() >= DRAINS_MAX {

@@ -104,9 +104,10 @@ impl Snapshot {
 }
 
 fn check_version(found: u32) -> Result<(), DecodeError> {
-    match found <= SUPPORTED {
-        true => Ok(()),
-        false => Err(DecodeError::Newer { found }),
+    if found <= SUPPORTED {
+        Ok(())
+    } else {
+        Err(DecodeError::Newer { found })
     }
 }
 
@@ -267,9 +268,9 @@ macro_rules! scalar {
 use scalar;
 
 scalar! {
-    bool { bool: |it| *it, Ok; }
-    u32 { u32: |it| *it, Ok; }
-    u64 { u64: |it| *it, Ok; }
+    bool { bool: |flag| *flag, Ok; }
+    u32 { u32: |number| *number, Ok; }
+    u64 { u64: |number| *number, Ok; }
     String { String: String::clone, Ok; }
 }
 

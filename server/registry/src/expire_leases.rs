@@ -75,7 +75,7 @@ impl Registry {
         for expiry in &asked.expire {
             let since = self
                 .leased_instance(&expiry.key)
-                .and_then(|it| it.suspect_since());
+                .and_then(|instance| instance.suspect_since());
             if since == Some(expiry.suspect_since) {
                 let instances = over.entry(&expiry.key.service).or_default();
                 instances.push(&expiry.key.instance);

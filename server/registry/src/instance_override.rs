@@ -50,11 +50,11 @@ impl Registry {
         expect(service, asked.expected)?;
         if matches!(asked.adjustment, Adjustment::Drain(_)) && !asked.change.force {
             let what = format!("instance {id}");
-            service.check_ready_without(&what, |it| it.id() == id)?;
+            service.check_ready_without(&what, |instance| instance.id() == id)?;
         }
         let events = service.adjust(at.revision(), asked)?;
         let instance = service.instance(id).cloned();
-        let warnings = instance.iter().flat_map(|it| warn(service, it));
+        let warnings = instance.iter().flat_map(|instance| warn(service, instance));
         let outcome = Outcome::Adjusted {
             revision: service.revision,
             warnings: warnings.collect(),
@@ -74,11 +74,13 @@ impl Service {
             }
             Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
             Adjustment::Capacity(capacity) => {
-                let own = self.instance(id).map(|it| it.declared_capacity());
+                let own = self
+                    .instance(id)
+                    .map(|instance| instance.declared_capacity());
                 let new = capacity.or(own).unwrap_or_default().get();
                 what = format!("{id}: {new}");
-                let is_other = |it: &Instance| it.capacity_override != capacity;
-                let is_changed = self.instance(id).is_some_and(|it| is_other(it));
+                let is_other = |instance: &Instance| instance.capacity_override != capacity;
+                let is_changed = self.instance(id).is_some_and(|instance| is_other(instance));
                 (ChangeKind::Capacity, is_changed)
             }
         };

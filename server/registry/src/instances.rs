@@ -30,10 +30,16 @@ impl Instances {
 
     /// The instances of one group.
     pub(crate) fn of_group(&self, group: &GroupName) -> Instances {
-        let of_group = self.sorted.iter().filter(|it| it.group() == group);
+        let of_group = self
+            .sorted
+            .iter()
+            .filter(|instance| instance.group() == group);
         let sorted: Vec<_> = of_group.cloned().collect();
         Instances {
-            metadata_bytes: sorted.iter().map(|it| it.metadata().bytes()).sum(),
+            metadata_bytes: sorted
+                .iter()
+                .map(|instance| instance.metadata().bytes())
+                .sum(),
             sorted: Arc::new(sorted),
         }
     }
@@ -84,7 +90,8 @@ impl Instances {
     }
 
     fn place(&self, id: &InstanceId) -> Result<usize, usize> {
-        self.sorted.binary_search_by(|it| it.id().cmp(id))
+        self.sorted
+            .binary_search_by(|instance| instance.id().cmp(id))
     }
 }
 

@@ -47,18 +47,19 @@ impl Service {
         if !takes_calls(&tally) {
             return Ok(());
         }
-        let leaving = self.instances().filter(|it| leaves(it));
-        for instance in leaving.filter(|it| it.status() == Status::Ready) {
+        let leaving = self.instances().filter(|instance| leaves(instance));
+        for instance in leaving.filter(|instance| instance.status() == Status::Ready) {
             if let Some(group) = tally.get_mut(instance.group()) {
                 group.ready -= 1;
             }
         }
-        match takes_calls(&tally) {
-            true => Ok(()),
-            false => Err(Rejection::LastReady {
+        if takes_calls(&tally) {
+            Ok(())
+        } else {
+            Err(Rejection::LastReady {
                 service: self.name.clone(),
                 what: what.to_owned(),
-            }),
+            })
         }
     }
 }

@@ -45,9 +45,10 @@ checked_text!(
         // The default id is the registered address, which has a colon.
         let rule = "must be host:port, or 1 to 253 of [A-Za-z0-9._-], starting and ending with a \
                     letter or digit";
-        match value.contains(':') {
-            true => crate::address::check(value).map_err(|_| rule),
-            false => check_name(value, ID_BYTES_MAX, rule),
+        if value.contains(':') {
+crate::address::check(value).map_err(|_| rule)
+} else {
+check_name(value, ID_BYTES_MAX, rule)
         }
     }
 );
@@ -72,9 +73,10 @@ checked_text!(
     "TLS identity",
     |value: &str| {
         let length = 1..=TLS_IDENTITY_BYTES_MAX;
-        match length.contains(&value.len()) && value.chars().all(is_printable) {
-            true => Ok(()),
-            false => Err("must be 1 to 512 bytes, without control characters"),
+        if length.contains(&value.len()) && value.chars().all(is_printable) {
+Ok(())
+} else {
+Err("must be 1 to 512 bytes, without control characters")
         }
     }
 );

@@ -29,10 +29,10 @@ pub fn is_printable(character: char) -> bool {
 
 /// Removes characters that are not printable, and limits the length.
 pub fn shortened(text: &str, bytes_max: usize) -> String {
-    let printable = text.chars().filter(|it| is_printable(*it));
+    let printable = text.chars().filter(|character| is_printable(*character));
     let mut bytes = 0;
-    let retained = printable.take_while(|it| {
-        bytes += it.len_utf8();
+    let retained = printable.take_while(|character| {
+        bytes += character.len_utf8();
         bytes <= bytes_max
     });
     retained.collect()

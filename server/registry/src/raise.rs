@@ -45,7 +45,8 @@ impl Service {
         }
         for name in change.emptied() {
             let last = self.last_raise.as_ref();
-            let is_last = last.is_some_and(|last| last.change.raised().any(|it| it == name));
+            let is_last =
+                last.is_some_and(|last| last.change.raised().any(|raised| raised == name));
             if let Some(group) = self.groups.get_mut(name) {
                 group.was_undone = (is_rollback && !undoes_rollback) || (is_last && !has_new);
                 group.was_replaced |= !group.was_undone;

@@ -70,6 +70,8 @@ impl Registry {
     }
 
     fn service_names(&self) -> Vec<ServiceName> {
-        self.services().map(|it| it.name.clone()).collect()
+        self.services()
+            .map(|service| service.name.clone())
+            .collect()
     }
 }

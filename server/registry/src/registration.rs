@@ -202,12 +202,12 @@ impl Registry {
         others: &[BatchInstance],
     ) -> Result<Option<GroupName>, Rejection> {
         let spec = &asked.instance;
-        let mut all = iter::once(spec.status).chain(others.iter().map(|it| it.status));
+        let mut all = iter::once(spec.status).chain(others.iter().map(|other| other.status));
         if all.any(|status| status == DeclaredStatus::Draining) {
             return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
         }
         let mut ids = BTreeSet::from([&spec.id]);
-        if let Some(repeated) = others.iter().find(|it| !ids.insert(&it.id)) {
+        if let Some(repeated) = others.iter().find(|other| !ids.insert(&other.id)) {
             return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
         }
         let Some(service) = self.service(&asked.service) else {
@@ -248,7 +248,7 @@ impl Registry {
         others: &[BatchInstance],
     ) -> Result<BTreeMap<Address, usize>, Rejection> {
         let first = (&asked.instance.address, &asked.instance.id);
-        let others = others.iter().map(|it| (&it.address, &it.id));
+        let others = others.iter().map(|other| (&other.address, &other.id));
         let mut new: Vec<(&Address, &InstanceId)> = iter::once(first).chain(others).collect();
         new.sort_unstable();
         let mut shared = BTreeMap::new();
@@ -294,7 +294,7 @@ impl Registry {
 /// Whether the service has room for a batch. Instances that are already registered need no room.
 fn has_room(service: &Service, first: &InstanceId, others: &[BatchInstance]) -> bool {
     let room = INSTANCES_MAX.saturating_sub(service.instances.len());
-    let ids = iter::once(first).chain(others.iter().map(|it| &it.id));
+    let ids = iter::once(first).chain(others.iter().map(|other| &other.id));
     others.len() < room || ids.filter(|id| service.instance(id).is_none()).count() <= room
 }
 
@@ -310,9 +310,9 @@ fn has_room_for_metadata(
     if before + added <= SERVICE_METADATA_BYTES_MAX {
         return true;
     }
-    let ids = iter::once(&first.id).chain(others.iter().map(|it| &it.id));
+    let ids = iter::once(&first.id).chain(others.iter().map(|other| &other.id));
     let replaced = ids.filter_map(|id| service.instance(id));
-    let replaced: usize = replaced.map(|it| it.metadata().bytes()).sum();
+    let replaced: usize = replaced.map(|instance| instance.metadata().bytes()).sum();
     added <= replaced || before + added - replaced <= SERVICE_METADATA_BYTES_MAX
 }
 

@@ -136,7 +136,7 @@ impl Service {
     /// Stores a reported route if it is newer than the newest known one.
     pub(crate) fn remember_report(&mut self, reported: &KnownRoute) {
         let newest = self.known_route.as_mut();
-        if let Some(newest) = newest.filter(|it| it.revision < reported.revision) {
+        if let Some(newest) = newest.filter(|known| known.revision < reported.revision) {
             *newest = Arc::new(reported.clone());
         }
     }

@@ -126,8 +126,8 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         }
         Some(group) if current.weights.get(group) > 0 => return None,
         Some(group) => {
-            let is_last = |last: &&LastRaise| last.change.raised().any(|it| it == group);
-            let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|it| it == group);
+            let is_last = |last: &&LastRaise| last.change.raised().any(|name| name == group);
+            let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|name| name == group);
             let by = (service.group(group))
                 .and_then(|group| group.rolled_back_by.as_ref())
                 .or_else(|| last.filter(is_last)?.undone_by.as_ref());
@@ -145,9 +145,10 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
         Some(GroupState::Standby) => ", and it stays a standby group",
         _ => "",
     };
-    let others = match others.is_empty() {
-        true => format!("`trimtab history {name}` lists the earlier routes"),
-        false => format!("to take back another group: {}", others.join(", ")),
+    let others = if others.is_empty() {
+        format!("`trimtab history {name}` lists the earlier routes")
+    } else {
+        format!("to take back another group: {}", others.join(", "))
     };
     Some(format!(
         "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}; {others}",
@@ -287,10 +288,13 @@ fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rej
     let made = service
         .history()
         .find(|change| Some(change.revision) == origin);
-    let before = made.and_then(|change| match change.after.policy == current.policy {
-        true => Some((change.before.clone()?, change.before_origin?)),
-        // An earlier rollback restored the weights and kept a newer policy. The policy is undone first.
-        false => Some((Arc::clone(&change.after), change.revision)),
+    let before = made.and_then(|change| {
+        if change.after.policy == current.policy {
+            Some((change.before.clone()?, change.before_origin?))
+        } else {
+            // An earlier rollback restored the weights and kept a newer policy. The policy is undone first.
+            Some((Arc::clone(&change.after), change.revision))
+        }
     });
     let (route, origin) = before.ok_or_else(|| {
         let why = NoWayBack::FirstRoute(service.name().clone());
@@ -349,7 +353,11 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
     let mut choices = rollbacks(service, current);
     if choices.is_empty() {
         let tallies = service.tally();
-        let is_ready = |group: &&Group| tallies.get(&group.name).is_some_and(|it| it.ready > 0);
+        let is_ready = |group: &&Group| {
+            tallies
+                .get(&group.name)
+                .is_some_and(|tally| tally.ready > 0)
+        };
         let others = service.groups().filter(|group| !group.retiring);
         let others = others.filter(|group| current.weights.only() != Some(&group.name));
         let switch = |group: &Group| {
@@ -368,9 +376,10 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
 
 /// The note for a group that was taken back before, and so may be broken.
 fn note_taken_back(was_taken_back: bool) -> &'static str {
-    match was_taken_back {
-        true => ", taken back before",
-        false => "",
+    if was_taken_back {
+        ", taken back before"
+    } else {
+        ""
     }
 }
 
@@ -382,7 +391,10 @@ fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
         // The revision only selects the salt, which is not shown.
         let route = without(service.revision(), service, current, raise, &[name])?.route;
         let weights = shares(&route.weights);
-        let mut groups = route.weights.iter().filter_map(|it| service.group(it.0));
+        let mut groups = route
+            .weights
+            .iter()
+            .filter_map(|weight| service.group(weight.0));
         let note = note_taken_back(groups.any(|group| group.was_undone));
         let command = format!(
             "`trimtab rollback {} {name}` ({weights}{note})",

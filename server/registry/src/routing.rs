@@ -49,8 +49,8 @@ impl Registry {
             "targets",
         )?;
         let change = &asked.change;
-        let request =
-            (asked.targets.iter()).map(|it| (&it.service, Asked::Rollback(it.undo.clone())));
+        let request = (asked.targets.iter())
+            .map(|target| (&target.service, Asked::Rollback(target.undo.clone())));
         let request: Vec<_> = request.collect();
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             Ok(Outcome::RolledBack(registry.repeated(&names, earlier)))
@@ -98,9 +98,10 @@ impl Registry {
                 .cloned()
         };
         let changes: Vec<Arc<RouteChange>> = services().filter_map(made).collect();
-        let (revision, effect) = match changes.is_empty() {
-            true => (self.newest_route(names.iter().copied()), Effect::Unchanged),
-            false => (earlier.revision, Effect::Replayed),
+        let (revision, effect) = if changes.is_empty() {
+            (self.newest_route(names.iter().copied()), Effect::Unchanged)
+        } else {
+            (earlier.revision, Effect::Replayed)
         };
         Routed {
             revision,

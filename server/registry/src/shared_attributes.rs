@@ -47,14 +47,16 @@ impl Service {
         id: &InstanceId,
         attributes: SharedAttributes,
     ) -> Arc<SharedAttributes> {
-        let place = self.instances.partition_point(|it| it.id() < id);
+        let place = self
+            .instances
+            .partition_point(|instance| instance.id() < id);
         let near = self
             .instances
             .iter()
             .skip(place.saturating_sub(NEAR))
             .take(2 * NEAR);
-        let mut near = near.map(|it| &it.attributes);
-        match near.find(|it| ***it == attributes) {
+        let mut near = near.map(|instance| &instance.attributes);
+        match near.find(|shared| ***shared == attributes) {
             Some(same) => Arc::clone(same),
             None => Arc::new(attributes),
         }

@@ -48,8 +48,8 @@ impl Snapshot {
         }
         let changes = self.cluster.changes.iter();
         if let Some(newer) = changes
-            .map(|it| it.revision)
-            .find(|it| *it > applied.revision())
+            .map(|change| change.revision)
+            .find(|revision| *revision > applied.revision())
         {
             return fail(format!("it has something of revision {newer}"));
         }

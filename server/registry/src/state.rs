@@ -59,7 +59,7 @@ impl Registry {
         self.skip(at);
         let checked = command
             .identity()
-            .map_or(Ok(()), |it| self.check_identity(it));
+            .map_or(Ok(()), |identity| self.check_identity(identity));
         let done = checked.and_then(|()| self.execute(at, command));
         let done = done.map(
             |Done {
@@ -121,8 +121,10 @@ impl Registry {
             return;
         }
         let services: Vec<&ServiceName> = match command {
-            Command::Shift(asked) => asked.shifts.iter().map(|it| &it.service).collect(),
-            Command::Rollback(asked) => asked.targets.iter().map(|it| &it.service).collect(),
+            Command::Shift(asked) => asked.shifts.iter().map(|shift| &shift.service).collect(),
+            Command::Rollback(asked) => {
+                asked.targets.iter().map(|target| &target.service).collect()
+            }
             Command::Teardown(asked) => vec![&asked.service],
             Command::AdjustInstance(asked) => vec![&asked.service],
             _ => return,

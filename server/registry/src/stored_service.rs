@@ -238,15 +238,19 @@ fn routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
 /// The newest revision that anything in the service has.
 pub(crate) fn newest_revision(service: &Service) -> Revision {
     let instances = service.instances.iter();
-    (instances.map(|it| it.lease.max(it.suspect_since().unwrap_or_default())))
-        .chain(service.groups.values().map(|group| group.created))
-        .chain(changes(service).map(|change| change.revision))
-        .chain(service.other_changes.iter().map(|change| change.revision))
-        .chain(routes(service).map(|route| route.salt))
-        .chain(service.requests.iter().map(|request| request.revision))
-        .chain([service.revision, service.route_revision])
-        .chain([service.requests_since])
-        .chain([service.address_reuse])
-        .max()
-        .unwrap_or_default()
+    (instances.map(|instance| {
+        instance
+            .lease
+            .max(instance.suspect_since().unwrap_or_default())
+    }))
+    .chain(service.groups.values().map(|group| group.created))
+    .chain(changes(service).map(|change| change.revision))
+    .chain(service.other_changes.iter().map(|change| change.revision))
+    .chain(routes(service).map(|route| route.salt))
+    .chain(service.requests.iter().map(|request| request.revision))
+    .chain([service.revision, service.route_revision])
+    .chain([service.requests_since])
+    .chain([service.address_reuse])
+    .max()
+    .unwrap_or_default()
 }

@@ -50,7 +50,7 @@ impl Registry {
         check_weight(service, asked)?;
         if !asked.change.force {
             let what = format!("group {}", asked.group);
-            service.check_ready_without(&what, |it| *it.group() == asked.group)?;
+            service.check_ready_without(&what, |instance| *instance.group() == asked.group)?;
         }
         Ok(Done {
             outcome: torn_down(at.revision()),
@@ -66,8 +66,8 @@ impl Registry {
         let ends = service.weight(&asked.group) > 0;
         let staying: Vec<LeaseKey> = service
             .instances()
-            .filter(|it| *it.group() == asked.group && !service.is_leaving(it))
-            .map(|it| it.lease_key(&service.name))
+            .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
+            .map(|instance| instance.lease_key(&service.name))
             .collect();
         if let Some(group) = service.groups.get_mut(&asked.group) {
             group.retiring = true;

@@ -133,8 +133,11 @@ impl Default for Identity {
 impl Identity {
     /// The identity itself, and each DNS name if it has several. To revoke one of them is enough.
     pub fn names(&self) -> impl Iterator<Item = Cow<'_, str>> {
-        let dns_names = self.0.strip_prefix("dns:").filter(|it| it.contains(','));
-        let dns_names = dns_names.into_iter().flat_map(|it| it.split(','));
+        let dns_names = self
+            .0
+            .strip_prefix("dns:")
+            .filter(|names| names.contains(','));
+        let dns_names = dns_names.into_iter().flat_map(|names| names.split(','));
         let dns_names = dns_names.map(|name| Cow::Owned(format!("dns:{name}")));
         iter::once(Cow::Borrowed(self.as_str())).chain(dns_names)
     }

@@ -128,9 +128,11 @@ impl<S> Connection<S> {
     /// Fails if the connection must be closed.
     fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         let mut signals = iter::once(&mut self.closed).chain(&mut self.replaced);
-        match signals.any(|it| it.is_terminated() || Pin::new(it).poll(context).is_ready()) {
-            true => Err(io::ErrorKind::ConnectionAborted.into()),
-            false => Ok(()),
+        if signals.any(|signal| signal.is_terminated() || Pin::new(signal).poll(context).is_ready())
+        {
+            Err(io::ErrorKind::ConnectionAborted.into())
+        } else {
+            Ok(())
         }
     }
 

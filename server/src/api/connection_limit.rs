@@ -425,7 +425,7 @@ async fn handshake(
         Ok(Err(error)) => {
             debug!(%from, %error, "TLS handshake failed");
             let client = error.get_ref();
-            if let Some(client) = client.and_then(|it| it.downcast_ref::<RefusedClient>()) {
+            if let Some(client) = client.and_then(|source| source.downcast_ref::<RefusedClient>()) {
                 audit.request(|| ClientRequest {
                     identity: client.identity.to_string(),
                     is_refused: true,
@@ -461,8 +461,8 @@ pub fn raise_file_limit() -> u64 {
     u64::MAX
 }
 
-fn locked<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
-    it.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

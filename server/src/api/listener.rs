@@ -76,9 +76,10 @@ pub(crate) async fn serve(
     let main_runtime = Handle::current();
     while let Some((connection, _)) = closing.run_until_cancelled(listener.accept()).await {
         let client = connection.client();
-        let runtime = match client.is_replica() {
-            true => &raft_runtime,
-            false => &main_runtime,
+        let runtime = if client.is_replica() {
+            &raft_runtime
+        } else {
+            &main_runtime
         };
         let handler = Handler {
             client,
@@ -156,10 +157,11 @@ impl Handler {
         let peer_request = head.uri.path().strip_prefix(PEER_PATH);
         let (is_raft, is_unary) = (peer_request == Some("Raft"), peer_request.is_some());
         let response = self.routes.clone().call(Request::from_parts(head, body));
-        match is_raft {
-            true => response.await,
+        if is_raft {
+            response.await
+        } else {
             // Raft messages must not wait for other requests of replicas, which may take long.
-            false => answer_on(&self.main_runtime, response, is_unary).await,
+            answer_on(&self.main_runtime, response, is_unary).await
         }
     }
 
@@ -177,9 +179,10 @@ impl Handler {
                 Body::new(Full::new(message))
             }
         };
-        let _turn = match is_long_read(head.uri.path()) {
-            true => self.connection_limit.reads().wait(&self.client).await,
-            false => None,
+        let _turn = if is_long_read(head.uri.path()) {
+            self.connection_limit.reads().wait(&self.client).await
+        } else {
+            None
         };
         let request = Request::from_parts(head, body);
         let Ok(response) = self.routes.clone().call(request).await;
@@ -208,12 +211,13 @@ async fn answer_on(
 ) -> Result<Response<Body>, Infallible> {
     let answered = runtime.spawn(async move {
         let (head, body) = response.await?.into_parts();
-        let body = match is_unary {
-            true => match body.collect().await {
+        let body = if is_unary {
+            match body.collect().await {
                 Ok(encoded) => Body::new(encoded),
                 Err(status) => return Ok(status.into_http()),
-            },
-            false => body,
+            }
+        } else {
+            body
         };
         Ok(Response::from_parts(head, body))
     });

@@ -135,7 +135,7 @@ impl MemoryLimit {
             if held + unread > CLIENTS_BYTES_MAX || held > held_max {
                 // Closed connections count until their tasks end. Other clients must not lose connections for them.
                 let clients = self.0.open.clients();
-                let of_open: usize = clients.iter().map(|it| it.memory.bytes()).sum();
+                let of_open: usize = clients.iter().map(|client| client.memory.bytes()).sum();
                 let half = CLIENTS_BYTES_MAX.min(held_max) / 2;
                 self.close_largest(half.min(of_open.saturating_sub(half)));
             }
@@ -273,8 +273,8 @@ impl Drop for LargePart {
     }
 }
 
-fn locked<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
-    it.lock().unwrap_or_else(PoisonError::into_inner)
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

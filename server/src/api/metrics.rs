@@ -206,7 +206,7 @@ fn exposition(
         let help = "When the certificate of the replica and its CA end, in seconds since 1970";
         registry.register("certificate_ends_seconds", help, ends);
         let clients = certificates.clients.iter();
-        let connections = clients.map(|it| u64::from(it.connections)).sum();
+        let connections = clients.map(|client| u64::from(client.connections)).sum();
         let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
         registry.register("ending_certificates", help, gauge(connections));
     }
@@ -289,7 +289,7 @@ mod tests {
             "trimtab_dns_answers_total{outcome=\"answered\"} 1",
         ] {
             assert!(
-                encoded.lines().any(|it| it == line),
+                encoded.lines().any(|encoded_line| encoded_line == line),
                 "no {line} in\n{encoded}"
             );
         }

@@ -111,7 +111,7 @@ mod tests {
         let sizes = [100, 850, 851, 851, 861, 862, 700, 851];
         let overloads: Vec<_> = sizes
             .into_iter()
-            .filter(|it| overload.update(*it))
+            .filter(|size| overload.update(*size))
             .collect();
         assert_eq!(overloads, [851, 862, 851]);
     }

@@ -142,9 +142,10 @@ impl Line {
     }
 
     pub(super) fn request(request: &ClientRequest, count: u64) -> Line {
-        let kind = match request.is_refused {
-            true => "refused",
-            false => "requested",
+        let kind = if request.is_refused {
+            "refused"
+        } else {
+            "requested"
         };
         Line {
             time: time(wall_clock::now_ms()),

@@ -125,7 +125,8 @@ impl ClientConnection {
             },
         };
         let ends_at = certificate.as_ref();
-        let ends_at = ends_at.map(|it| renewed_by(it, credentials::now(), tls.max_grace));
+        let ends_at =
+            ends_at.map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
         ClientConnection {
             certificate,
             chain,
@@ -173,9 +174,10 @@ impl ClientConnection {
     /// Callers and instances that use the connection, or else the first request. Empty before that.
     pub fn uses(&self) -> Vec<String> {
         let uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
-        match uses.is_empty() {
-            true => self.first_use.get().cloned().into_iter().collect(),
-            false => uses.iter().cloned().collect(),
+        if uses.is_empty() {
+            self.first_use.get().cloned().into_iter().collect()
+        } else {
+            uses.iter().cloned().collect()
         }
     }
 
@@ -222,7 +224,7 @@ impl ClientConnection {
 
     pub fn is_revoked(&self, credentials: &Credentials) -> bool {
         let identity = self.identity();
-        identity.is_some_and(|it| credentials.is_revoked(it))
+        identity.is_some_and(|identity| credentials.is_revoked(identity))
     }
 
     /// When the client must leave the connection. `u64::MAX`: no limit.
@@ -232,7 +234,9 @@ impl ClientConnection {
 
     /// Whether the client could connect again with the same certificate.
     pub fn is_accepted_by(&self, loaded: &Loaded) -> bool {
-        self.chain.as_ref().is_none_or(|it| loaded.accepts(it))
+        self.chain
+            .as_ref()
+            .is_none_or(|chain| loaded.accepts(chain))
     }
 
     /// Makes the client leave the connection within some seconds.
@@ -244,7 +248,7 @@ impl ClientConnection {
     /// Whether its certificate has expired. It is accepted for a grace period.
     pub fn is_expired(&self) -> bool {
         let certificate = self.certificate.as_ref();
-        certificate.is_some_and(|it| it.not_after < credentials::now())
+        certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
     }
 
     /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
@@ -262,7 +266,7 @@ impl ClientConnection {
     /// Whether its certificate ends soon, and the client has no new one.
     pub fn needs_certificate(&self) -> bool {
         let certificate = self.certificate.as_ref();
-        certificate.is_some_and(|it| self.accepted_at >= it.renewal_due())
+        certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
     }
 
     /// # Errors

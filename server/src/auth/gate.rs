@@ -33,7 +33,9 @@ mod tests {
     fn request_with_many_headers_is_refused() {
         let with_headers = |count: usize| {
             let headers = (0..count).map(|number| format!("x-{number}"));
-            let request = headers.fold(Request::builder(), |it, name| it.header(name, "1"));
+            let request = headers.fold(Request::builder(), |builder, name| {
+                builder.header(name, "1")
+            });
             let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
             let (head, ()) = request.body(()).expect("a request").into_parts();
             check(&head, &client).expect_err("unknown path")

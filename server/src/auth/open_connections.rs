@@ -97,7 +97,7 @@ impl OpenConnections {
     pub fn clients(&self) -> Vec<Arc<ClientConnection>> {
         self.lock()
             .values()
-            .map(|it| Arc::clone(&it.client))
+            .map(|connection| Arc::clone(&connection.client))
             .collect()
     }
 
@@ -109,7 +109,7 @@ impl OpenConnections {
     fn disconnected(&self, client: &ClientConnection) {
         let uses = client.uses();
         // The replicas themselves move with their restart.
-        let is_listed = uses.iter().any(|it| it != REPLICA);
+        let is_listed = uses.iter().any(|purpose| purpose != REPLICA);
         if client.subject != Subject::PlainText || !is_listed {
             return;
         }
@@ -133,8 +133,13 @@ impl OpenConnections {
         }
         // The number of connections of each identity, and the oldest one.
         let mut found: HashMap<Option<&Identity>, (usize, u64)> = HashMap::new();
-        for (number, it) in open.iter().filter(|(_, it)| !it.client.has_priority()) {
-            let (count, oldest) = found.entry(it.client.identity()).or_insert((0, *number));
+        for (number, connection) in open
+            .iter()
+            .filter(|(_, connection)| !connection.client.has_priority())
+        {
+            let (count, oldest) = found
+                .entry(connection.client.identity())
+                .or_insert((0, *number));
             (*count, *oldest) = (*count + 1, *number.min(oldest));
         }
         let rank = |identity, count| (count, identity == new.identity());
@@ -154,12 +159,12 @@ impl OpenConnections {
         let mut open = self.lock();
         // The memory of each client, and its connections.
         let mut clients: HashMap<String, (usize, Vec<(usize, u64)>)> = HashMap::new();
-        for (number, it) in open.iter() {
-            let used = it.client.memory.bytes();
+        for (number, connection) in open.iter() {
+            let used = connection.client.memory.bytes();
             if used > 0 {
-                let client = match it.client.identity() {
+                let client = match connection.client.identity() {
                     Some(identity) => identity.to_string(),
-                    None => it.client.address.ip().to_string(),
+                    None => connection.client.address.ip().to_string(),
                 };
                 let (sum, connections) = clients.entry(client).or_default();
                 *sum += used;
@@ -187,19 +192,28 @@ impl OpenConnections {
     ) -> Vec<Arc<ClientConnection>> {
         let mut open = self.lock();
         let mut identities: HashMap<Option<&Identity>, Vec<(usize, u64)>> = HashMap::new();
-        for (number, it) in open.iter().filter(|(_, it)| it.client.limits.is_some()) {
-            let connections = identities.entry(it.client.identity()).or_default();
-            connections.push((it.client.memory.estimate(), *number));
+        for (number, connection) in open
+            .iter()
+            .filter(|(_, connection)| connection.client.limits.is_some())
+        {
+            let connections = identities.entry(connection.client.identity()).or_default();
+            connections.push((connection.client.memory.estimate(), *number));
         }
         let mut refused = self.refused();
-        let sum = |connections: &[(usize, u64)]| connections.iter().map(|it| it.0).sum::<usize>();
+        let sum = |connections: &[(usize, u64)]| {
+            connections
+                .iter()
+                .map(|connection| connection.0)
+                .sum::<usize>()
+        };
         identities.retain(|identity, connections| {
             // The streams of closed connections still take memory for a moment. Small identities are not its cause.
             let is_spared = !refused.is_empty() && !refused.contains_key(&identity.cloned());
             sum(connections) >= if is_spared { max } else { min }
         });
-        let Some((identity, mut connections)) =
-            identities.into_iter().max_by_key(|(_, it)| sum(it))
+        let Some((identity, mut connections)) = identities
+            .into_iter()
+            .max_by_key(|(_, connections)| sum(connections))
         else {
             return Vec::new();
         };
@@ -225,21 +239,23 @@ impl OpenConnections {
 
     /// Closes the connections for which `matches` returns true.
     pub fn close(&self, matches: impl Fn(&ClientConnection) -> bool) {
-        self.lock().retain(|_, it| !matches(&it.client));
+        self.lock()
+            .retain(|_, connection| !matches(&connection.client));
     }
 
     /// Makes clients leave the connections whose time is over. Closes those that are still open a minute later.
     pub fn end_old(&self, now: u64) {
         self.past()
             .retain(|_, at| now.saturating_sub(*at) < PAST_FOR);
-        self.lock()
-            .retain(|_, it| match now.checked_sub(it.client.ends_at()) {
+        self.lock().retain(
+            |_, connection| match now.checked_sub(connection.client.ends_at()) {
                 None => true,
                 Some(passed) => {
-                    it.client.leaving.cancel();
+                    connection.client.leaving.cancel();
                     passed < REQUESTS_END_WITHIN
                 }
-            });
+            },
+        );
     }
 
     fn past(&self) -> MutexGuard<'_, HashMap<PastClient, u64>> {
@@ -269,7 +285,7 @@ fn remove_first(
             break;
         }
         freed += used;
-        closed.extend(open.remove(&number).map(|it| it.client));
+        closed.extend(open.remove(&number).map(|connection| connection.client));
     }
     closed
 }

@@ -55,9 +55,10 @@ impl AtomicFile {
         let path = self.path;
         let synced = self.file.as_file().sync_all();
         synced.map_err(failed("write", &path))?;
-        let renamed = match self.overwrite {
-            true => self.file.persist(&path),
-            false => self.file.persist_noclobber(&path),
+        let renamed = if self.overwrite {
+            self.file.persist(&path)
+        } else {
+            self.file.persist_noclobber(&path)
         };
         renamed.map_err(|error| match error.error.kind() {
             io::ErrorKind::AlreadyExists => exists(&path),

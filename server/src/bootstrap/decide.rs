@@ -69,7 +69,11 @@ pub(super) fn decide_new_cluster(
         founders.insert(*id, member);
     }
     let is_whole = silent.is_empty() && doubts.is_empty();
-    if is_whole && clusters.iter().all(|it| *it == cluster_id(&founders)) {
+    if is_whole
+        && clusters
+            .iter()
+            .all(|cluster| *cluster == cluster_id(&founders))
+    {
         return Ok(Decision::Found(founders));
     }
     if let Some(cluster) = clusters.first() {
@@ -85,7 +89,10 @@ pub(super) fn decide_new_cluster(
 /// The addresses of a member and of the other voters, without this replica.
 pub(super) fn members_of(member: &OtherMember, voters: Vec<Voter>) -> Vec<String> {
     let is_other = |voter: &Voter| ![member.id, member.receiver].contains(&voter.replica_id);
-    let others = voters.into_iter().filter(is_other).map(|it| it.address);
+    let others = voters
+        .into_iter()
+        .filter(is_other)
+        .map(|voter| voter.address);
     std::iter::once(member.address.clone())
         .chain(others)
         .collect()
@@ -111,14 +118,15 @@ fn founder_problem(
     if others.iter().copied().eq(addresses.keys().copied()) {
         return None;
     }
-    Some(match others.is_empty() {
-        true => format!(
+    Some(if others.is_empty() {
+        format!(
             "replica {id}, which was started with --join: start it with the same --peers instead"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "replica {id} to be started with the same --peers: it names {}",
             list(&others)
-        ),
+        )
     })
 }
 
@@ -132,8 +140,8 @@ pub(super) fn decide_join(
     // A replica that was removed may still answer, even if its key was stolen. So all members must agree.
     let mut others = members.clone();
     if let Some(first) = others.next()
-        && let Some(other) =
-            others.find(|it| (it.cluster_id, it.removed) != (first.cluster_id, first.removed))
+        && let Some(other) = others
+            .find(|answer| (answer.cluster_id, answer.removed) != (first.cluster_id, first.removed))
     {
         return Ok(Decision::Wait(format!(
             "the replicas at {} and {} to agree on the cluster and its members. If one of them was removed, take its address out of --join",
@@ -143,7 +151,10 @@ pub(super) fn decide_join(
     if members.clone().any(|answer| answer.removed) {
         return Err(BootstrapError::Removed { id: own.id });
     }
-    if let Some(knows) = members.clone().find(|it| it.known_disk == own.disk_id) {
+    if let Some(knows) = members
+        .clone()
+        .find(|answer| answer.known_disk == own.disk_id)
+    {
         return Ok(Decision::Join(knows.cluster_id));
     }
     if let Some(member) = members.clone().find(|answer| answer.known_disk != 0) {
@@ -163,13 +174,14 @@ pub(super) fn decide_join(
         .iter()
         .filter_map(|answer| answer.as_ref().err().map(String::as_str))
         .collect();
-    Ok(Decision::Wait(match silent.len() == answers.len() {
-        true => format!("a member to answer: {}", silent.join("; ")),
-        false => format!(
+    Ok(Decision::Wait(if silent.len() == answers.len() {
+        format!("a member to answer: {}", silent.join("; "))
+    } else {
+        format!(
             "a member to add it: `trimtab cluster add {}{}`",
             own.address,
             endpoints.unwrap_or_default()
-        ),
+        )
     }))
 }
 

@@ -35,9 +35,10 @@ pub(crate) async fn find_out(context: Context) {
         if removal.may_stop(started.elapsed()) {
             handle.removed();
         }
-        let interval = match status.borrow().removed {
-            true => REMOVED_ASK_INTERVAL,
-            false => ASK_INTERVAL,
+        let interval = if status.borrow().removed {
+            REMOVED_ASK_INTERVAL
+        } else {
+            ASK_INTERVAL
         };
         sleep(interval).await;
     }
@@ -48,8 +49,13 @@ async fn has_reason_to_ask(
     status: &mut watch::Receiver<ConsensusStatus>,
     no_leader: &mut watch::Receiver<bool>,
 ) -> bool {
-    let removed = async { status.wait_for(|it| it.removed).await.is_ok() };
-    let has_no_leader = async { no_leader.wait_for(|it| *it).await.is_ok() };
+    let removed = async { status.wait_for(|status| status.removed).await.is_ok() };
+    let has_no_leader = async {
+        no_leader
+            .wait_for(|is_leaderless| *is_leaderless)
+            .await
+            .is_ok()
+    };
     tokio::select! {
         is_so = removed => is_so,
         is_so = has_no_leader => is_so,
@@ -76,6 +82,8 @@ fn notice(answer: IdentifyResponse) -> RemovalNotice {
     RemovalNotice {
         from: answer.replica_id,
         applied: answer.applied_index,
-        voters: voters.map(|it| (it.replica_id, it.address)).collect(),
+        voters: voters
+            .map(|voter| (voter.replica_id, voter.address))
+            .collect(),
     }
 }

@@ -75,8 +75,11 @@ impl BootstrapServer {
     /// `wait`.
     pub(super) async fn contacted(&self, own: u64, wait: Duration) -> Option<OtherMember> {
         let mut contact = self.contact.clone();
-        let is_other =
-            |it: &Option<OtherMember>| it.as_ref().is_some_and(|it| it.cluster_id != own);
+        let is_other = |contact: &Option<OtherMember>| {
+            contact
+                .as_ref()
+                .is_some_and(|member| member.cluster_id != own)
+        };
         let contacted = timeout(wait, contact.wait_for(is_other)).await;
         contacted.ok()?.ok()?.clone()
     }

@@ -98,18 +98,19 @@ pub(super) fn joined(
     peers: &BTreeMap<u64, String>,
 ) -> Result<Vec<String>, ConfigError> {
     let join = join.unwrap_or_default();
-    let join = join.iter().map(|it| it.trim().to_owned());
+    let join = join.iter().map(|address| address.trim().to_owned());
     // An empty variable of the environment counts as not set.
-    let join: Vec<String> = join.filter(|it| !it.is_empty()).collect();
+    let join: Vec<String> = join.filter(|address| !address.is_empty()).collect();
     for address in &join {
         check_address("--join", address)?;
     }
-    match join.is_empty() || peers.is_empty() {
-        true => Ok(join),
-        false => Err(invalid(
+    if join.is_empty() || peers.is_empty() {
+        Ok(join)
+    } else {
+        Err(invalid(
             "--join",
             join.join(","),
             "use --peers to create a cluster, or --join to join one, not both",
-        )),
+        ))
     }
 }

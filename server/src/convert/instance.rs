@@ -83,7 +83,8 @@ pub(crate) fn register(
     let others = (request.others.iter())
         .map(|other| batch_instance("others", &other.id, &other.address, other.status));
     let others = others.collect::<Result<Vec<_>, _>>()?;
-    let may_take_address = may_take(&own.address) && others.iter().all(|it| may_take(&it.address));
+    let may_take_address =
+        may_take(&own.address) && others.iter().all(|other| may_take(&other.address));
     let spec = InstanceSpec {
         id: own.id,
         group: GroupName::parse(&wire.group).map_err(|invalid| invalid.at("instance.group"))?,
@@ -108,7 +109,9 @@ pub(crate) fn register(
         None => Ttl::default(),
         Some(ttl) => Ttl::from_millis(millis(&ttl))?,
     };
-    let known_route = request.known_route.map(|it| reported_route(it, at_ms));
+    let known_route = request
+        .known_route
+        .map(|route| reported_route(route, at_ms));
     let known_route = known_route.transpose()?;
     let first = Register {
         service,

@@ -166,39 +166,39 @@ mod tests {
         type Spoil = fn(&mut v1::RoutePolicy);
         let cases: [(Spoil, &str); 9] = [
             (
-                |it| it.balancing = 7,
+                |policy| policy.balancing = 7,
                 "policy.balancing must be LEAST_LOADED, ROUND_ROBIN or CONSISTENT_HASH, but is \"7\"",
             ),
             (
-                |it| it.subset_size = 10_001,
+                |policy| policy.subset_size = 10_001,
                 "policy.subset_size must be 0 to 10000, but is \"10001\"",
             ),
             (
-                |it| it.warm_up = seconds(3_601),
+                |policy| policy.warm_up = seconds(3_601),
                 "policy.warm_up must be 0 ms to 1 h, but is \"3601 s\"",
             ),
             (
-                |it| it.warm_up = seconds(i64::MAX),
+                |policy| policy.warm_up = seconds(i64::MAX),
                 "policy.warm_up must be 0 ms to 1 h",
             ),
             (
-                |it| it.warm_up = seconds(-1),
+                |policy| policy.warm_up = seconds(-1),
                 "policy.warm_up must not be negative, but is \"-1 s\"",
             ),
             (
-                |it| it.outliers.as_mut().unwrap().consecutive_failures = 1_001,
+                |policy| policy.outliers.as_mut().unwrap().consecutive_failures = 1_001,
                 "policy.outliers.consecutive_failures must be 1 to 1000, but is \"1001\"",
             ),
             (
-                |it| it.outliers.as_mut().unwrap().max_ejected_percent = 101,
+                |policy| policy.outliers.as_mut().unwrap().max_ejected_percent = 101,
                 "policy.outliers.max_ejected_percent must be 1 to 100, but is \"101\"",
             ),
             (
-                |it| it.outliers.as_mut().unwrap().base_ejection = seconds(7_200),
+                |policy| policy.outliers.as_mut().unwrap().base_ejection = seconds(7_200),
                 "policy.outliers.base_ejection must be 1 ms to 1 h, but is \"2 h\"",
             ),
             (
-                |it| it.outliers.as_mut().unwrap().base_ejection = seconds(-5),
+                |policy| policy.outliers.as_mut().unwrap().base_ejection = seconds(-5),
                 "policy.outliers.base_ejection must not be negative",
             ),
         ];

@@ -66,11 +66,15 @@ impl Streams {
         let Some(service) = registry.service(service) else {
             return false;
         };
-        let instances = service.instances().filter(|it| it.group() == group);
-        let leases = instances.map(|it| it.lease_key(service.name()));
+        let instances = service
+            .instances()
+            .filter(|instance| instance.group() == group);
+        let leases = instances.map(|instance| instance.lease_key(service.name()));
         let leases: HashSet<LeaseKey> = leases.collect();
         let key = (service.name().clone(), group.clone());
-        let at_most = service.group(group).map_or(0, |it| it.end_streams_after_ms);
+        let at_most = service
+            .group(group)
+            .map_or(0, |group| group.end_streams_after_ms);
         if at_most > 0 {
             let at_most = Duration::from_millis(at_most);
             self.draining.begin(Instant::now(), key, at_most, leases);

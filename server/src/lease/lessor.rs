@@ -87,9 +87,10 @@ impl Lessor {
     /// The next command to propose, if there is one. `elapsed` is the time since the last call.
     pub fn propose(&mut self, elapsed: Duration) -> Option<Command> {
         let now = self.clock.advance(elapsed);
-        self.late = match elapsed > ON_TIME {
-            true => self.late.saturating_add(1),
-            false => 0,
+        self.late = if elapsed > ON_TIME {
+            self.late.saturating_add(1)
+        } else {
+            0
         };
         let is_stalled = (1..=LATE_STEPS_MAX).contains(&self.late);
         self.leading.filter(|_| !is_stalled)?;

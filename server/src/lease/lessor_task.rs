@@ -112,7 +112,7 @@ impl LessorTask {
                 let mut lessor = self.lock();
                 (lessor.propose(elapsed), lessor.mass_expiries())
             };
-            mass_expiries.sort_by_key(|it| Reverse(it.delayed));
+            mass_expiries.sort_by_key(|expiry| Reverse(expiry.delayed));
             self.mass_expiries.store(Arc::new(mass_expiries.clone()));
             log_protections(&mut protections, mass_expiries);
             let Some(mut command) = proposed else {
@@ -155,15 +155,15 @@ fn log_protections(
     known: &mut BTreeMap<(ServiceName, Scope), MassExpiry>,
     active: Vec<MassExpiry>,
 ) {
-    let key = |it: MassExpiry| ((it.service.clone(), it.scope.clone()), it);
+    let key = |expiry: MassExpiry| ((expiry.service.clone(), expiry.scope.clone()), expiry);
     let active: BTreeMap<_, _> = active.into_iter().map(key).collect();
     let began = active.iter().filter(|(key, _)| !known.contains_key(key));
-    for (_, it) in began.take(LOGGED_MAX) {
-        warn!(service = %it.service, delayed = it.delayed, reason = %it.reason(), "removals are delayed");
+    for (_, expiry) in began.take(LOGGED_MAX) {
+        warn!(service = %expiry.service, delayed = expiry.delayed, reason = %expiry.reason(), "removals are delayed");
     }
     let ended = known.iter().filter(|(key, _)| !active.contains_key(key));
-    for (_, it) in ended.take(LOGGED_MAX) {
-        info!(service = %it.service, after_ms = it.age.as_millis(), "removals are not delayed any more");
+    for (_, expiry) in ended.take(LOGGED_MAX) {
+        info!(service = %expiry.service, after_ms = expiry.age.as_millis(), "removals are not delayed any more");
     }
     *known = active;
 }

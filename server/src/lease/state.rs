@@ -102,9 +102,9 @@ impl Lease {
             flags: None,
             next_check: NextCheck::Due,
         };
-        lease.set_flag(|it| {
-            it.leaving = granted.leaving;
-            it.suspect_since = granted.suspect_since;
+        lease.set_flag(|flags| {
+            flags.leaving = granted.leaving;
+            flags.suspect_since = granted.suspect_since;
         });
         lease
     }
@@ -152,7 +152,7 @@ impl Lease {
     /// Marks the lease as due for removal. Returns the time since which it is due.
     pub(crate) fn fall_due(&mut self, now: LeaseTime) -> LeaseTime {
         let since = self.flags().due.unwrap_or(now);
-        self.set_flag(|it| it.due = Some(since));
+        self.set_flag(|flags| flags.due = Some(since));
         since
     }
 
@@ -183,11 +183,11 @@ impl Lease {
             self.leader_term = leader_term.number;
             self.renewed = self.renewed.max(leader_term.since);
             self.source = KeepaliveSource::NONE_IN_TERM;
-            self.set_flag(|it| {
-                it.renew_by = None;
-                it.proposed = None;
-                it.due = None;
-                it.expiring = false;
+            self.set_flag(|flags| {
+                flags.renew_by = None;
+                flags.proposed = None;
+                flags.due = None;
+                flags.expiring = false;
             });
         }
     }
@@ -196,13 +196,13 @@ impl Lease {
         self.renewed = now;
         self.source = KeepaliveSource::through(via);
         if self.flags.is_some() {
-            self.set_flag(|it| {
-                it.renew_by = None;
-                it.suspect_pending = false;
-                it.due = None;
-                it.expiring = false;
-                it.returned = it.suspect_since.is_some();
-                if let Some(proposed) = &mut it.proposed {
+            self.set_flag(|flags| {
+                flags.renew_by = None;
+                flags.suspect_pending = false;
+                flags.due = None;
+                flags.expiring = false;
+                flags.returned = flags.suspect_since.is_some();
+                if let Some(proposed) = &mut flags.proposed {
                     proposed.renewed = true;
                 }
             });
@@ -215,8 +215,8 @@ impl Lease {
         let source = self.source.replica();
         let elsewhere = via.is_some() && source.is_some() && source != via;
         if !elsewhere {
-            self.set_flag(|it| {
-                it.renew_by = Some(it.renew_by.map_or(by, |earlier| earlier.min(by)))
+            self.set_flag(|flags| {
+                flags.renew_by = Some(flags.renew_by.map_or(by, |earlier| earlier.min(by)))
             });
         }
         !elsewhere
@@ -227,38 +227,41 @@ impl Lease {
             at: now,
             renewed: false,
         };
-        self.set_flag(|it| it.proposed = Some(proposed));
+        self.set_flag(|flags| flags.proposed = Some(proposed));
     }
 
     pub(crate) fn mark_suspect(&mut self, now: LeaseTime) {
         self.mark_proposed(now);
-        self.set_flag(|it| it.suspect_pending = true);
+        self.set_flag(|flags| flags.suspect_pending = true);
     }
 
     pub(crate) fn mark_expiring(&mut self, now: LeaseTime) {
         self.mark_proposed(now);
-        self.set_flag(|it| it.expiring = true);
+        self.set_flag(|flags| flags.expiring = true);
     }
 
     pub(crate) fn suspected(&mut self, since: Revision) {
-        self.set_flag(|it| {
-            it.suspect_since = Some(since);
-            it.returned = it.proposed.take().is_some_and(|proposed| proposed.renewed);
-            it.suspect_pending = false;
+        self.set_flag(|flags| {
+            flags.suspect_since = Some(since);
+            flags.returned = flags
+                .proposed
+                .take()
+                .is_some_and(|proposed| proposed.renewed);
+            flags.suspect_pending = false;
         });
     }
 
     pub(crate) fn revived(&mut self) {
-        self.set_flag(|it| {
-            it.suspect_since = None;
-            it.returned = false;
-            it.suspect_pending = false;
-            it.proposed = None;
+        self.set_flag(|flags| {
+            flags.suspect_since = None;
+            flags.returned = false;
+            flags.suspect_pending = false;
+            flags.proposed = None;
         });
     }
 
     pub(crate) fn leaves(&mut self, leaving: bool) {
-        self.set_flag(|it| it.leaving = leaving);
+        self.set_flag(|flags| flags.leaving = leaving);
     }
 
     /// The next change, as of `now`.

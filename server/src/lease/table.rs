@@ -114,7 +114,9 @@ impl LeaseTable {
     #[cfg(test)]
     pub(crate) fn next_checks(&self) -> Vec<(LeaseTime, &Lease)> {
         let checks = self.checks.iter().map(|Reverse(check)| check);
-        let checks: BTreeSet<_> = checks.filter(|it| is_current(&self.leases, it)).collect();
+        let checks: BTreeSet<_> = checks
+            .filter(|check| is_current(&self.leases, check))
+            .collect();
         checks
             .into_iter()
             .map(|(check, key)| (*check, &self.leases[key]))
@@ -124,7 +126,7 @@ impl LeaseTable {
 
 fn is_current(leases: &HashMap<LeaseKey, Lease>, (check, key): &(LeaseTime, LeaseKey)) -> bool {
     let lease = leases.get(key);
-    lease.is_some_and(|it| it.next_check == NextCheck::At(*check))
+    lease.is_some_and(|lease| lease.next_check == NextCheck::At(*check))
 }
 
 #[cfg(test)]

@@ -173,7 +173,9 @@ impl Leader {
     fn is_suspect(&self, key: &LeaseKey) -> bool {
         let service = self.registry.service(&key.service);
         let instance = service.and_then(|service| service.instance(&key.instance));
-        instance.is_some_and(|it| it.lease == key.lease && it.suspect_since().is_some())
+        instance.is_some_and(|instance| {
+            instance.lease == key.lease && instance.suspect_since().is_some()
+        })
     }
 
     fn left(&self, keys: &[LeaseKey]) -> usize {

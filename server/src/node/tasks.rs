@@ -38,7 +38,7 @@ pub(super) async fn detect_no_leader(
     mut status: watch::Receiver<ConsensusStatus>,
     no_leader_sender: watch::Sender<bool>,
 ) {
-    while status.wait_for(|it| !it.has_leader()).await.is_ok() {
+    while status.wait_for(|status| !status.has_leader()).await.is_ok() {
         tokio::select! {
             () = sleep(ELECTION_TIME) => {}
             _ = status.wait_for(ConsensusStatus::has_leader) => continue,
@@ -146,7 +146,7 @@ pub(super) async fn end_old_connections(context: Context) {
             );
             // To verify thousands of certificates takes a second.
             let _ = spawn_blocking(move || {
-                let refused = clients.iter().filter(|it| !it.is_accepted_by(&now));
+                let refused = clients.iter().filter(|client| !client.is_accepted_by(&now));
                 refused.for_each(|client| client.leave_soon());
             })
             .await;

@@ -237,7 +237,10 @@ impl Logged {
         let context = LoggedContext::decode(conf.context.clone());
         let LoggedContext { added, record } =
             context.map_err(|error| malformed(error.to_string()))?;
-        if let Some(flaw) = added.iter().find_map(|(id, it)| member_flaw(*id, it)) {
+        if let Some(flaw) = added
+            .iter()
+            .find_map(|(id, member)| member_flaw(*id, member))
+        {
             return Err(malformed(flaw));
         }
         let takes_in = |id: u64| {
@@ -289,12 +292,13 @@ impl Change {
 
 /// Checks the maximum number of voters.
 pub(super) fn check_voters(voters: usize) -> Result<(), ChangeError> {
-    match voters > VOTERS_MAX {
-        true => Err(ChangeError::TooMany {
+    if voters > VOTERS_MAX {
+        Err(ChangeError::TooMany {
             what: "voters",
             max: VOTERS_MAX,
-        }),
-        false => Ok(()),
+        })
+    } else {
+        Ok(())
     }
 }
 

@@ -61,9 +61,10 @@ impl ProposalId {
 pub fn command_of(entry: &Entry) -> Result<Option<Command>, EntryError> {
     let is_late = ProposalId::from_bytes(&entry.context).is_some_and(|id| id.term != entry.term);
     let has_command = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();
-    match has_command && !is_late {
-        true => decode_command(&entry.data).map(Some),
-        false => Ok(None),
+    if has_command && !is_late {
+        decode_command(&entry.data).map(Some)
+    } else {
+        Ok(None)
     }
 }
 

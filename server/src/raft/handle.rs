@@ -132,7 +132,10 @@ impl Handle {
         if priority == Priority::Normal {
             self.room_for(commands.len())?;
         }
-        let commands: Result<Vec<Bytes>, _> = commands.iter().map(|it| self.encode(it)).collect();
+        let commands: Result<Vec<Bytes>, _> = commands
+            .iter()
+            .map(|command| self.encode(command))
+            .collect();
         let commands = commands?;
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let refused = |_| Err(ProposeError::NotLeader { leader: None });
@@ -247,9 +250,10 @@ impl Handle {
     /// overloaded replica would spend its time on requests that it refuses.
     pub fn room_for(&self, changes: usize) -> Result<(), ProposeError> {
         let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
-        match waiting + changes <= CALLER_INPUTS_MAX {
-            true => Ok(()),
-            false => Err(overloaded()),
+        if waiting + changes <= CALLER_INPUTS_MAX {
+            Ok(())
+        } else {
+            Err(overloaded())
         }
     }
 

@@ -326,7 +326,9 @@ mod tests {
     fn snapshot_has_a_position_and_names_its_receiver() {
         let log = log();
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;
-        let taken = log.snapshot(6, 2).map(|it| it.get_metadata().index);
+        let taken = log
+            .snapshot(6, 2)
+            .map(|snapshot| snapshot.get_metadata().index);
         assert_eq!((taken, log.snapshot_bytes()), (Ok(6), 1));
         assert_eq!(log.snapshot(0, 3), Err(unavailable.into()));
         let unavailable = StorageError::SnapshotTemporarilyUnavailable;

@@ -156,10 +156,12 @@ impl Membership {
 
     /// Whether Raft messages of this replica count. Before the first snapshot there are no members, and all count.
     pub fn sender(&self, id: u64, disk_id: u64) -> Sender {
-        match self.is_empty() || self.has(id, disk_id) {
-            true => Sender::Member,
-            false if self.was_removed(disk_id) => Sender::Removed,
-            false => Sender::Unknown,
+        if self.is_empty() || self.has(id, disk_id) {
+            Sender::Member
+        } else if self.was_removed(disk_id) {
+            Sender::Removed
+        } else {
+            Sender::Unknown
         }
     }
 

@@ -356,9 +356,10 @@ impl Replica {
         let leader = self.node.raft.leader_id;
         // A voter forgets a silent leader when it starts an election.
         let forgets = self.node.raft.promotable() || leader == self.id();
-        match forgets || self.peer_activity.is_active(leader) {
-            true => leader,
-            false => 0,
+        if forgets || self.peer_activity.is_active(leader) {
+            leader
+        } else {
+            0
         }
     }
 

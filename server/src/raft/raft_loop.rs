@@ -142,9 +142,10 @@ impl<O: ApplyListener> RaftLoop<O> {
             ..self.ready_handler.status()
         };
         self.status.send_if_modified(|last| {
-            status.snapshot_time = match status.snapshot_index == last.snapshot_index {
-                true => last.snapshot_time,
-                false => Some(SystemTime::now()),
+            status.snapshot_time = if status.snapshot_index == last.snapshot_index {
+                last.snapshot_time
+            } else {
+                Some(SystemTime::now())
             };
             let is_new = *last != status;
             *last = status;

@@ -348,11 +348,13 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         let proposed = self.proposals.room_for(1, Priority::High).and_then(|()| {
             let id = self.proposals.next_id(self.replica.term());
             let proposed = self.replica.propose_change(id, change, record);
-            proposed.map(|it| (id, it)).map_err(|error| match error {
-                ChangeError::NotLeader => self.refusal(NotProposed::NoLeader),
-                ChangeError::Full => self.refusal(NotProposed::Full),
-                refused => ProposeError::Members(refused),
-            })
+            proposed
+                .map(|proposal| (id, proposal))
+                .map_err(|error| match error {
+                    ChangeError::NotLeader => self.refusal(NotProposed::NoLeader),
+                    ChangeError::Full => self.refusal(NotProposed::Full),
+                    refused => ProposeError::Members(refused),
+                })
         });
         // The caller may have given up.
         let _ = match proposed {

@@ -62,7 +62,10 @@ impl Transport for PeerStreams {
     }
 
     fn follow(&mut self, membership: &Membership) {
-        PeerStreams::follow(self, membership.iter().map(|(id, it)| (id, it.clone())));
+        PeerStreams::follow(
+            self,
+            membership.iter().map(|(id, member)| (id, member.clone())),
+        );
     }
 
     fn complete(&mut self, answers: Vec<Completion>) {

@@ -199,7 +199,7 @@ impl AckCollector {
         observation.is_loss_recent = lost.is_loss_recent(now);
         let unreachable = observation.unreachable.iter().copied();
         observation.silent = unreachable
-            .filter(|it| lost.is_in_quorum(now, *it))
+            .filter(|replica| lost.is_in_quorum(now, *replica))
             .collect();
         observation
     }
@@ -229,7 +229,7 @@ impl AckCollector {
     pub fn silent_members(&self) -> Vec<u64> {
         let mut members = self.peers.ids();
         let contacts = self.contacts();
-        let is_silent = |it: &Contact| it.answered.elapsed() >= SILENT_AFTER;
+        let is_silent = |contact: &Contact| contact.answered.elapsed() >= SILENT_AFTER;
         members.retain(|id| contacts.get(id).is_some_and(is_silent));
         members
     }
@@ -244,21 +244,23 @@ impl AckCollector {
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> Observation {
         let others = self.peers.ids();
         let asked = others.iter().map(|id| async move {
-            let answers = self.contacts().get(id).is_some_and(|it| it.answers);
-            match answers {
-                true => self.request_acks(*id, services, revision).await,
+            let answers = self
+                .contacts()
+                .get(id)
+                .is_some_and(|contact| contact.answers);
+            if answers {
+                self.request_acks(*id, services, revision).await
+            } else {
                 // This replica did not answer the last request. If it runs, it answers at once.
-                false => {
-                    let asked = self.request_acks(*id, services, 0);
-                    timeout(SILENT_REPLICA_TIMEOUT, asked).await.ok()?
-                }
+                let asked = self.request_acks(*id, services, 0);
+                timeout(SILENT_REPLICA_TIMEOUT, asked).await.ok()?
             }
         });
         let ((), mut answers) = join(self.confirmed(services, revision), join_all(asked)).await;
         self.update_callers(&others, &mut answers);
         let own = self.local(services).await;
         let all = answers.iter().flatten().chain([&own]);
-        let is_long = all.map(|it| it.watchers.len()).sum::<usize>() >= LONG_LIST;
+        let is_long = all.map(|answer| answer.watchers.len()).sum::<usize>() >= LONG_LIST;
         long_work::run(is_long, || {
             self.observe(own, others.into_iter().zip(answers))
         })
@@ -330,12 +332,13 @@ impl AckCollector {
         drop(contacts);
         // Not in the `match`, where it would stay borrowed: a second borrow can wait for a change, which waits for the first.
         let has_leader = self.status.borrow().has_leader();
-        let mut quorum = match has_leader {
-            true => self.quorum(),
+        let mut quorum = if has_leader {
+            self.quorum()
+        } else {
             // Each of them may have a leader.
-            false => others.to_vec(),
+            others.to_vec()
         };
-        quorum.extend(answers.iter().flatten().flat_map(|it| &it.quorum));
+        quorum.extend(answers.iter().flatten().flat_map(|answer| &answer.quorum));
         let updates = answers.iter_mut().map(|answer| {
             let update = answer.as_mut()?.caller_list.take();
             Some(update.unwrap_or_default())

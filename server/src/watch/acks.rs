@@ -249,7 +249,7 @@ impl Watchers {
             .get(&identity)
             .copied()
             .unwrap_or_default();
-        match watcher.filter(|it| it.entries() > 0) {
+        match watcher.filter(|watcher| watcher.entries() > 0) {
             Some(watcher) if entries < BROKEN_MAX => {
                 let entries = entries + watcher.entries();
                 table.broken_entries.insert(identity.clone(), entries);
@@ -333,7 +333,9 @@ impl Watchers {
     /// [`Watchers::confirmations`] counts a watcher with two streams once.
     pub fn all_confirmed(&self, services: &[ServiceName], revision: u64) -> bool {
         let table = self.lock();
-        let mut lowest = services.iter().filter_map(|it| table.acked.lowest(it));
+        let mut lowest = services
+            .iter()
+            .filter_map(|service| table.acked.lowest(service));
         lowest.all(|lowest| lowest >= revision)
     }
 
@@ -360,15 +362,16 @@ impl Watchers {
                 revision,
                 ..WatcherState::default()
             };
-            match place < NAMED_MAX {
-                true => WatcherState {
+            if place < NAMED_MAX {
+                WatcherState {
                     watcher_id: watcher.id.clone(),
                     secret: watcher.secret,
                     name: watcher.name.clone(),
                     refusal: watcher.refusals.get(service).cloned().unwrap_or_default(),
                     ..ack
-                },
-                false => WatcherState { secret: key, ..ack },
+                }
+            } else {
+                WatcherState { secret: key, ..ack }
             }
         });
         acks.collect()

@@ -125,7 +125,9 @@ impl Observation {
             ),
         };
         let findings = findings.into_iter();
-        findings.map(|it| format!("{it}. {source}")).collect()
+        findings
+            .map(|finding| format!("{finding}. {source}"))
+            .collect()
     }
 
     /// Adds calls in flight. If two replicas report a caller, the higher number counts.
@@ -149,8 +151,8 @@ impl Observation {
         let callers = self.in_flight.get(service.as_str()).into_iter();
         let callers = callers.flat_map(BTreeMap::values);
         let mut callers: Vec<(&str, u64)> = callers
-            .filter(|it| it.group == group.as_str())
-            .map(|it| (it.name.as_str(), it.calls))
+            .filter(|caller| caller.group == group.as_str())
+            .map(|caller| (caller.name.as_str(), caller.calls))
             .collect();
         callers.sort_by_key(|(_, calls)| std::cmp::Reverse(*calls));
         callers
@@ -174,9 +176,10 @@ impl Observation {
     /// time, it knows them, and the result is empty.
     fn uncertain(&self) -> Vec<u64> {
         let knows = |id: &u64| !self.uncertain.contains(id) && !self.unreachable.contains(id);
-        match self.asked.iter().any(knows) {
-            true => Vec::new(),
-            false => self.uncertain.iter().copied().collect(),
+        if self.asked.iter().any(knows) {
+            Vec::new()
+        } else {
+            self.uncertain.iter().copied().collect()
         }
     }
 
@@ -198,7 +201,8 @@ impl Observation {
                 }
             }
         }
-        let name = |it: &WatcherState| (it.watcher_id.is_empty(), it.watcher_id.clone());
+        let name =
+            |watcher: &WatcherState| (watcher.watcher_id.is_empty(), watcher.watcher_id.clone());
         acks.laggards.sort_by_cached_key(name);
         acks
     }
@@ -245,9 +249,10 @@ impl Acks {
     /// Warnings for operators about callers that are not counted.
     pub fn warnings(&self) -> Vec<String> {
         let unreachable = self.unreachable.iter().map(|replica| {
-            let callers = match self.silent.contains(replica) {
-                true => "its callers may use an older route",
-                false => "its callers are not counted",
+            let callers = if self.silent.contains(replica) {
+                "its callers may use an older route"
+            } else {
+                "its callers are not counted"
             };
             format!("replica {replica} does not answer: {callers}")
         });

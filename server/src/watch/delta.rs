@@ -103,7 +103,7 @@ fn changed_instances(old: &[Arc<Instance>], new: &[Arc<Instance>]) -> BTreeMap<I
         };
         changed.extend(
             extent
-                .zip(instance.map(|it| it.id().clone()))
+                .zip(instance.map(|instance| instance.id().clone()))
                 .map(|(e, id)| (id, e)),
         );
     }
@@ -117,8 +117,9 @@ fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
         && before.capacity() == after.capacity()
         && before.metadata() == after.metadata()
         && before.tls_identity() == after.tls_identity();
-    match same {
-        false => Some(Extent::Whole),
-        true => (before.status() != after.status()).then_some(Extent::Status),
+    if same {
+        (before.status() != after.status()).then_some(Extent::Status)
+    } else {
+        Some(Extent::Whole)
     }
 }

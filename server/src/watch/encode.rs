@@ -21,7 +21,11 @@ pub struct Encoded {
 
 pub fn encode_view(view: &ServiceView) -> Encoded {
     let mut message = head(view);
-    message.instances = view.instances.iter().map(|it| instance(it)).collect();
+    message.instances = view
+        .instances
+        .iter()
+        .map(|registered| instance(registered))
+        .collect();
     let mut update = trimtab_proto::view::encode(message);
     let frame = convert::frame(&v1::ResolveResponse {
         result: Some(v1::resolve_response::Result::View(update.clone())),
@@ -76,7 +80,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         ..v1::ViewDelta::default()
     };
     for name in &step.groups {
-        match view.groups.binary_search_by(|(it, _)| it.cmp(name)) {
+        match view.groups.binary_search_by(|(group, _)| group.cmp(name)) {
             Ok(at) => delta.groups.push(v1::Group {
                 name: name.to_string(),
                 state: kind_of_group(view.groups[at].1).into(),
@@ -87,10 +91,10 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
     for (id, extent) in &step.instances {
         match (view.instances.get(id), extent) {
             (None, _) => delta.removed_instances.push(id.to_string()),
-            (Some(it), Extent::Whole) => delta.instances.push(instance(it)),
-            (Some(it), Extent::Status) => delta.statuses.push(v1::InstanceStatusChange {
+            (Some(registered), Extent::Whole) => delta.instances.push(instance(registered)),
+            (Some(registered), Extent::Status) => delta.statuses.push(v1::InstanceStatusChange {
                 id: id.to_string(),
-                status: status(it.status()).into(),
+                status: status(registered.status()).into(),
             }),
         }
     }
@@ -101,8 +105,8 @@ pub(crate) fn head_digest(view: &ServiceView) -> u64 {
     trimtab_proto::digest::head(&head(view))
 }
 
-pub(crate) fn instance_digest(it: &Instance) -> u64 {
-    trimtab_proto::digest::instance(&instance(it))
+pub(crate) fn instance_digest(registered: &Instance) -> u64 {
+    trimtab_proto::digest::instance(&instance(registered))
 }
 
 /// A view without its instances.

@@ -215,7 +215,8 @@ impl Published {
 
     /// Whether this is a service, not a group with a name of its own.
     pub fn is_service(&self) -> bool {
-        self.present().is_some_and(|it| it.view.group_of.is_none())
+        self.present()
+            .is_some_and(|published| published.view.group_of.is_none())
     }
 
     /// The service, if this is one of its groups.
@@ -253,7 +254,7 @@ mod tests {
         let group = |name| service.of_group(&GroupName::parse(name).expect("valid"));
         let (first, second) = (group("v1").expect("known"), group("v1").expect("known"));
         assert!(Arc::ptr_eq(&first, &second));
-        assert_eq!(group("v3").map(|it| it.revision()), None);
+        assert_eq!(group("v3").map(|view| view.revision()), None);
     }
 
     #[tokio::test]

@@ -88,7 +88,7 @@ impl Coverage<'_> {
             .iter()
             .map(|(name, state)| CoveredGroup::new(name, *state, route))
             .collect();
-        for instance in view.instances.iter().filter(|it| reaches(it)) {
+        for instance in view.instances.iter().filter(|instance| reaches(instance)) {
             let place = groups.binary_search_by(|group| group.name.cmp(instance.group()));
             if let Ok(place) = place {
                 groups[place].take(instance);
@@ -99,9 +99,10 @@ impl Coverage<'_> {
         let trusts_suspect = ready == Level::Nothing || are_suspect_alive(&groups, known);
         let level = if trusts_suspect { known } else { ready };
         for group in &mut groups {
-            let capacity = match trusts_suspect {
-                true => group.capacity,
-                false => group.ready_capacity,
+            let capacity = if trusts_suspect {
+                group.capacity
+            } else {
+                group.ready_capacity
             };
             group.weight = match level {
                 Level::Nothing => 0,
@@ -155,7 +156,8 @@ impl<'a> CoveredGroup<'a> {
     /// calls.
     fn leave_suspect_out(&mut self) {
         if self.ready_capacity * PANIC_BELOW >= self.capacity {
-            self.members.retain(|it| it.status() == Status::Ready);
+            self.members
+                .retain(|instance| instance.status() == Status::Ready);
         }
     }
 }
@@ -173,7 +175,9 @@ fn first_level(groups: &[CoveredGroup<'_>], capacity: impl Fn(&CoveredGroup<'_>)
 fn are_suspect_alive(groups: &[CoveredGroup<'_>], level: Level) -> bool {
     let of_level = || groups.iter().filter(|group| group.level == level);
     let members = of_level().flat_map(|group| &group.members);
-    let suspect = members.filter(|it| it.status() == Status::Suspect).count();
+    let suspect = members
+        .filter(|instance| instance.status() == Status::Suspect)
+        .count();
     let ready: u64 = of_level().map(|group| group.ready_capacity).sum();
     let capacity: u64 = of_level().map(|group| group.capacity).sum();
     suspect >= ALIVE_MIN && ready * 2 < capacity

@@ -7,10 +7,11 @@ use tokio::task::block_in_place;
 pub(super) fn run<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
     let has_other_threads = || {
         let runtime = Handle::try_current();
-        runtime.is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::MultiThread)
+        runtime.is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread)
     };
-    match is_long && has_other_threads() {
-        true => block_in_place(work),
-        false => work(),
+    if is_long && has_other_threads() {
+        block_in_place(work)
+    } else {
+        work()
     }
 }

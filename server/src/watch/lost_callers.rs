@@ -225,8 +225,10 @@ impl LostCallers {
         let asked = |callers: &Callers| -> Callers {
             let found = services
                 .iter()
-                .filter_map(|it| callers.get_key_value(it.as_str()));
-            found.map(|(it, of)| (it.clone(), of.clone())).collect()
+                .filter_map(|service| callers.get_key_value(service.as_str()));
+            found
+                .map(|(service, of)| (service.clone(), of.clone()))
+                .collect()
         };
         let losses = self.losses(now, asked);
         losses.filter(|loss| !loss.callers.is_empty()).collect()
@@ -261,7 +263,9 @@ impl LostCallers {
             let age = RETURN_WITHIN.saturating_sub(left);
             let mut callers = choose(callers);
             if age >= CLIENTS_RETURN_WITHIN {
-                callers.values_mut().for_each(|it| it.ids.clear());
+                callers
+                    .values_mut()
+                    .for_each(|of_service| of_service.ids.clear());
             }
             Loss { age, callers }
         })

@@ -100,8 +100,8 @@ impl Views {
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
-            let outdated = self.services.iter().filter(|it| it.is_outdated());
-            let outdated: Vec<ServiceName> = outdated.map(|it| it.key().clone()).collect();
+            let outdated = self.services.iter().filter(|entry| entry.is_outdated());
+            let outdated: Vec<ServiceName> = outdated.map(|entry| entry.key().clone()).collect();
             for name in outdated {
                 self.latest(&name);
                 yield_now().await;
@@ -166,7 +166,11 @@ impl Views {
         watchers: usize,
     ) -> Published {
         let revision = self.revision();
-        match self.group(name).as_ref().and_then(|it| it.present()) {
+        match self
+            .group(name)
+            .as_ref()
+            .and_then(|published| published.present())
+        {
             Some(group) => {
                 let mut view = PublishedView::after(before, group.view.clone(), watchers);
                 view.share_encoder(Some(group));
@@ -259,12 +263,16 @@ impl Views {
         before: Option<&Published>,
     ) -> Vec<ServiceName> {
         let ended = before.and_then(Published::present).into_iter();
-        let ended = ended.flat_map(|published| published.view.groups.iter().map(|it| &it.0));
+        let ended = ended.flat_map(|published| published.view.groups.iter().map(|group| &group.0));
         let groups = registry.service(service).into_iter();
         let groups = groups.flat_map(|service| service.groups().map(|group| &group.name));
         let groups: BTreeSet<&GroupName> = groups.chain(ended).collect();
-        let names = groups.into_iter().filter_map(|it| service.of_group(it));
-        names.filter(|it| self.services.contains_key(it)).collect()
+        let names = groups
+            .into_iter()
+            .filter_map(|group| service.of_group(group));
+        names
+            .filter(|name| self.services.contains_key(name))
+            .collect()
     }
 
     /// Publishes all views, after the whole registry was replaced.

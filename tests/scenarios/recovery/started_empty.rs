@@ -46,7 +46,10 @@ async fn register_all(client: &Client, group: &str) -> Vec<Registration> {
 async fn instances(operator: &AdminClient) -> usize {
     let listed = operator.list_services().await;
     let services = listed.map(|listed| listed.services).unwrap_or_default();
-    services.iter().map(|it| it.instances as usize).sum()
+    services
+        .iter()
+        .map(|service| service.instances as usize)
+        .sum()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -63,7 +66,9 @@ async fn dark_group_gets_no_weight_after_the_registry_lost_its_data() {
 async fn dark_group_gets_no_weight_though_most_endpoints_accept_connections_and_never_answer() {
     let cluster = Cluster::start(1).await;
     let silent = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
-    let silent = silent.each_ref().map(|it| it.local_addr().expect("bound"));
+    let silent = silent
+        .each_ref()
+        .map(|listener| listener.local_addr().expect("bound"));
     let silent = silent.map(|address| address.to_string()).join(",");
     let endpoints = format!("{silent},{}", cluster.endpoints());
     live_groups_keep_their_weight(cluster, &endpoints, 1).await;

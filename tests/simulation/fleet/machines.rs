@@ -50,7 +50,11 @@ impl World {
             return;
         }
         let mut company = Company::new();
-        for other in self.fleet.iter_mut().filter(|it| it.machine == machine) {
+        for other in self
+            .fleet
+            .iter_mut()
+            .filter(|instance| instance.machine == machine)
+        {
             if other.number != number && other.is_to_register(now) {
                 other.life = Life::Alive;
                 other.waits = Some((OF_ANOTHER, now + REGISTER_TIMEOUT));

@@ -20,9 +20,9 @@ use crate::planted::Planted;
 
 /// The lessor of one process, with planted bugs.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct SimulatedLessor {
     planted: Option<Planted>,
-    pub(crate) judge: Lessor,
+    pub(crate) inner: Lessor,
     leading: Option<u64>,
     /// The leases that a planted bug expires at the next check, whatever happened.
     stale: Vec<LeaseKey>,
@@ -30,16 +30,16 @@ pub(crate) struct Keeper {
 
 /// The callback for applied entries.
 #[derive(Debug, Clone)]
-pub(crate) struct Ear {
-    pub(crate) keeper: Arc<Mutex<Keeper>>,
+pub(crate) struct Observer {
+    pub(crate) lessor: Arc<Mutex<SimulatedLessor>>,
     pub(crate) views: Arc<Views>,
 }
 
-impl Keeper {
+impl SimulatedLessor {
     pub(crate) fn new(settings: LeaseSettings, planted: Option<Planted>) -> Self {
         Self {
             planted,
-            judge: Lessor::new(settings),
+            inner: Lessor::new(settings),
             leading: None,
             stale: Vec::new(),
         }
@@ -47,7 +47,7 @@ impl Keeper {
 
     fn applied(&mut self, events: &[Event]) {
         if self.planted != Some(Planted::OneLeaseACall) {
-            return self.judge.applied(events);
+            return self.inner.applied(events);
         }
         let mut seen = BTreeSet::new();
         let is_first = |event: &&Event| match event {
@@ -55,25 +55,25 @@ impl Keeper {
             _ => true,
         };
         let heard: Vec<Event> = events.iter().filter(is_first).cloned().collect();
-        self.judge.applied(&heard);
+        self.inner.applied(&heard);
     }
 
     /// Looks for expired leases after `elapsed` of real time. `last` is the last index of the log.
-    pub(crate) fn judge(&mut self, elapsed: Duration, last: u64) -> Option<Command> {
+    pub(crate) fn check_leases(&mut self, elapsed: Duration, last: u64) -> Option<Command> {
         let mut elapsed = elapsed;
         if self.planted == Some(Planted::PausesCount) {
             // The pause counts as lease time, and the lessor does not notice it.
             let stood_still = elapsed.saturating_sub(CHECK_INTERVAL);
-            self.judge.leap(stood_still);
+            self.inner.leap(stood_still);
             elapsed -= stood_still;
         }
-        let mut command = self.judge.propose(elapsed)?;
+        let mut command = self.inner.propose(elapsed)?;
         match (self.planted, &mut command) {
-            (Some(Planted::UnfencedExpiry), Command::ExpireLeases(judgement)) => {
-                self.unfence(judgement, last);
+            (Some(Planted::UnfencedExpiry), Command::ExpireLeases(expiries)) => {
+                self.unfence(expiries, last);
             }
-            (Some(Planted::NobodyExpires), Command::ExpireLeases(judgement)) => {
-                judgement.expire.clear();
+            (Some(Planted::NobodyExpires), Command::ExpireLeases(expiries)) => {
+                expiries.expire.clear();
             }
             _ => {}
         }
@@ -81,13 +81,13 @@ impl Keeper {
     }
 
     /// The planted bug: an instance that was SUSPECT once is removed at the next check, whatever happened since.
-    fn unfence(&mut self, judgement: &mut ExpireLeases, last: u64) {
+    fn unfence(&mut self, expiries: &mut ExpireLeases, last: u64) {
         for key in std::mem::take(&mut self.stale) {
-            judgement.suspect.push(key.clone());
+            expiries.suspect.push(key.clone());
             let suspect_since = Revision(last + 1);
-            judgement.expire.push(Expiry { key, suspect_since });
+            expiries.expire.push(Expiry { key, suspect_since });
         }
-        self.stale.extend(judgement.revive.iter().cloned());
+        self.stale.extend(expiries.revive.iter().cloned());
     }
 
     fn leads_in(&mut self, term: Option<u64>) {
@@ -95,34 +95,34 @@ impl Keeper {
             return;
         }
         self.leading = term;
-        self.judge.leads_in(term);
+        self.inner.leads_in(term);
         if let (Some(Planted::NoGrace), Some(term)) = (self.planted, term) {
-            self.judge.leases_mut().lead(LeaseTime::default(), term);
+            self.inner.leases_mut().lead(LeaseTime::default(), term);
         }
     }
 }
 
-impl Ear {
-    pub(crate) fn keeper(&self) -> MutexGuard<'_, Keeper> {
-        self.keeper.lock().unwrap_or_else(PoisonError::into_inner)
+impl Observer {
+    pub(crate) fn lessor(&self) -> MutexGuard<'_, SimulatedLessor> {
+        self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl ApplyListener for Ear {
+impl ApplyListener for Observer {
     fn applied(&mut self, registry: &Registry, events: &[Event]) {
-        self.keeper().applied(events);
+        self.lessor().applied(events);
         publish(&self.views, registry, events);
     }
 
     fn restored(&mut self, registry: &Registry) {
-        self.keeper().judge.restored(registry);
+        self.lessor().inner.restored(registry);
         self.views.replace(registry);
         while self.views.wake_batch() {}
     }
 
     fn role_changed(&mut self, status: &ConsensusStatus) {
         let term = status.leads_up_to_date.then_some(status.term);
-        self.keeper().leads_in(term);
+        self.lessor().leads_in(term);
     }
 }
 

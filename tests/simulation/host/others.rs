@@ -61,7 +61,7 @@ impl Transport for Outgoing {
     }
 
     fn follow(&mut self, membership: &Membership) {
-        let members = membership.iter().map(|(id, it)| (id, it.disk_id));
+        let members = membership.iter().map(|(id, member)| (id, member.disk_id));
         self.members = members.collect();
         let members = &self.members;
         self.guests.retain(|id, _| !members.contains_key(id));

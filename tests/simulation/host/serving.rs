@@ -76,7 +76,7 @@ impl Host {
             Request::Read(services) => return self.read(id, path, services),
             Request::Renew { via, key } if here => return self.renew(id, path, via, key),
             Request::Broken { via, key } if here => {
-                self.ear.keeper().judge.broken(via, &[key]);
+                self.observer.lessor().inner.broken(via, &[key]);
             }
             Request::Acks { services, revision } => self.gather(id, path, services, revision),
             Request::Observe(services) => {
@@ -119,7 +119,7 @@ impl Host {
 
     /// Renews a lease as `lessor_task` does. A missing lease counts as lost only if a read confirms it.
     fn renew(&mut self, id: u64, path: Vec<Node>, via: u64, key: LeaseKey) -> Option<Input> {
-        let missing = (self.ear.keeper().judge).renew(via, std::slice::from_ref(&key))?;
+        let missing = (self.observer.lessor().inner).renew(via, std::slice::from_ref(&key))?;
         if missing.is_empty() {
             let reply = self.renewed(&key, false);
             self.done.out.answer(id, path, reply);
@@ -232,9 +232,9 @@ impl Host {
                     Err(TryRecvError::Empty) => None,
                     Ok(Ok(_)) => {
                         let renewed = self
-                            .ear
-                            .keeper()
-                            .judge
+                            .observer
+                            .lessor()
+                            .inner
                             .renew(*via, std::slice::from_ref(key));
                         // Without an answer, the instance asks again.
                         let Some(missing) = renewed else { continue };
@@ -271,7 +271,10 @@ impl Host {
                 revision: service.route_revision().0,
                 route: what_it_asks(service.route()?),
                 policy: service.route()?.policy,
-                instances: service.instances().map(|it| it.id().clone()).collect(),
+                instances: service
+                    .instances()
+                    .map(|instance| instance.id().clone())
+                    .collect(),
                 groups: groups.collect(),
             })
         });
@@ -285,7 +288,7 @@ impl Host {
             self.done.flows.push((stream, None));
             return;
         }
-        let views = Arc::clone(&self.ear.views);
+        let views = Arc::clone(&self.observer.views);
         let origin = ReplicaInfo {
             replica: self.id(),
             cluster: cluster_id(&self.setup.founders),
@@ -408,11 +411,11 @@ impl Host {
     fn confirmations(&self, services: &[ServiceName]) -> Vec<Confirmed> {
         let mut all = Vec::new();
         for service in services {
-            for it in self.watchers.confirmations(self.uptime(), service) {
+            for confirmation in self.watchers.confirmations(self.uptime(), service) {
                 all.push(Confirmed {
                     service: service.clone(),
-                    watcher_id: it.watcher_id,
-                    revision: it.revision,
+                    watcher_id: confirmation.watcher_id,
+                    revision: confirmation.revision,
                 });
             }
         }
@@ -443,7 +446,7 @@ impl Host {
                 services,
                 revision,
                 since: self.now,
-                members: members.map(|(id, it)| (id, it.disk_id)).collect(),
+                members: members.map(|(id, member)| (id, member.disk_id)).collect(),
                 waits_for,
                 is_behind: self.engine.replica().applied() < revision,
                 observation: Observation {
@@ -462,12 +465,12 @@ impl Host {
         };
         let from = observed.from;
         gathering.observation.members.extend(observed.members);
-        for it in observed.confirmed {
+        for confirmed in observed.confirmed {
             gathering.observation.add_ack(WatcherState {
-                watcher_id: it.watcher_id,
-                service: it.service.to_string(),
+                watcher_id: confirmed.watcher_id,
+                service: confirmed.service.to_string(),
                 replica: from,
-                revision: it.revision,
+                revision: confirmed.revision,
                 ..WatcherState::default()
             });
         }
@@ -499,7 +502,7 @@ impl Host {
 
     pub(super) fn end_gathering(&mut self) {
         let late: Vec<u64> = (self.gathering.iter())
-            .filter(|(_, it)| it.since + GATHER_MS <= self.now)
+            .filter(|(_, gathering)| gathering.since + GATHER_MS <= self.now)
             .map(|(number, _)| *number)
             .collect();
         for number in late {

@@ -182,7 +182,7 @@ impl Caller {
     ) -> Duration {
         let at = (self.position, self.origin + self.opened + open_for);
         let protocol = self.protocol.take();
-        let was_established = protocol.is_some_and(|it| it.is_established());
+        let was_established = protocol.is_some_and(|protocol| protocol.is_established());
         self.position = (self.position + 1) % self.replicas;
         let delay = self
             .reconnect
@@ -193,7 +193,11 @@ impl Caller {
     /// Queues a load report for the replica.
     pub fn report_load(&mut self, now: Duration) {
         let now = self.origin + now;
-        if let Some(protocol) = self.protocol.as_mut().filter(|it| it.is_established()) {
+        if let Some(protocol) = self
+            .protocol
+            .as_mut()
+            .filter(|protocol| protocol.is_established())
+        {
             protocol.report_load(&self.subscriptions, now);
         }
     }
@@ -277,7 +281,7 @@ impl Caller {
     pub fn ejections(&self, service: &str) -> Vec<(Arc<str>, bool)> {
         let services = self.services.get(service).into_iter();
         let endpoints = services.flat_map(|service| service.endpoint_set.endpoints());
-        let ejections = endpoints.map(|it| (Arc::clone(&it.id), it.is_ejected()));
+        let ejections = endpoints.map(|endpoint| (Arc::clone(&endpoint.id), endpoint.is_ejected()));
         ejections.collect()
     }
 

@@ -194,9 +194,10 @@ async fn expired_certificate_is_accepted_as_long_as_it_was_valid() {
         let directory = certificates.issue("service/cart", Some(ago));
         let client = Credentials::load(&directory, max_grace).expect("no error");
         let strict = certificates.issue("replica/1", None);
-        let server = match max_grace.is_zero() {
-            true => Credentials::load(&strict, max_grace).expect("valid"),
-            false => server.clone(),
+        let server = if max_grace.is_zero() {
+            Credentials::load(&strict, max_grace).expect("valid")
+        } else {
+            server.clone()
         };
         let done = handshake(&client, &server, Expected::HostName).await;
         assert_eq!(done.is_ok(), accepted, "{ago:?} {done:?}");

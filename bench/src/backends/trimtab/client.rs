@@ -153,9 +153,10 @@ fn check_all_registered(response: &RegisterBatchResponse) -> Result<()> {
         matches!(result, Some(register_batch_result::Result::Registered(_)))
     };
     let mut results = response.results.iter();
-    match results.all(|result| is_registered(&result.result)) {
-        true => Ok(()),
-        false => Err(Error::Other("an instance of many was refused".to_owned())),
+    if results.all(|result| is_registered(&result.result)) {
+        Ok(())
+    } else {
+        Err(Error::Other("an instance of many was refused".to_owned()))
     }
 }
 

@@ -118,9 +118,10 @@ pub(crate) fn affinities(balancing: Balancing) -> Vec<Affinity> {
         key: Some(StickyKey::new(format!("user-{number}"))),
     };
     let keyed: Vec<Affinity> = (0..keys).map(affinity).collect();
-    match keyed.is_empty() {
-        true => vec![Affinity::default()],
-        false => keyed,
+    if keyed.is_empty() {
+        vec![Affinity::default()]
+    } else {
+        keyed
     }
 }
 

@@ -62,9 +62,10 @@ fn standing(replicas: &[ReplicaStatus]) -> String {
 }
 
 fn role(replica: &ReplicaStatus) -> Cell {
-    let name = match replica.is_learner {
-        true => "learner".to_owned(),
-        false => replica.role.to_string(),
+    let name = if replica.is_learner {
+        "learner".to_owned()
+    } else {
+        replica.role.to_string()
     };
     match replica.role {
         _ if !replica.reachable => Cell::styled("unreachable", BAD),

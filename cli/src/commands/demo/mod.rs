@@ -119,15 +119,16 @@ pub(crate) async fn run(
     }
     let mut processes = Processes::new(args.edge, has_tls)?;
     let shown = tokio::select! {
-        shown = args.show(&mut processes, output) => shown,
-        () = stopped => match args.stay {
-            true => Ok(None),
-            false => Err(CliError::new(
-                ExitCode::Failed,
-                "stopped on request; nothing is left running or behind",
-            )),
-        },
-    };
+            shown = args.show(&mut processes, output) => shown,
+            () = stopped => if args.stay {
+    Ok(None)
+    } else {
+    Err(CliError::new(
+                    ExitCode::Failed,
+                    "stopped on request; nothing is left running or behind",
+                ))
+            },
+        };
     let cleared = processes.clear().await;
     let report = shown?;
     cleared?;
@@ -135,12 +136,13 @@ pub(crate) async fn run(
         return Ok(());
     };
     output.result(&report, |report| report.table())?;
-    match report.passed() {
-        true => Ok(()),
-        false => Err(CliError::new(
+    if report.passed() {
+        Ok(())
+    } else {
+        Err(CliError::new(
             ExitCode::DemoFailed,
             "a check failed; the table says which",
-        )),
+        ))
     }
 }
 
@@ -155,9 +157,10 @@ impl DemoArgs {
             playground::stay(rate(RATE_STAY), processes, output).await?;
             return Ok(None);
         }
-        let clients: Vec<ClientCalls> = match self.edge {
-            true => edge::CLIENTS.map(ClientCalls::new).into(),
-            false => vec![ClientCalls::new("observed")],
+        let clients: Vec<ClientCalls> = if self.edge {
+            edge::CLIENTS.map(ClientCalls::new).into()
+        } else {
+            vec![ClientCalls::new("observed")]
         };
         let screen = Screen::open(clients.clone());
         let phase = if self.fast { PHASE_FAST } else { PHASE };

@@ -55,7 +55,7 @@ pub(super) async fn stay(
 impl Playground {
     fn guide(&self) -> String {
         let tls = self.tls.as_ref();
-        let tls = tls.map(|it| format!("\n  export TRIMTAB_TLS={}", it.display()));
+        let tls = tls.map(|directory| format!("\n  export TRIMTAB_TLS={}", directory.display()));
         format!(
             "\nIn another terminal:
   export PATH=\"{}:$PATH\"

@@ -190,7 +190,7 @@ impl Processes {
 
     /// The replicas' addresses, separated by commas.
     pub(super) fn endpoints(&self) -> String {
-        let addresses = self.replicas.iter().map(|it| it.address.as_str());
+        let addresses = self.replicas.iter().map(|replica| replica.address.as_str());
         addresses.collect::<Vec<_>>().join(",")
     }
 
@@ -223,7 +223,7 @@ impl Processes {
     /// The flag with which a process of the demo uses TLS, if it does.
     fn tls_flag(&self, role: &Role) -> Result<Option<String>, CliError> {
         let directory = self.certificate(role)?;
-        Ok(directory.map(|it| format!("--tls={}", it.display())))
+        Ok(directory.map(|directory| format!("--tls={}", directory.display())))
     }
 
     /// The number of callers.

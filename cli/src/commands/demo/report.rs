@@ -77,7 +77,11 @@ impl Phase {
     }
 
     fn is_followed(&self) -> bool {
-        let follows = |calls| self.releases().iter().all(|it| self.follows(calls, it));
+        let follows = |calls| {
+            self.releases()
+                .iter()
+                .all(|release| self.follows(calls, release))
+        };
         self.calls.values().all(follows)
     }
 }
@@ -130,9 +134,10 @@ impl Report {
     /// Formats the report for people.
     pub(super) fn table(&self) -> String {
         let check = |check: &Check| {
-            let (mark, style) = match check.passed {
-                true => ("passed", GOOD),
-                false => ("FAILED", BAD),
+            let (mark, style) = if check.passed {
+                ("passed", GOOD)
+            } else {
+                ("FAILED", BAD)
             };
             let (what, detail) = (&check.check, &check.detail);
             format!("{style}{mark}{style:#}  {what}\n        {FAINT}{detail}{FAINT:#}\n")

@@ -90,7 +90,7 @@ impl<'a> Scenario<'a> {
             calls: self
                 .clients
                 .iter()
-                .map(|it| (it.name, it.phase()))
+                .map(|client| (client.name, client.phase()))
                 .collect(),
         });
         Ok(())
@@ -170,7 +170,11 @@ impl<'a> Scenario<'a> {
     pub(super) async fn finish(self) -> Result<Report, CliError> {
         let callers = self.processes.callers();
         self.processes.finish_callers().await?;
-        let totals = self.clients.iter().map(|it| (it.name, it.all())).collect();
+        let totals = self
+            .clients
+            .iter()
+            .map(|client| (client.name, client.all()))
+            .collect();
         let (phases, changes) = (self.phases, self.changes);
         Ok(Report::new(phases, totals, changes, self.checks, callers))
     }

@@ -148,9 +148,10 @@ impl Release {
         sleep(self.latency).await;
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
         let failures = |calls: u64| (calls as f64 * self.error_rate) as u64;
-        match failures(call + 1) > failures(call) {
-            true => Err("this release is broken"),
-            false => Ok(()),
+        if failures(call + 1) > failures(call) {
+            Err("this release is broken")
+        } else {
+            Ok(())
         }
     }
 }

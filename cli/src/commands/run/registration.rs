@@ -115,9 +115,10 @@ impl RegistrationTask {
     async fn wait(&mut self, is_done: bool) -> bool {
         // Random, because many programs may wait for the same registry.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
-        self.pause = match is_done {
-            true => PAUSE_FIRST,
-            false => (self.pause * 2).min(PAUSE_MOST),
+        self.pause = if is_done {
+            PAUSE_FIRST
+        } else {
+            (self.pause * 2).min(PAUSE_MOST)
         };
         let registered = &mut self.registered;
         let event = async {

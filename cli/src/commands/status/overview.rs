@@ -66,10 +66,16 @@ enum Urgency {
 
 impl Listing {
     pub(super) fn of(overview: Overview, all: bool) -> Self {
-        let is_hidden =
-            |status: &ServiceStatus| !all && status.gone_for().is_some_and(|it| it >= HIDDEN_AFTER);
+        let is_hidden = |status: &ServiceStatus| {
+            !all && status
+                .gone_for()
+                .is_some_and(|gone_for| gone_for >= HIDDEN_AFTER)
+        };
         let services = overview.services.iter();
-        let mut rows: Vec<Row> = services.filter(|it| !is_hidden(it)).map(Row::of).collect();
+        let mut rows: Vec<Row> = services
+            .filter(|status| !is_hidden(status))
+            .map(Row::of)
+            .collect();
         // The sort is stable, so services with the same urgency stay sorted by name.
         rows.sort_by_key(|row| row.urgency);
         Self {
@@ -88,9 +94,11 @@ impl Listing {
 
     pub(super) fn text(&self) -> String {
         let alarms = self.alarms.iter();
-        let mut text: String = alarms.map(|it| paragraph("alarm:", BAD, it)).collect();
+        let mut text: String = alarms
+            .map(|alarm| paragraph("alarm:", BAD, alarm))
+            .collect();
         let warnings = self.warnings.iter();
-        text.extend(warnings.map(|it| paragraph("warning:", NOTICE, it)));
+        text.extend(warnings.map(|warning| paragraph("warning:", NOTICE, warning)));
         let rendered = self.table().render();
         let mut lines = rendered.split_inclusive('\n');
         text.extend(lines.next());
@@ -181,7 +189,8 @@ impl Row {
             callers: status.watchers,
             callers_confirmed: status.watchers_confirmed,
             alarms: status.alarms.clone(),
-            gone_for_ms: gone_for.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX)),
+            gone_for_ms: gone_for
+                .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
             route: route_line(&status.route),
             urgency,
             has_lost_group: gone_for.is_none() && status.lost_groups().next().is_some(),

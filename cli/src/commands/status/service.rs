@@ -38,7 +38,9 @@ pub(super) fn text(status: &ServiceStatus, all: bool, uses_tls: bool) -> String 
         text.push_str(&paragraph("warning:", NOTICE, warning));
     }
     let is_hidden = |group: &&GroupStatus| {
-        let is_long_gone = group.gone_for.is_some_and(|it| it >= HIDDEN_AFTER);
+        let is_long_gone = group
+            .gone_for
+            .is_some_and(|gone_for| gone_for >= HIDDEN_AFTER);
         is_long_gone && group.intended_basis_points == 0 && !all
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
@@ -131,7 +133,7 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
 /// Lists the instances with the most failed calls. The text is empty if no call failed.
 fn failing_instances(status: &ServiceStatus) -> String {
     let instances = status.instances.iter();
-    let mut failing: Vec<&InstanceDetail> = instances.filter(|it| it.errors > 0).collect();
+    let mut failing: Vec<&InstanceDetail> = instances.filter(|detail| detail.errors > 0).collect();
     if failing.is_empty() {
         return String::new();
     }
@@ -160,9 +162,10 @@ fn drained(status: &ServiceStatus, uses_tls: bool) -> String {
             &drain.actor,
             &drain.reason,
         );
-        let absent = match drain.is_registered {
-            true => "",
-            false => " It is not registered now.",
+        let absent = if drain.is_registered {
+            ""
+        } else {
+            " It is not registered now."
         };
         let until = drain.until.map_or_else(String::new, |until| {
             let left = until.duration_since(SystemTime::now()).unwrap_or_default();
@@ -212,7 +215,7 @@ fn stock_callers(status: &ServiceStatus) -> String {
     if !status
         .stock_callers
         .iter()
-        .any(|it| it.name.contains(" of "))
+        .any(|caller| caller.name.contains(" of "))
     {
         table.fit(1, 10);
     }
@@ -230,7 +233,7 @@ fn state_cell(state: GroupState) -> Cell {
 }
 
 fn latency_cell(latency: Option<Duration>) -> Cell {
-    let shown = latency.map(|it| match it.as_secs_f64() * 1_000.0 {
+    let shown = latency.map(|latency| match latency.as_secs_f64() * 1_000.0 {
         short if short < 100.0 => format!("{short:.1}ms"),
         long => format!("{long:.0}ms"),
     });

@@ -64,9 +64,10 @@ impl Servers {
     /// addresses. For the other clients, several names are resolved here.
     pub(super) async fn target(&self) -> Result<String, CliError> {
         if let [(host, port)] = self.0.as_slice() {
-            return Ok(match host.contains(':') {
-                true => format!("dns:///[{host}]:{port}"),
-                false => format!("dns:///{host}:{port}"),
+            return Ok(if host.contains(':') {
+                format!("dns:///[{host}]:{port}")
+            } else {
+                format!("dns:///{host}:{port}")
             });
         }
         let mut found = BTreeSet::new();
@@ -85,7 +86,9 @@ impl Servers {
 fn uri(addresses: &BTreeSet<SocketAddr>) -> String {
     // IPv4 addresses are sorted first.
     let is_v4 = addresses.first().is_some_and(SocketAddr::is_ipv4);
-    let of_family = addresses.iter().filter(|it| it.is_ipv4() == is_v4);
+    let of_family = addresses
+        .iter()
+        .filter(|address| address.is_ipv4() == is_v4);
     let listed: Vec<String> = of_family.map(ToString::to_string).collect();
     format!("ipv{}:{}", if is_v4 { 4 } else { 6 }, listed.join(","))
 }
@@ -95,7 +98,10 @@ mod tests {
     use super::*;
 
     fn servers(addresses: &[&str]) -> Servers {
-        let addresses: Vec<String> = addresses.iter().map(|it| (*it).to_owned()).collect();
+        let addresses: Vec<String> = addresses
+            .iter()
+            .map(|address| (*address).to_owned())
+            .collect();
         Servers::parse(&addresses).expect("valid")
     }
 

@@ -36,7 +36,7 @@ impl Files {
         secrets: Option<&Path>,
     ) -> Result<Option<Files>, CliError> {
         let directory = global.tls_dir();
-        let files = directory.map(|it| Files::read(it, secrets.unwrap_or(it)));
+        let files = directory.map(|directory| Files::read(directory, secrets.unwrap_or(directory)));
         files.transpose()
     }
 

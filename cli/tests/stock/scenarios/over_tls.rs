@@ -43,7 +43,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     for (client, calls) in &clients {
         let calls = wait_until(client, || {
             let calls = calls.newest(CALLS, 0.0)?;
-            let with_tls = calls.iter().filter(|it| has_tls(it)).count();
+            let with_tls = calls.iter().filter(|call| has_tls(call)).count();
             (0 < with_tls && with_tls < CALLS).then_some(calls)
         });
         let failure = calls.iter().find_map(|call| call.error.as_ref());

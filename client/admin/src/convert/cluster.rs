@@ -73,7 +73,9 @@ fn replica_status(wire: wire::ReplicaStatus, newest: u64) -> ReplicaStatus {
         error: wire.error,
         leases: wire.leases,
         suspect: wire.suspect,
-        certificate_ends: wire.certificates.and_then(|it| seconds(it.ends)),
+        certificate_ends: wire
+            .certificates
+            .and_then(|certificates| seconds(certificates.ends)),
         accepts_plain_text: wire.accepts_plain_text,
         mass_expiries: wire.mass_expiries.into_iter().map(mass_expiry).collect(),
     }

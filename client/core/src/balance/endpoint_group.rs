@@ -82,7 +82,10 @@ impl<T> EndpointGroup<T> {
         let name = Arc::clone(&group.name);
         let hashes = config.balancing == Balancing::ConsistentHash;
         let hashed = hashes.then(|| group.candidates.iter().map(id_and_capacity).collect());
-        let zones = group.candidates.iter().map(|it| Arc::clone(&it.zone));
+        let zones = group
+            .candidates
+            .iter()
+            .map(|candidate| Arc::clone(&candidate.zone));
         let zones: Vec<Arc<str>> = zones.filter(|_| config.zone.is_some()).collect();
         let mut endpoints = group.into_active();
         let weights = match config.zone {
@@ -91,7 +94,9 @@ impl<T> EndpointGroup<T> {
         };
         let is_round_robin = config.balancing == Balancing::RoundRobin;
         let mut tier = |first: usize, weights: Vec<u32>, current| {
-            let ids = endpoints[first..].iter().map(|(_, it)| it.id_hash);
+            let ids = endpoints[first..]
+                .iter()
+                .map(|(_, candidate)| candidate.id_hash);
             let weighted = ids.zip(weights).collect();
             Tier::new(first, weighted, is_round_robin.then_some(current), rng)
         };
@@ -101,12 +106,15 @@ impl<T> EndpointGroup<T> {
             .then(|| tier(spillover_from, weights.spillover, &mut state.spillover));
         let consistent_hash =
             hashed.map(|all| ConsistentHash::new(all, &endpoints, &mut state.table));
-        let whole: f64 = endpoints.iter().map(|(_, it)| f64::from(it.capacity)).sum();
+        let whole: f64 = endpoints
+            .iter()
+            .map(|(_, candidate)| f64::from(candidate.capacity))
+            .sum();
         let average = whole / endpoints.len().max(1) as f64;
-        let endpoints = endpoints.into_iter().map(|(_, it)| GroupEndpoint {
-            relative_capacity: f64::from(it.capacity) / average,
-            stats: it.stats,
-            target: it.target,
+        let endpoints = endpoints.into_iter().map(|(_, candidate)| GroupEndpoint {
+            relative_capacity: f64::from(candidate.capacity) / average,
+            stats: candidate.stats,
+            target: candidate.target,
         });
         Self {
             name,
@@ -130,7 +138,7 @@ impl<T> EndpointGroup<T> {
             _ => Locality::Unused,
         };
         let endpoints = self.endpoints.iter().enumerate();
-        endpoints.map(move |(position, it)| (&it.target, locality(position)))
+        endpoints.map(move |(position, endpoint)| (&endpoint.target, locality(position)))
     }
 
     /// Picks an endpoint that is connected, has a free stream and satisfies `accepts`.
@@ -168,12 +176,14 @@ impl<T> EndpointGroup<T> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<&GroupEndpoint<T>> {
-        let accepts = |it: &GroupEndpoint<T>| it.stats.is_available() && accepts(&it.target);
+        let accepts = |endpoint: &GroupEndpoint<T>| {
+            endpoint.stats.is_available() && accepts(&endpoint.target)
+        };
         let picked = match (&self.consistent_hash, key, &self.spillover) {
             (Some(hash), Some(key), _) => hash
                 .preferences(key)
                 .filter_map(|position| self.endpoints.get(position))
-                .find(|it| accepts(it)),
+                .find(|endpoint| accepts(endpoint)),
             (_, _, Some(spillover)) if !rng.random_bool(self.local_share) => {
                 self.pick_from(spillover, accepts, now, rng)
             }
@@ -189,7 +199,11 @@ impl<T> EndpointGroup<T> {
         now: Instant,
         rng: &mut impl Rng,
     ) -> Option<&GroupEndpoint<T>> {
-        let accepted = |position| self.endpoints.get(position).filter(|it| accepts(it));
+        let accepted = |position| {
+            self.endpoints
+                .get(position)
+                .filter(|endpoint| accepts(endpoint))
+        };
         if tier.is_round_robin() {
             return (0..TURNS_SKIPPED_MAX).find_map(|_| accepted(tier.next_turn()?));
         }
@@ -207,7 +221,7 @@ impl<T> EndpointGroup<T> {
     ) -> Option<&GroupEndpoint<T>> {
         let start = rng.random_range(0..=self.endpoints.len());
         let (before, from) = self.endpoints.split_at(start);
-        from.iter().chain(before).find(|it| accepts(it))
+        from.iter().chain(before).find(|endpoint| accepts(endpoint))
     }
 }
 
@@ -218,9 +232,10 @@ fn less_loaded<'a, T>(
     second: &'a GroupEndpoint<T>,
     now: Instant,
 ) -> &'a GroupEndpoint<T> {
-    let queue =
-        |it: &GroupEndpoint<T>| f64::from(it.stats.in_flight()) / it.relative_capacity + 1.0;
-    let latency = |it: &GroupEndpoint<T>| it.stats.expected_latency(now);
+    let queue = |endpoint: &GroupEndpoint<T>| {
+        f64::from(endpoint.stats.in_flight()) / endpoint.relative_capacity + 1.0
+    };
+    let latency = |endpoint: &GroupEndpoint<T>| endpoint.stats.expected_latency(now);
     let slower = match (latency(first), latency(second)) {
         (Some(first), Some(second)) => second.as_secs_f64() / first.as_secs_f64(),
         _ => 1.0,

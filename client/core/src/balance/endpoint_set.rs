@@ -96,9 +96,10 @@ impl<C: Connection> EndpointSet<C> {
     ) {
         let is_healthy = |instance: &Instance| is_healthy(&self.endpoints, instance);
         // Each cluster counts its own revisions.
-        let known = match cluster == self.cluster {
-            true => self.received.revision,
-            false => 0,
+        let known = if cluster == self.cluster {
+            self.received.revision
+        } else {
+            0
         };
         let reused = view.address_reuse > known;
         let retained = (self.retained).apply_view(&self.received, &view, reused, is_healthy, now);
@@ -215,7 +216,9 @@ impl<C: Connection> EndpointSet<C> {
             }
         };
         let instances = group.instances.iter();
-        let instances: Vec<_> = instances.map(|it| (&it.id, health(it))).collect();
+        let instances: Vec<_> = instances
+            .map(|instance| (&instance.id, health(instance)))
+            .collect();
         self.subset.select(size, spare, &instances)
     }
 
@@ -231,9 +234,12 @@ impl<C: Connection> EndpointSet<C> {
         let of_policy = self.view.policy.subset_size;
         let of_policy = of_policy.map_or(usize::MAX, |size| size.get() as usize);
         // Groups with more weight have priority.
-        let has_priority = |it: &&Group| (it.weight, &group.name) > (group.weight, &it.name);
+        let has_priority =
+            |other: &&Group| (other.weight, &group.name) > (group.weight, &other.name);
         let others = self.view.groups.iter().filter(has_priority);
-        let others: usize = others.map(|it| it.instances.len().min(of_policy)).sum();
+        let others: usize = others
+            .map(|other| other.instances.len().min(of_policy))
+            .sum();
         let room = self.caller.connections_max.saturating_sub(others).max(1);
         let size = of_policy.min(room);
         (size < group.instances.len()).then_some(size)
@@ -255,9 +261,9 @@ impl<C: Connection> EndpointSet<C> {
             for (instance, is_selected) in group.instances.iter().zip(selected) {
                 // A connection closes after its last call. From that, a draining instance learns that it may stop.
                 let is_selected = is_selected && instance.status != InstanceStatus::Draining;
-                let has_moved = |it: &Endpoint<C>| {
-                    *it.connection.address() != instance.address
-                        || it.tls_identity != instance.tls_identity
+                let has_moved = |endpoint: &Endpoint<C>| {
+                    *endpoint.connection.address() != instance.address
+                        || endpoint.tls_identity != instance.tls_identity
                 };
                 let known = match former.remove(&instance.id) {
                     Some(known) if has_moved(&known) || !is_selected => {
@@ -323,5 +329,6 @@ impl<C: Connection> EndpointSet<C> {
 /// Whether the endpoint is connected to the process that the registry listed.
 fn is_healthy<C: Connection>(endpoints: &Endpoints<C>, instance: &Instance) -> bool {
     let endpoint = endpoints.get(&instance.id);
-    endpoint.is_some_and(|it| it.stats().is_connected() && it.stats().is_verified())
+    endpoint
+        .is_some_and(|endpoint| endpoint.stats().is_connected() && endpoint.stats().is_verified())
 }

@@ -141,7 +141,7 @@ impl<T> CandidateGroup<T> {
     /// connections would take all calls. An attempt to connect is short.
     pub(crate) fn is_reachable(&self) -> bool {
         let mut candidates = self.candidates.iter();
-        candidates.any(|it| it.state != ConnectionState::Disconnected)
+        candidates.any(|candidate| candidate.state != ConnectionState::Disconnected)
     }
 
     pub(crate) fn level(&self) -> FallbackLevel {
@@ -157,12 +157,16 @@ impl<T> CandidateGroup<T> {
     /// Whether the preferred endpoints are too few to take all calls of the group. A group without a READY endpoint is
     /// not in panic.
     pub(crate) fn is_in_panic(&self) -> bool {
-        let connected = || self.candidates.iter().filter(|it| it.is_connected());
-        let capacity = |it: &Candidate<T>| u64::from(it.capacity);
+        let connected = || {
+            self.candidates
+                .iter()
+                .filter(|candidate| candidate.is_connected())
+        };
+        let capacity = |candidate: &Candidate<T>| u64::from(candidate.capacity);
         let whole: u64 = connected().map(capacity).sum();
-        let preferred = connected().filter(|it| it.is_preferred());
+        let preferred = connected().filter(|candidate| candidate.is_preferred());
         let preferred: u64 = preferred.map(capacity).sum();
-        connected().any(|it| it.is_ready) && preferred * PANIC_DIVISOR < whole
+        connected().any(|candidate| candidate.is_ready) && preferred * PANIC_DIVISOR < whole
     }
 
     /// Returns the endpoints that take the group's calls, with their positions among all candidates. These are the
@@ -170,19 +174,24 @@ impl<T> CandidateGroup<T> {
     /// connected endpoints.
     pub(crate) fn into_active(self) -> Vec<(usize, Candidate<T>)> {
         let mut candidates = self.candidates.iter();
-        let any_ready = candidates.any(|it| it.is_ready && it.is_connected());
+        let any_ready = candidates.any(|candidate| candidate.is_ready && candidate.is_connected());
         let takes_all = !any_ready || self.is_in_panic();
         let candidates = self.candidates.into_iter().enumerate();
         candidates
-            .filter(|(_, it)| it.is_connected() && (takes_all || it.is_preferred()))
+            .filter(|(_, candidate)| {
+                candidate.is_connected() && (takes_all || candidate.is_preferred())
+            })
             .collect()
     }
 
     /// The capacity of the endpoints that are connected, or are being connected for the first time.
     fn capacity(&self) -> u64 {
         let candidates = self.candidates.iter();
-        let reachable = candidates.filter(|it| it.state != ConnectionState::Disconnected);
-        reachable.map(|it| u64::from(it.capacity)).sum()
+        let reachable =
+            candidates.filter(|candidate| candidate.state != ConnectionState::Disconnected);
+        reachable
+            .map(|candidate| u64::from(candidate.capacity))
+            .sum()
     }
 }
 

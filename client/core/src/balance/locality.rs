@@ -87,7 +87,10 @@ impl LocalityWeights {
     /// Returns weights that ignore zones.
     pub(crate) fn by_capacity<T>(endpoints: &[(usize, Candidate<T>)]) -> Self {
         Self {
-            local: endpoints.iter().map(|(_, it)| it.capacity).collect(),
+            local: endpoints
+                .iter()
+                .map(|(_, candidate)| candidate.capacity)
+                .collect(),
             spillover: Vec::new(),
             local_share: 1.0,
         }
@@ -101,16 +104,23 @@ impl LocalityWeights {
         endpoints: &mut [(usize, Candidate<T>)],
     ) -> Self {
         let mut capacities: BTreeMap<Arc<str>, u64> = registered.map(|zone| (zone, 0)).collect();
-        for (_, it) in endpoints.iter() {
-            *capacities.entry(Arc::clone(&it.zone)).or_default() += u64::from(it.capacity);
+        for (_, candidate) in endpoints.iter() {
+            *capacities.entry(Arc::clone(&candidate.zone)).or_default() +=
+                u64::from(candidate.capacity);
         }
         let split = ZoneSplit::new(zone, &capacities);
-        let is_local = |it: &Candidate<T>| *it.zone == *zone;
-        let weight = |it: &Candidate<T>| split.spillover_weight(&it.zone, it.capacity);
-        endpoints.sort_by_key(|(_, it)| Reverse((is_local(it), weight(it) > 0.0)));
-        let local = endpoints.iter().filter(|(_, it)| is_local(it));
-        let local: Vec<u32> = local.map(|(_, it)| it.capacity).collect();
-        let others = endpoints[local.len()..].iter().map(|(_, it)| weight(it));
+        let is_local = |candidate: &Candidate<T>| *candidate.zone == *zone;
+        let weight =
+            |candidate: &Candidate<T>| split.spillover_weight(&candidate.zone, candidate.capacity);
+        endpoints
+            .sort_by_key(|(_, candidate)| Reverse((is_local(candidate), weight(candidate) > 0.0)));
+        let local = endpoints
+            .iter()
+            .filter(|(_, candidate)| is_local(candidate));
+        let local: Vec<u32> = local.map(|(_, candidate)| candidate.capacity).collect();
+        let others = endpoints[local.len()..]
+            .iter()
+            .map(|(_, candidate)| weight(candidate));
         let spillover: Vec<f64> = others.filter(|weight| *weight > 0.0).collect();
         let largest = spillover.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
         let rounded = |weight: &f64| (weight / largest * WEIGHT_PARTS).round().max(1.0) as u32;

@@ -141,7 +141,9 @@ mod tests {
     fn endpoints_with_equal_preferences_get_equal_shares() {
         let table = Table::new(vec![(7, 100); 20_000]);
         let mut counts = vec![0; 20_000];
-        table.preferences(0).for_each(|it| counts[it] += 1);
+        table
+            .preferences(0)
+            .for_each(|position| counts[position] += 1);
         assert!(counts.iter().all(|count| (3..=4).contains(count)));
     }
 

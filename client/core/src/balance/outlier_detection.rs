@@ -156,9 +156,10 @@ impl OutlierDetector {
         let mut changes = Vec::new();
         for host in hosts {
             let counters = host.counters;
-            counters.set_failure_limit(match policy.enabled {
-                true => policy.consecutive_failures,
-                false => 0,
+            counters.set_failure_limit(if policy.enabled {
+                policy.consecutive_failures
+            } else {
+                0
             });
             let mut ejections = self.ejections.get_mut(host.id);
             let until = ejections.as_ref().and_then(|ejections| ejections.until);
@@ -241,7 +242,7 @@ fn ejection_quotas<'a>(
         most.saturating_sub(ejected)
     };
     let counts = counts.into_iter();
-    counts.map(|(group, it)| (group, quota(it))).collect()
+    counts.map(|(group, count)| (group, quota(count))).collect()
 }
 
 /// Endpoints whose success rate is far below that of their group.

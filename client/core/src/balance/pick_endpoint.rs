@@ -96,7 +96,7 @@ fn pick_for_retry<'a, C>(
     let key = affinity.key.as_ref();
     let is_untried = |endpoint: &Arc<Endpoint<C>>| {
         let mut tried = tried.iter();
-        !tried.any(|it| Arc::ptr_eq(&it.connection, &endpoint.connection))
+        !tried.any(|other| Arc::ptr_eq(&other.connection, &endpoint.connection))
     };
     home.filter(|_| !leaves)
         .and_then(|home| picker.pick_for_retry(home, key, is_untried, now, rng))

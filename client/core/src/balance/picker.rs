@@ -163,7 +163,9 @@ impl<T> Picker<T> {
 
     /// The position of a group that takes calls.
     pub(crate) fn position(&self, group: &str) -> Option<usize> {
-        self.groups.iter().position(|it| **it.name() == *group)
+        self.groups
+            .iter()
+            .position(|other| **other.name() == *group)
     }
 
     /// The group's share of calls, from 0 to 1.

@@ -39,7 +39,7 @@ fn groups_of_buckets(weights: &[u32], lost: Option<usize>) -> Vec<usize> {
     let buckets = (0..BUCKETS).filter_map(Bucket::new);
     let group_of = |bucket| {
         let name = picker.group_name(picker.group_of(bucket)?)?;
-        NAMES.iter().position(|it| **it == **name)
+        NAMES.iter().position(|known| **known == **name)
     };
     buckets.map(|bucket| group_of(bucket).unwrap()).collect()
 }

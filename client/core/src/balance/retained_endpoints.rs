@@ -44,11 +44,13 @@ impl RetainedEndpoints {
         now: Instant,
     ) -> usize {
         self.release(&is_healthy, now);
-        let listed: BTreeSet<&str> = next.instances().map(|it| &*it.id).collect();
+        let listed: BTreeSet<&str> = next.instances().map(|instance| &*instance.id).collect();
         self.0.retain(|id, _| !listed.contains(&**id));
         let before = self.0.len();
-        let is_lost = |it: &&Instance| {
-            it.status == InstanceStatus::Ready && !listed.contains(&*it.id) && is_healthy(it)
+        let is_lost = |instance: &&Instance| {
+            instance.status == InstanceStatus::Ready
+                && !listed.contains(&*instance.id)
+                && is_healthy(instance)
         };
         // If the service vanishes, all retained endpoints count as standby.
         let may_get_calls = |group: &&Group| {
@@ -76,7 +78,7 @@ impl RetainedEndpoints {
             })
         };
         if !next.groups.is_empty() {
-            self.0.retain(|_, it| is_in_use(&it.group));
+            self.0.retain(|_, retained| is_in_use(&retained.group));
         }
         if reused {
             self.0.clear();
@@ -89,13 +91,13 @@ impl RetainedEndpoints {
     pub(crate) fn release(&mut self, is_healthy: impl Fn(&Instance) -> bool, now: Instant) -> bool {
         let before = self.0.len();
         self.0
-            .retain(|_, it| now < it.until && is_healthy(&it.instance));
+            .retain(|_, retained| now < retained.until && is_healthy(&retained.instance));
         self.0.len() < before
     }
 
     /// The time of the next release, if no connection breaks before.
     pub(crate) fn next_release(&self) -> Option<Instant> {
-        self.0.values().map(|it| it.until).min()
+        self.0.values().map(|retained| retained.until).min()
     }
 
     /// Returns the view with the retained endpoints added.
@@ -108,7 +110,7 @@ impl RetainedEndpoints {
             group, instance, ..
         } in self.0.values()
         {
-            let found = view.groups.binary_search_by(|it| it.name.cmp(group));
+            let found = view.groups.binary_search_by(|other| other.name.cmp(group));
             let position = found.unwrap_or_else(|position| {
                 let group = Group {
                     name: Arc::clone(group),
@@ -156,8 +158,8 @@ mod tests {
 
     fn retained(view: &View) -> Vec<&str> {
         let instances = view.instances();
-        let held = instances.filter(|it| it.status == InstanceStatus::Retained);
-        held.map(|it| &*it.id).collect()
+        let held = instances.filter(|instance| instance.status == InstanceStatus::Retained);
+        held.map(|instance| &*instance.id).collect()
     }
 
     use GroupState::{Active, Retiring};
@@ -173,7 +175,7 @@ mod tests {
         );
         let next = view(2, Active, &[]);
         let mut endpoints = RetainedEndpoints::default();
-        let is_healthy = |it: &Instance| *it.id != *"i2";
+        let is_healthy = |instance: &Instance| *instance.id != *"i2";
         assert_eq!(
             endpoints.apply_view(&current, &next, false, is_healthy, now),
             1

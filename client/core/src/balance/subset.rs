@@ -82,9 +82,12 @@ mod tests {
         let instances: Vec<(&Arc<str>, Health)> = ids
             .iter()
             .enumerate()
-            .map(|(n, id)| match dead.contains(&n) {
-                true => (id, Health::NotConnected),
-                false => (id, Health::Alive),
+            .map(|(n, id)| {
+                if dead.contains(&n) {
+                    (id, Health::NotConnected)
+                } else {
+                    (id, Health::Alive)
+                }
             })
             .collect();
         let selected =
@@ -138,7 +141,10 @@ mod tests {
         let all: Vec<_> = all.map(|(n, id)| (id, health(n))).collect();
         let mut spare = 7;
         let selected = SubsetSelector::new("caller").select(20, &mut spare, &all);
-        assert_eq!(selected.iter().filter(|it| **it).count(), 27);
+        assert_eq!(
+            selected.iter().filter(|is_selected| **is_selected).count(),
+            27
+        );
         assert_eq!((&selected[..15], spare), (&[true; 15][..], 0));
     }
 

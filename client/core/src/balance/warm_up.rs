@@ -33,10 +33,11 @@ impl WarmUp {
             let mut groups = next.groups.iter();
             groups.any(|group| group.name == *name && group.weight > 0)
         };
-        let goes_on = |it: &Current| it.step(now) < STEPS && it.groups.iter().all(has_weight);
+        let goes_on =
+            |current: &Current| current.step(now) < STEPS && current.groups.iter().all(has_weight);
         self.current = self.current.take().filter(goes_on);
         let duration = next.policy.warm_up;
-        if self.current.is_some() || duration.is_zero() || before.iter().all(|it| it.1 == 0) {
+        if self.current.is_some() || duration.is_zero() || before.iter().all(|entry| entry.1 == 0) {
             return;
         }
         // A group that had weight once gets its share at once, so that a rollback does not wait.
@@ -65,7 +66,7 @@ impl WarmUp {
         };
         let groups = view.groups.iter();
         groups
-            .map(|it| (Arc::clone(&it.name), weight(it)))
+            .map(|group| (Arc::clone(&group.name), weight(group)))
             .collect()
     }
 
@@ -79,11 +80,15 @@ impl WarmUp {
     /// Groups that do not have their full share yet.
     pub(crate) fn groups(&self, now: Instant) -> Vec<Arc<str>> {
         let current = self.active(now);
-        current.map(|it| it.groups.clone()).unwrap_or_default()
+        current
+            .map(|current| current.groups.clone())
+            .unwrap_or_default()
     }
 
     fn active(&self, now: Instant) -> Option<&Current> {
-        self.current.as_ref().filter(|it| it.step(now) < STEPS)
+        self.current
+            .as_ref()
+            .filter(|current| current.step(now) < STEPS)
     }
 }
 

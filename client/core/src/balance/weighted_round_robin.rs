@@ -79,7 +79,9 @@ impl WeightedRoundRobin {
     pub(crate) fn share(&self, item: usize) -> f64 {
         let weight = |(_, weight): &(u64, u32)| f64::from(*weight);
         let whole: f64 = self.items.iter().map(weight).sum();
-        self.items.get(item).map_or(0.0, |it| weight(it) / whole)
+        self.items
+            .get(item)
+            .map_or(0.0, |entry| weight(entry) / whole)
     }
 }
 

@@ -42,9 +42,10 @@ impl ZoneSplit {
     /// The weight of an endpoint in another zone, for the calls that leave the caller's zone. If no zone has spare
     /// capacity, the weights are the capacities.
     pub(crate) fn spillover_weight(&self, zone: &str, capacity: u32) -> f64 {
-        let per_unit = match self.spillover.is_empty() {
-            true => 1.0,
-            false => self.spillover.get(zone).copied().unwrap_or(0.0),
+        let per_unit = if self.spillover.is_empty() {
+            1.0
+        } else {
+            self.spillover.get(zone).copied().unwrap_or(0.0)
         };
         per_unit * f64::from(capacity)
     }

@@ -107,7 +107,7 @@ fn explained() -> Explanation {
     let scene = scene();
     let now = Instant::now();
     let groups = scene.iter().map(|(group, known)| Group {
-        instances: known.iter().map(|it| it.instance.clone()).collect(),
+        instances: known.iter().map(|known| known.instance.clone()).collect(),
         ..group.clone()
     });
     let view = View {
@@ -123,7 +123,9 @@ fn explained() -> Explanation {
     let mut endpoint_set = endpoint_set("a", now);
     endpoint_set.apply_view(Arc::new(view), Some(1), now, |address, _| {
         let mut known = scene.iter().flat_map(|(_, known)| known);
-        let known = known.find(|it| it.instance.address == *address).unwrap();
+        let known = known
+            .find(|known| known.instance.address == *address)
+            .unwrap();
         let connection = FakeConnection::new(address, known.state);
         let stats = connection.stats();
         (0..known.in_flight).for_each(|_| stats.call_started());

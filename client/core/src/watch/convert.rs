@@ -166,7 +166,7 @@ pub(super) fn instance_from_wire(instance: wire::Instance) -> Instance {
         metadata: Arc::new(instance.metadata),
         status,
         tls_identity: Some(instance.tls_identity)
-            .filter(|it| !it.is_empty())
+            .filter(|identity| !identity.is_empty())
             .map(Into::into),
     }
 }

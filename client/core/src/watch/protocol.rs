@@ -299,7 +299,7 @@ impl WatchProtocol {
         let outbox = &mut self.outbox;
         self.subscribed.retain(|service, state| {
             let watched = subscriptions.get(service);
-            let is_watched = watched.is_some_and(|it| it.first_user == state.first_user);
+            let is_watched = watched.is_some_and(|watched| watched.first_user == state.first_user);
             if !is_watched {
                 let service = service.to_string();
                 outbox.push_back(Request::Unsubscribe(wire::Unsubscribe { service }));
@@ -318,9 +318,10 @@ impl WatchProtocol {
                 ..SubscriptionState::default()
             });
             // Before the welcome the cluster is not known, and revisions belong to a cluster.
-            let applied = match self.is_established {
-                true => watched.applied_revision(self.cluster),
-                false => 0,
+            let applied = if self.is_established {
+                watched.applied_revision(self.cluster)
+            } else {
+                0
             };
             if applied > state.acked && state.ack_at > self.now {
                 let due = self.acks_at.unwrap_or(Duration::MAX);
@@ -391,7 +392,7 @@ impl WatchProtocol {
             let reports = watched.loads().report(now, all).into_iter();
             loads.extend(reports.map(|report| load_to_wire(watched, report)));
         }
-        instance_errors.sort_by_key(|it| std::cmp::Reverse(it.errors));
+        instance_errors.sort_by_key(|instance| std::cmp::Reverse(instance.errors));
         instance_errors.truncate(INSTANCE_ERRORS_MAX);
         for part in loads.chunks(LOADS_MAX) {
             self.outbox
@@ -490,7 +491,7 @@ mod tests {
         subscriptions.subscribe("catalog").unwrap();
         protocol.on_subscriptions_changed(&subscriptions).unwrap();
         let requests = std::iter::from_fn(|| protocol.next_request(&subscriptions));
-        let requests: Vec<Request> = requests.filter_map(|it| it.kind).collect();
+        let requests: Vec<Request> = requests.filter_map(|request| request.kind).collect();
         let is_renewed = matches!(
             &requests[..],
             [Request::Unsubscribe(_), Request::Subscribe(_)]

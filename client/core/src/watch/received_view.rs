@@ -145,7 +145,12 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
 fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
     let all = view.groups.iter().flat_map(|group| {
         let instances = group.instances.iter().cloned();
-        instances.map(|it| (Arc::clone(&it.id), (Arc::clone(&group.name), it)))
+        instances.map(|instance| {
+            (
+                Arc::clone(&instance.id),
+                (Arc::clone(&group.name), instance),
+            )
+        })
     });
     let (mut instances, mut digest): (Instances, u64) = (all.collect(), 0);
     let mut remove = |instances: &mut Instances, id: &str| {

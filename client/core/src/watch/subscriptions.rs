@@ -134,11 +134,12 @@ fn check_name(service: &str) -> Result<(), Error> {
         && bytes.iter().all(is_allowed)
         && is_end(bytes.first())
         && is_end(bytes.last());
-    match is_valid {
-        true => Ok(()),
-        false => Err(Error::Invalid(format!(
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Error::Invalid(format!(
             "service {service:?} must be 1 to {NAME_BYTES_MAX} of [a-z0-9._-], starting and ending with a letter or digit"
-        ))),
+        )))
     }
 }
 
@@ -193,8 +194,8 @@ impl Subscriptions {
     /// Uses a cached view if the state of the service is not known. Returns whether it does.
     pub fn use_cached_view(&mut self, service: &str, cached: ViewState) -> bool {
         let watched = self.services.get_mut(service);
-        let unknown = watched.filter(|it| matches!(it.state, ViewState::Unknown));
-        unknown.map(|it| it.state = cached).is_some()
+        let unknown = watched.filter(|watched| matches!(watched.state, ViewState::Unknown));
+        unknown.map(|watched| watched.state = cached).is_some()
     }
 
     /// Whether no service is watched.
@@ -217,7 +218,9 @@ impl Subscriptions {
 
     /// The cluster whose views this process uses, also from the cache; 0: not known.
     pub(super) fn cluster(&self) -> u64 {
-        let sources = self.services().map(|it| it.state.source().cluster());
+        let sources = self
+            .services()
+            .map(|watched| watched.state.source().cluster());
         let mut clusters = std::iter::once(self.cluster).chain(sources);
         clusters.find(|cluster| *cluster != 0).unwrap_or(0)
     }

@@ -233,9 +233,10 @@ impl Field<TargetFields> for Target {
             let group = Field::from_wire(group)?;
             return Ok(Self::Canary { group, share });
         }
-        match wire.keep {
-            true => Ok(Self::Keep),
-            false => Err(unknown("Target")),
+        if wire.keep {
+            Ok(Self::Keep)
+        } else {
+            Err(unknown("Target"))
         }
     }
 }

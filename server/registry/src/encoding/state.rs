@@ -379,31 +379,31 @@ required_message!(Asked);
 
 scalar! {
     String {
-        ServiceName: |it| it.to_string(), |wire| Self::parse(&wire);
-        GroupName: |it| it.to_string(), |wire| Self::parse(&wire);
-        InstanceId: |it| it.to_string(), |wire| Self::parse(&wire);
-        Zone: |it| it.to_string(), |wire| Self::parse(&wire);
-        Address: |it| it.to_string(), |wire| Self::parse(&wire);
-        TlsIdentity: |it| it.to_string(), |wire| Self::parse(&wire);
-        Actor: |it| it.to_string(), |wire| Self::parse(&wire);
-        Identity: |it| it.to_string(), |wire| Self::parse(&wire);
-        Reason: |it| it.to_string(), |wire| Self::parse(&wire);
-        RequestId: |it| it.to_string(), |wire| Self::parse(&wire);
+        ServiceName: |name| name.to_string(), |wire| Self::parse(&wire);
+        GroupName: |name| name.to_string(), |wire| Self::parse(&wire);
+        InstanceId: |id| id.to_string(), |wire| Self::parse(&wire);
+        Zone: |zone| zone.to_string(), |wire| Self::parse(&wire);
+        Address: |address| address.to_string(), |wire| Self::parse(&wire);
+        TlsIdentity: |identity| identity.to_string(), |wire| Self::parse(&wire);
+        Actor: |actor| actor.to_string(), |wire| Self::parse(&wire);
+        Identity: |identity| identity.to_string(), |wire| Self::parse(&wire);
+        Reason: |reason| reason.to_string(), |wire| Self::parse(&wire);
+        RequestId: |id| id.to_string(), |wire| Self::parse(&wire);
     }
     u32 {
-        Capacity: |it| it.get(), Self::new;
-        BasisPoints: |it| it.get(), Self::new;
-        NonZeroU32: |it| it.get(), |wire| {
+        Capacity: |capacity| capacity.get(), Self::new;
+        BasisPoints: |points| points.get(), Self::new;
+        NonZeroU32: |number| number.get(), |wire| {
             Self::new(wire).ok_or_else(|| Invalid::new("process_id", wire, "must be above 0"))
         };
     }
     u64 {
-        Revision: |it| it.0, |wire| Ok(Self(wire));
-        Ttl: |it| it.as_millis(), Self::from_millis;
+        Revision: |revision| revision.0, |wire| Ok(Self(wire));
+        Ttl: |ttl| ttl.as_millis(), Self::from_millis;
     }
     BTreeMap<String, String> {
-        Metadata: |it| {
-            let pairs = it.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+        Metadata: |metadata| {
+            let pairs = metadata.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
             pairs.collect()
         }, Self::new;
     }
@@ -416,9 +416,10 @@ impl Field<String> for Option<GroupName> {
     }
 
     fn from_wire(wire: String) -> Result<Self, DecodeError> {
-        match wire.is_empty() {
-            true => Ok(None),
-            false => Field::from_wire(wire).map(Some),
+        if wire.is_empty() {
+            Ok(None)
+        } else {
+            Field::from_wire(wire).map(Some)
         }
     }
 }

@@ -104,7 +104,9 @@ fn instance_loses_its_address_to_another_service_only_if_the_client_may_take_it(
         assert_eq!(conflicts.len(), usize::from(is_taken));
         assert_eq!(world.registry.unproven_claims(&service("catalog")), []);
         let conflicts = world.registry.address_conflicts(&service(of));
-        let holder = conflicts[0].holder().map(|(_, it)| it.id().as_str());
+        let holder = conflicts[0]
+            .holder()
+            .map(|(_, instance)| instance.id().as_str());
         assert_eq!(holder, Some(if is_taken { "b" } else { "a" }));
         world.ask(&suspect(vec![old])).unwrap();
         let expected = (!is_taken).then_some(Status::Suspect);
@@ -193,7 +195,9 @@ fn address_of_two_processes_that_send_keepalives_is_a_conflict() {
         let conflicts = world.registry.address_conflicts(&service(of));
         assert_eq!(conflicts.len(), 1);
         let instances = conflicts[0].instances.iter();
-        let ids: Vec<&str> = instances.map(|(_, it)| it.id().as_str()).collect();
+        let ids: Vec<&str> = instances
+            .map(|(_, instance)| instance.id().as_str())
+            .collect();
         assert_eq!(ids, ["a", "b"]);
     }
     // An instance that gets no calls causes no conflict.

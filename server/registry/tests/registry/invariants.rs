@@ -26,7 +26,7 @@ fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
         let name = service.name().clone();
         let leases = service
             .instances()
-            .map(|it| (it.lease_key(&name), service.is_leaving(it)));
+            .map(|instance| (instance.lease_key(&name), service.is_leaving(instance)));
         leases.collect::<Vec<_>>()
     };
     registry.services().flat_map(of).collect()
@@ -68,11 +68,11 @@ pub(crate) fn check_invariants(registry: &Registry) {
 /// Checks that no SUSPECT instance has an address that another process registered later.
 pub(crate) fn check_addresses(registry: &Registry) {
     let all = || registry.services().flat_map(|service| service.instances());
-    for suspect in all().filter(|it| it.suspect_since().is_some()) {
-        let took_over = |it: &&Arc<Instance>| {
-            it.address() == suspect.address()
-                && it.lease > suspect.lease
-                && !it.has_process_of(suspect)
+    for suspect in all().filter(|instance| instance.suspect_since().is_some()) {
+        let took_over = |other: &&Arc<Instance>| {
+            other.address() == suspect.address()
+                && other.lease > suspect.lease
+                && !other.has_process_of(suspect)
         };
         assert_eq!(all().find(took_over), None, "{suspect:?}");
     }

@@ -134,9 +134,13 @@ fn batch_registers_as_single_registrations_would() {
     }
     let told = |world: &World| {
         let view = world.registry.view(&service("s")).unwrap();
-        let one = |it: &std::sync::Arc<Instance>| {
-            let of = (it.id().clone(), it.group().clone(), it.address().clone());
-            (of, it.metadata().clone(), it.status())
+        let one = |instance: &std::sync::Arc<Instance>| {
+            let of = (
+                instance.id().clone(),
+                instance.group().clone(),
+                instance.address().clone(),
+            );
+            (of, instance.metadata().clone(), instance.status())
         };
         view.instances.iter().map(one).collect::<Vec<_>>()
     };
@@ -147,7 +151,9 @@ fn batch_registers_as_single_registrations_would() {
 #[test]
 fn batch_registers_all_instances_or_none() {
     let mut world = World::with(&[("v1", 1)]);
-    let ids: Vec<_> = (1..INSTANCES_MAX).map(|it| format!("i{it}")).collect();
+    let ids: Vec<_> = (1..INSTANCES_MAX)
+        .map(|number| format!("i{number}"))
+        .collect();
     let specs: Vec<_> = ids.iter().map(|id| spec("v1", id)).collect();
     // There is room for exactly one more instance.
     world.ask(&register_alike("s", &specs[1..])).unwrap();
@@ -324,7 +330,7 @@ fn metadata_of_a_service_is_limited_in_total() {
     };
     let mut world = World::default();
     let room = SERVICE_METADATA_BYTES_MAX / 4_096;
-    let ids: Vec<_> = (0..room).map(|it| format!("i{it}")).collect();
+    let ids: Vec<_> = (0..room).map(|number| format!("i{number}")).collect();
     let specs: Vec<_> = ids.iter().map(|id| spec_with(id, 4_096)).collect();
     world.ask(&register_alike("s", &specs)).unwrap();
     let refused = world.ask(&register_spec("s", spec_with("one-more", 512)));

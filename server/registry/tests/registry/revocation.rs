@@ -33,7 +33,10 @@ fn identity_is_revoked_until_it_is_restored() {
     );
     world.ask(&revoke(CART, true)).unwrap();
     assert!(world.registry.revoked().is_empty());
-    let whats = world.registry.cluster_changes().map(|it| it.what.clone());
+    let whats = world
+        .registry
+        .cluster_changes()
+        .map(|change| change.what.clone());
     let expected = [format!("restore {CART}"), format!("revoke {CART}")];
     assert_eq!(whats.collect::<Vec<_>>(), expected);
 }
@@ -131,13 +134,13 @@ fn thief_cannot_fill_the_list_to_escape_a_revocation() {
 fn each_change_has_an_event_even_if_its_history_is_full() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let identities: Vec<String> = (0..2 * HISTORY_MAX)
-        .map(|it| format!("{CART}-{it}"))
+        .map(|number| format!("{CART}-{number}"))
         .collect();
     let identities: Vec<&str> = identities.iter().map(String::as_str).collect();
     let mut changes = |command: &Command| {
         let applied = world.registry.apply(world.next(), command);
         let is_change =
-            |it: &&Event| matches!(it, Event::ClusterChanged(_) | Event::RouteChanged(_));
+            |event: &&Event| matches!(event, Event::ClusterChanged(_) | Event::RouteChanged(_));
         applied.events.iter().filter(is_change).count()
     };
     assert_eq!(changes(&revoke_all(&identities, false)), identities.len());
@@ -153,7 +156,7 @@ fn ended_services_are_in_the_history_of_the_cluster() {
     let lease = world.lease("unused", "v1-0");
     world.ask(&deregister(lease)).unwrap();
     world.ask(&forget(&["unused", "unknown"])).unwrap();
-    let whats = world.registry.cluster_changes().map(|it| &*it.what);
+    let whats = world.registry.cluster_changes().map(|change| &*change.what);
     assert_eq!(
         whats.collect::<Vec<_>>(),
         ["forget unused", "end service s"]

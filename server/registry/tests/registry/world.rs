@@ -208,7 +208,9 @@ pub(crate) fn revoke(identity: &str, restore: bool) -> Command {
 }
 
 pub(crate) fn revoke_all(identities: &[&str], restore: bool) -> Command {
-    let identities = identities.iter().map(|it| Identity::parse(it).unwrap());
+    let identities = identities
+        .iter()
+        .map(|identity| Identity::parse(identity).unwrap());
     let mut change = change();
     change.author.identity = Identity::parse("spiffe://trimtab/operator/ann").unwrap();
     Command::Revoke(Revoke {

@@ -67,10 +67,10 @@ impl Opening {
                 self.progress = Progress::Request;
             } else if !PREFACE.starts_with(&self.bytes) {
                 // Empty lines before a request are no request.
-                let first = self.bytes.iter().position(|it| !b"\r\n".contains(it));
+                let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
                 let searched = searched.max(first.unwrap_or(self.bytes.len()));
                 let mut rest = self.bytes[searched..].windows(EMPTY_LINE.len());
-                let has_head = rest.any(|it| it == EMPTY_LINE);
+                let has_head = rest.any(|window| window == EMPTY_LINE);
                 if has_head || self.bytes.len() > FRAME_BYTES_MAX {
                     self.progress = Progress::Request;
                 }
@@ -124,7 +124,7 @@ impl Opening {
 
 /// Keeps only the first address in the authority of a header block.
 fn shorten_authority(block: &mut [u8]) {
-    let Some(name) = block.windows(NAME.len()).position(|it| it == NAME) else {
+    let Some(name) = block.windows(NAME.len()).position(|window| window == NAME) else {
         return;
     };
     let Some((length, value)) = block[name + NAME.len()..].split_first_mut() else {

@@ -66,7 +66,7 @@ impl Places {
             let oldest = of_host.first_key_value().map(|(number, _)| *number);
             (of_host.len(), Reverse(oldest))
         };
-        if let Some(most) = by_host.values_mut().max_by_key(|it| rank(it)) {
+        if let Some(most) = by_host.values_mut().max_by_key(|of_host| rank(of_host)) {
             most.pop_first();
         }
     }

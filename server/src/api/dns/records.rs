@@ -81,7 +81,9 @@ impl ServiceRecords {
         let addresses = group.of_family(family);
         let first = addresses.choose_weighted(rng, |(_, capacity)| *capacity);
         let first = first.map(|(address, _)| *address).ok();
-        let others = addresses.sample(rng, ADDRESSES_MAX).map(|it| it.0);
+        let others = addresses
+            .sample(rng, ADDRESSES_MAX)
+            .map(|candidate| candidate.0);
         let others = others.filter(|address| Some(*address) != first);
         first
             .into_iter()

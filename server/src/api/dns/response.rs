@@ -182,9 +182,10 @@ fn find_service(
     let records = find(&service).ok_or(ResponseCode::NXDomain)?;
     match group {
         // `2.catalog` has no records, but `v1.2.catalog` below it exists.
-        Some(group) if !records.has(&group) => Err(match records.has_below(&group) {
-            true => ResponseCode::NoError,
-            false => ResponseCode::NXDomain,
+        Some(group) if !records.has(&group) => Err(if records.has_below(&group) {
+            ResponseCode::NoError
+        } else {
+            ResponseCode::NXDomain
         }),
         group => Ok(Match { records, group }),
     }

@@ -109,9 +109,10 @@ impl Following {
                 return Some(Err(Status::unavailable(words)));
             };
             let all_follow = acks.laggards.is_empty() && !acks.is_behind;
-            let pause = match all_follow {
-                true => ROUND_FOR_ABSENT_EVERY,
-                false => ROUND_EVERY,
+            let pause = if all_follow {
+                ROUND_FOR_ABSENT_EVERY
+            } else {
+                ROUND_EVERY
             };
             let answer = message(acks);
             let news = match &self.last {

@@ -22,12 +22,13 @@ pub(super) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
 fn alarm(conflict: &AddressConflict) -> Option<String> {
     let (correct_service, correct) = conflict.holder()?;
     let mut others = conflict.instances.iter();
-    let (service, other) = others.find(|(_, it)| !it.has_process_of(correct))?;
+    let (service, other) = others.find(|(_, instance)| !instance.has_process_of(correct))?;
     let (address, id) = (&conflict.address, other.id());
     // Only a client on the host of the address proves that its process may be the one there.
-    let drain = match correct.may_take_address() {
-        true => format!(", or: trimtab instance drain {service} {id}"),
-        false => String::new(),
+    let drain = if correct.may_take_address() {
+        format!(", or: trimtab instance drain {service} {id}")
+    } else {
+        String::new()
     };
     Some(format!(
         "several processes registered address {address}: instance {id} of {service} {} and instance {} of {correct_service} {}. Calls to {id} may reach the other one. Stop the process that does not listen there{drain}",

@@ -70,8 +70,9 @@ pub(super) fn of_route(view: &ServiceView) -> Vec<String> {
              a fallback to the other groups. Start instances of {lost}, or: {switch}"
         )],
         (_, switch) if !carrying.iter().any(is_ready) => {
-            let or_switch =
-                switch.map_or_else(String::new, |it| format!(". If they are gone: {it}"));
+            let or_switch = switch.map_or_else(String::new, |command| {
+                format!(". If they are gone: {command}")
+            });
             vec![format!(
                 "calls to {service} may fail: no instance of {used} is ready, and they go to suspect \
                  ones. Look at the instances of {used} and at their network{or_switch}"
@@ -110,7 +111,9 @@ pub(super) fn of_route(view: &ServiceView) -> Vec<String> {
 /// that, and the time since.
 pub(super) fn of_loss(groups: &[GroupStatus], loss: Option<(u64, Duration)>) -> Option<String> {
     let (before, ago) = loss?;
-    let group = groups.iter().find(|it| it.intended_basis_points == WHOLE)?;
+    let group = groups
+        .iter()
+        .find(|group| group.intended_basis_points == WHOLE)?;
     let ready = group.ready_capacity;
     // There are other alarms for a group without ready instances, or with SUSPECT ones.
     let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
@@ -138,9 +141,9 @@ fn first_drained<'a>(
     view: &'a ServiceView,
     groups: &[&CoveredGroup<'_>],
 ) -> Option<&'a InstanceId> {
-    let is_of = |it: &Instance| groups.iter().any(|group| group.name == it.group());
+    let is_of = |instance: &Instance| groups.iter().any(|group| group.name == instance.group());
     let mut instances = view.instances.iter();
-    let drained = instances.find(|it| it.force_drained && is_of(it))?;
+    let drained = instances.find(|instance| instance.force_drained && is_of(instance))?;
     Some(drained.id())
 }
 

@@ -108,7 +108,7 @@ mod tests {
             let changes = [(7, Duration::from_secs(age)), (5, Duration::from_secs(60))];
             alarm_of_count(&name, count, &changes)
         };
-        assert!(alarm(2, 10).is_some_and(|it| it.starts_with("1 of 3 callers")));
+        assert!(alarm(2, 10).is_some_and(|text| text.starts_with("1 of 3 callers")));
         assert_eq!((alarm(2, 9), alarm(3, 60)), (None, None));
     }
 

@@ -71,7 +71,9 @@ pub(super) fn own(context: &Context) -> Option<CertificateStatus> {
 
 /// Whether the certificate of this replica or of a client ends soon, or new files cannot be used.
 pub(super) fn has_alarm(context: &Context) -> bool {
-    own(context).is_some_and(|it| !it.alarms.is_empty() || !it.clients.is_empty())
+    own(context).is_some_and(|certificates| {
+        !certificates.alarms.is_empty() || !certificates.clients.is_empty()
+    })
 }
 
 /// Certificates by identity, by whether they are refused, and by whether instances serve them.
@@ -158,47 +160,51 @@ impl OwnFiles<'_> {
 
 /// Alarms about the certificates of all replicas and their clients, the first end first.
 pub(crate) fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
-    let certificates = || replicas.iter().filter_map(|it| it.certificates.as_ref());
+    let certificates = || {
+        replicas
+            .iter()
+            .filter_map(|replica| replica.certificates.as_ref())
+    };
     let mut alarms: Vec<String> = certificates()
-        .flat_map(|it| it.alarms.iter().cloned())
+        .flat_map(|status| status.alarms.iter().cloned())
         .collect();
     let mut clients = Clients::new();
-    for it in certificates().flat_map(|it| &it.clients) {
-        add(&mut clients, it.clone());
+    for certificate in certificates().flat_map(|status| &status.clients) {
+        add(&mut clients, certificate.clone());
     }
     let mut clients: Vec<EndingCertificate> = clients.into_values().collect();
-    clients.sort_by_key(|it| it.ends);
-    alarms.extend(clients.iter().take(IN_WORDS_MAX).map(|it| {
-        if it.refused {
+    clients.sort_by_key(|certificate| certificate.ends);
+    alarms.extend(clients.iter().take(IN_WORDS_MAX).map(|certificate| {
+        if certificate.refused {
             return format!(
                 "{} is refused: its certificate {}, and the grace period is over. Replace it{}",
-                it.identity,
-                end(it.ends, now),
-                command(&it.identity)
+                certificate.identity,
+                end(certificate.ends, now),
+                command(&certificate.identity)
             );
         }
-        if !it.served_by.is_empty() {
-            let others = match it.connections.saturating_sub(1) {
+        if !certificate.served_by.is_empty() {
+            let others = match certificate.connections.saturating_sub(1) {
                 0 => String::new(),
-                others => format!(", as do {others} more of {}", it.identity),
+                others => format!(", as do {others} more of {}", certificate.identity),
             };
             return format!(
                 "instance {} serves a certificate that {}{others}. Reload or restart the program when its files are replaced{}",
-                it.served_by,
-                end(it.ends, now),
-                command(&it.identity)
+                certificate.served_by,
+                end(certificate.ends, now),
+                command(&certificate.identity)
             );
         }
-        let connections = match it.connections {
+        let connections = match certificate.connections {
             1 => "1 connection".to_owned(),
             connections => format!("{connections} connections"),
         };
-        let verb = if it.connections == 1 { "uses" } else { "use" };
+        let verb = if certificate.connections == 1 { "uses" } else { "use" };
         format!(
             "{connections} of {} {verb} a certificate that {}. Replace it{}",
-            it.identity,
-            end(it.ends, now),
-            command(&it.identity)
+            certificate.identity,
+            end(certificate.ends, now),
+            command(&certificate.identity)
         )
     }));
     if clients.len() > IN_WORDS_MAX {
@@ -216,7 +222,7 @@ pub(crate) fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
 fn different_cas(replicas: &[ReplicaStatus]) -> Option<String> {
     let cas = replicas
         .iter()
-        .filter_map(|it| Some((it.id, &it.certificates.as_ref()?.ca_keys)))
+        .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
         // A replica of an earlier version sends none.
         .filter(|(_, keys)| !keys.is_empty());
     let (first, expected) = cas.clone().next()?;
@@ -227,12 +233,12 @@ fn different_cas(replicas: &[ReplicaStatus]) -> Option<String> {
 }
 
 fn plain_text(replicas: &[ReplicaStatus]) -> Option<String> {
-    let open = || replicas.iter().filter(|it| it.accepts_plain_text);
+    let open = || replicas.iter().filter(|replica| replica.accepts_plain_text);
     let next = match open().next()?.certificates {
         Some(_) => "To see which clients use them: trimtab auth callers --plain-text",
         None => "To make certificates: trimtab cert cluster HOST...",
     };
-    let ids: Vec<String> = open().map(|it| it.id.to_string()).collect();
+    let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
     Some(format!(
         "connections without TLS have all rights, and these replicas accept them: {}. {next}",
         ids.join(", ")

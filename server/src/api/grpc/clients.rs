@@ -23,7 +23,7 @@ pub(super) fn own(context: &Context, plain_text_only: bool) -> ListOwnClientsRes
     let connected = connections.clients().into_iter();
     let connected = connected
         .map(|client| message(&client))
-        .filter(|it| !it.uses.is_empty());
+        .filter(|client| !client.uses.is_empty());
     let past = connections.past_clients().into_iter().map(past);
     for client in connected.chain(past) {
         if plain_text_only && !client.is_plain_text {
@@ -50,7 +50,10 @@ pub(super) fn own(context: &Context, plain_text_only: bool) -> ListOwnClientsRes
     let clients = clients.into_values();
     ListOwnClientsResponse {
         clients: clients
-            .map(|it| ConnectedClient { replica_id, ..it })
+            .map(|client| ConnectedClient {
+                replica_id,
+                ..client
+            })
             .collect(),
         omitted,
     }
@@ -69,7 +72,7 @@ fn message(client: &ClientConnection) -> ConnectedClient {
             Subject::Stranger | Subject::Anonymous | Subject::PlainText => String::new(),
         },
         uses: client.uses(),
-        certificate_ends: certificate.map_or(0, |it| it.not_after),
+        certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),
         connections: 1,
         is_plain_text: client.subject == Subject::PlainText,
         ..ConnectedClient::default()

@@ -269,14 +269,18 @@ impl Cluster for ClusterService {
 fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<u64> {
     let leaders = replicas
         .iter()
-        .filter(|it| it.role() == ReplicaRole::Leader);
+        .filter(|replica| replica.role() == ReplicaRole::Leader);
     let newest = leaders.max_by_key(|replica| replica.term);
     newest.map(|replica| replica.id)
 }
 
 /// Alarms for replicas that answer here but do not reach other replicas that answer too.
 fn broken_links(replicas: &[ReplicaStatus]) -> impl Iterator<Item = String> {
-    let is_reached = |id: &u64| replicas.iter().any(|it| it.id == *id && it.reachable);
+    let is_reached = |id: &u64| {
+        replicas
+            .iter()
+            .any(|replica| replica.id == *id && replica.reachable)
+    };
     replicas.iter().filter_map(move |replica| {
         let silent = replica.unanswered_by.iter().filter(|id| is_reached(id));
         let silent: Vec<String> = silent.map(ToString::to_string).collect();

@@ -110,7 +110,11 @@ pub(super) fn describe(
         described.warnings = acks.warnings();
     }
     DescribeResponse {
-        instances: view.instances.iter().map(|it| detail(it, errors)).collect(),
+        instances: view
+            .instances
+            .iter()
+            .map(|instance| detail(instance, errors))
+            .collect(),
         unreachable_replicas: acks.unreachable.clone(),
         callers_behind: callers_behind::messages(&behind),
         stock_callers_total: stock.len() as u32,
@@ -161,9 +165,10 @@ pub(super) fn overview(
     let calls = Calls::of(view, loads);
     // Without callers there are no failing calls.
     let is_gone = view.instances.is_empty() && callers.callers == 0;
-    let mut alarms = match is_gone {
-        true => Vec::new(),
-        false => alarms::of_route(view),
+    let mut alarms = if is_gone {
+        Vec::new()
+    } else {
+        alarms::of_route(view)
     };
     let follows_route = alarms.is_empty();
     alarms.extend(Calls::failures(view, observation));
@@ -197,7 +202,13 @@ fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec
     let stock = |caller: &&WatcherState| !caller.kind.is_empty();
     let mut callers: Vec<&WatcherState> = observation.watchers_of(service).filter(stock).collect();
     let is_named = |caller: &WatcherState| !caller.watcher_id.is_empty();
-    callers.sort_by_key(|it| (!is_named(it), it.refusal.is_empty(), it.revision));
+    callers.sort_by_key(|caller| {
+        (
+            !is_named(caller),
+            caller.refusal.is_empty(),
+            caller.revision,
+        )
+    });
     callers
 }
 
@@ -317,7 +328,7 @@ mod tests {
         let ids = described
             .stock_callers
             .iter()
-            .map(|it| it.watcher_id.as_str());
+            .map(|caller| caller.watcher_id.as_str());
         assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
         assert_eq!((described.watchers, described.stock_callers_total), (4, 3));
         let alarm = "1 of the callers by xDS reject updates and keep their last configuration; \

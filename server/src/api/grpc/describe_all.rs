@@ -69,9 +69,10 @@ pub(super) async fn page(
     let services = services.collect();
     let own = context.alarms(possibly_stale).into_iter();
     // Without a quorum one alarm about it is enough.
-    let warnings = match possibly_stale {
-        true => Vec::new(),
-        false => observation.acks(&[], 0).warnings(),
+    let warnings = if possibly_stale {
+        Vec::new()
+    } else {
+        observation.acks(&[], 0).warnings()
     };
     let ending = observation.has_certificate_alarm || certificates::has_alarm(context);
     let ending = ending

@@ -87,9 +87,10 @@ impl DiscoveryService {
             }));
         }
         let frame = &present.encoded().frame;
-        Ok(match possibly_stale {
-            false => frame.clone(),
-            true => convert::frame_with(frame, &STALE_FIELD),
+        Ok(if possibly_stale {
+            convert::frame_with(frame, &STALE_FIELD)
+        } else {
+            frame.clone()
         })
     }
 

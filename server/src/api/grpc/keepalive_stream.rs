@@ -60,7 +60,7 @@ pub(super) struct Session {
 /// The memory of a request while its leases are renewed, in bytes.
 fn memory_of(request: &KeepaliveRequest) -> usize {
     let names = request.leases.iter();
-    let names = names.map(|it| it.service.capacity() + it.instance_id.capacity());
+    let names = names.map(|lease| lease.service.capacity() + lease.instance_id.capacity());
     let each = size_of::<LeaseRef>() + size_of::<LeaseKey>();
     size_of::<KeepaliveResponse>() + request.leases.capacity() * each + names.sum::<usize>()
 }
@@ -174,7 +174,7 @@ impl Session {
     /// Renews the leases of `requests` and adds the answers. After an invalid request the stream
     /// ends.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
-        let count = requests.iter().map(|it| it.leases.len()).sum();
+        let count = requests.iter().map(|request| request.leases.len()).sum();
         self.memory.set(requests.iter().map(memory_of).sum());
         // Counted before their names are read, which takes milliseconds.
         if let Some(limit) = &mut self.limit
@@ -358,7 +358,7 @@ impl Session {
         let mut routes = Vec::new();
         for (service, sent) in &mut self.sent_routes {
             let latest = self.context.views.latest(service);
-            match latest.present().map(|it| &it.view) {
+            match latest.present().map(|published| &published.view) {
                 Some(view) if view.route_revision.0 != *sent => {
                     *sent = view.route_revision.0;
                     routes.push(convert::known_route(cluster, view));

@@ -35,13 +35,15 @@ impl LeaseCache {
 
     /// The lease with this name. It is added if it is new.
     pub(super) fn key(&mut self, named: &LeaseRef) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
-        let place = match self.is_at(self.next, named) {
-            true => self.next,
-            false => self.find_or_enter(named)?,
+        let place = if self.is_at(self.next, named) {
+            self.next
+        } else {
+            self.find_or_enter(named)?
         };
-        self.next = match place + 1 < self.entries.len() {
-            true => place + 1,
-            false => 0,
+        self.next = if place + 1 < self.entries.len() {
+            place + 1
+        } else {
+            0
         };
         let (key, held_as_of) = &mut self.entries[place];
         Ok((key, held_as_of))
@@ -101,7 +103,9 @@ mod tests {
     #[test]
     fn cached_leases_are_found_in_any_order() {
         let mut roll = LeaseCache::default();
-        let leases: Vec<LeaseRef> = (1..=20).map(|it| named(&format!("i{it}"), it)).collect();
+        let leases: Vec<LeaseRef> = (1..=20)
+            .map(|number| named(&format!("i{number}"), number))
+            .collect();
         for _ in 0..3 {
             leases.iter().for_each(|lease| ask(&mut roll, lease));
         }
@@ -112,7 +116,9 @@ mod tests {
     #[test]
     fn removed_lease_can_be_added_again() {
         let mut roll = LeaseCache::default();
-        let leases: Vec<LeaseRef> = (1..=5).map(|it| named(&format!("i{it}"), it)).collect();
+        let leases: Vec<LeaseRef> = (1..=5)
+            .map(|number| named(&format!("i{number}"), number))
+            .collect();
         leases.iter().for_each(|lease| ask(&mut roll, lease));
         let key = convert::lease_key(&leases[1]).expect("names");
         for _ in 0..2 {
@@ -126,7 +132,9 @@ mod tests {
     #[test]
     fn leases_of_one_registration_are_distinguished() {
         let mut roll = LeaseCache::default();
-        let leases: Vec<LeaseRef> = (1..=5).map(|it| named(&format!("i{it}"), 7)).collect();
+        let leases: Vec<LeaseRef> = (1..=5)
+            .map(|number| named(&format!("i{number}"), 7))
+            .collect();
         leases.iter().for_each(|lease| ask(&mut roll, lease));
         leases.iter().rev().for_each(|lease| ask(&mut roll, lease));
         assert_eq!(roll.len(), 5);

@@ -228,7 +228,7 @@ async fn identify_new_replica(context: &Context, address: &str) -> Result<(u64, 
     }
     if found.address != address {
         let there = ask(found.address.clone()).await;
-        if !there.is_ok_and(|it| it.disk_id == found.disk_id) {
+        if !there.is_ok_and(|answer| answer.disk_id == found.disk_id) {
             return Err(Status::failed_precondition(format!(
                 "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
                 found.address

@@ -164,9 +164,10 @@ impl Peer for PeerService {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
         let is_summary = !request.route_revisions.is_empty();
-        let most = match is_summary {
-            true => SERVICES_PER_PAGE_MAX as usize,
-            false => SERVICES_PER_CHANGE_MAX,
+        let most = if is_summary {
+            SERVICES_PER_PAGE_MAX as usize
+        } else {
+            SERVICES_PER_CHANGE_MAX
         };
         if request.services.len() > most {
             let rule = format!("must be at most {most}");
@@ -219,7 +220,7 @@ impl Peer for PeerService {
         };
         let membership = &members.membership;
         // Prefer the address in the log, on which the members agreed.
-        let address = membership.get(own.id).map(|it| it.address.clone());
+        let address = membership.get(own.id).map(|member| member.address.clone());
         let known = membership.get(asker.replica_id);
         let voters = members.roles.voters.iter().filter_map(|id| {
             let address = membership.get(*id)?.address.clone();

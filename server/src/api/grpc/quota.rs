@@ -57,7 +57,8 @@ impl Quota {
         }
         let registry = registry();
         let service = registry.service(&register.service);
-        let is_known = service.is_some_and(|it| it.group(&register.instance.group).is_some());
+        let is_known =
+            service.is_some_and(|service| service.group(&register.instance.group).is_some());
         if is_known || self.estimate(snapshot, &registry) < QUOTA_BYTES {
             return None;
         }
@@ -72,7 +73,7 @@ impl Quota {
     fn estimate(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
         let records = registry
             .services()
-            .map(|it| 1 + it.instances().len() + it.history().len());
+            .map(|service| 1 + service.instances().len() + service.history().len());
         let records = records.sum::<usize>() as u64;
         let mut baseline = self.baseline.lock().unwrap_or_else(PoisonError::into_inner);
         let known = baseline.filter(|(index, _)| *index == snapshot.index);
@@ -86,7 +87,7 @@ fn to_delete(registry: &Registry) -> String {
     let name = |service: &Service| service.name().to_string();
     let unused = registry
         .services()
-        .filter(|it| it.instances().len() == 0)
+        .filter(|service| service.instances().len() == 0)
         .take(NAMED_MAX);
     let unused: Vec<String> = unused.map(name).collect();
     if !unused.is_empty() {
@@ -96,7 +97,7 @@ fn to_delete(registry: &Registry) -> String {
         );
     }
     let mut services: Vec<&Service> = registry.services().collect();
-    services.sort_by_key(|it| std::cmp::Reverse(it.instances().len()));
+    services.sort_by_key(|service| std::cmp::Reverse(service.instances().len()));
     let largest: Vec<String> = services.into_iter().take(NAMED_MAX).map(name).collect();
     format!(
         "tear down groups that are not used any more; the largest services are {}",

@@ -68,9 +68,10 @@ impl RegistrationService {
         let own = self.context.handle.cluster_id();
         let is_of_use = |known: &KnownRoute| known.cluster_id != own;
         request.known_route = request.known_route.filter(is_of_use);
-        let tls_identity = match request.tls {
-            true => Some(client.instance_identity(&request.service)?.as_str()),
-            false => None,
+        let tls_identity = if request.tls {
+            Some(client.instance_identity(&request.service)?.as_str())
+        } else {
+            None
         };
         let may_take = |address: &Address| own_hosts.contains(address);
         let (identity, now) = (client.proven()?, self.context.now_ms());
@@ -123,7 +124,7 @@ impl RegistrationService {
                 None => !self.context.keepalives.has_expired(&new),
             }
         };
-        let others = asked.others.iter().map(|it| (&it.id, &it.address));
+        let others = asked.others.iter().map(|other| (&other.id, &other.address));
         let mut all = iter::once((&first.id, &first.address)).chain(others);
         all.find(is_changed).map(|(id, _)| id)
     }
@@ -191,12 +192,11 @@ fn count(requests: &[RegisterRequest]) -> Result<usize, Status> {
         .iter()
         .map(|request| 1 + request.others.len())
         .sum();
-    match (1..=COMMANDS_MAX).contains(&count) {
-        true => Ok(count),
-        false => {
-            let rule = "must register 1 to 1,000 instances; send several requests";
-            Err(from_invalid(Invalid::new("requests", count, rule)))
-        }
+    if (1..=COMMANDS_MAX).contains(&count) {
+        Ok(count)
+    } else {
+        let rule = "must register 1 to 1,000 instances; send several requests";
+        Err(from_invalid(Invalid::new("requests", count, rule)))
     }
 }
 

@@ -86,7 +86,7 @@ impl RegistrationLimit {
         if let Some(known) = all.get(identity) {
             return known.clone();
         }
-        all.retain(|_, it| Arc::strong_count(&it.in_progress) > 1);
+        all.retain(|_, limit| Arc::strong_count(&limit.in_progress) > 1);
         all.entry(identity.to_owned()).or_default().clone()
     }
 }
@@ -105,7 +105,11 @@ mod tests {
         let ask = |identity: &'static str, bytes| limit.wait(identity, iter::once(bytes));
         let small = |identity| ask(identity, 100).now_or_never();
         let mut proposed: Vec<_> = (0..PROPOSED_MAX).map(|_| small("cart")).collect();
-        assert!(proposed.iter().all(|it| matches!(it, Some(Ok(_)))));
+        assert!(
+            proposed
+                .iter()
+                .all(|admission| matches!(admission, Some(Ok(_))))
+        );
         assert!(small("cart").is_none());
         assert!(matches!(small("web"), Some(Ok(_))));
         proposed.pop();

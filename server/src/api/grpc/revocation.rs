@@ -74,13 +74,19 @@ pub(super) async fn revoke(
         reason: Reason::parse(&request.reason).map_err(from_invalid)?,
         at_ms: context.now_ms(),
         // An operator could have registered instances of any service to escape.
-        force: request.force || identities.iter().any(|it| is_operator(context, it)),
+        force: request.force
+            || identities
+                .iter()
+                .any(|identity| is_operator(context, identity)),
         ..Change::default()
     };
-    let is_replica = identities.iter().any(|it| is_replica(context, it));
-    let connections = match request.restore {
-        true => 0,
-        false => count_connections(context, &identities).await,
+    let is_replica = identities
+        .iter()
+        .any(|identity| is_replica(context, identity));
+    let connections = if request.restore {
+        0
+    } else {
+        count_connections(context, &identities).await
     };
     let command = Command::Revoke(Revoke {
         identities,
@@ -90,7 +96,7 @@ pub(super) async fn revoke(
     match context.handle.propose(command).await? {
         Outcome::Revoked { changed, removed } => {
             let instances = removed.iter().take(INSTANCES_MAX);
-            let instances = instances.map(|it| format!("{}/{}", it.service, it.instance));
+            let instances = instances.map(|key| format!("{}/{}", key.service, key.instance));
             Ok(RevokeResponse {
                 changed,
                 connections,
@@ -130,13 +136,13 @@ async fn count_connections(context: &Context, identities: &[Identity]) -> u32 {
     };
     let is_meant = |client: &&ConnectedClient| {
         let found = Identity::parse(&client.identity);
-        let is_revoked = |name: &str| identities.iter().any(|it| it.as_str() == name);
-        found.is_ok_and(|it| it.names().any(|name| is_revoked(&name)))
+        let is_revoked = |name: &str| identities.iter().any(|revoked| revoked.as_str() == name);
+        found.is_ok_and(|identity| identity.names().any(|name| is_revoked(&name)))
     };
     clients
         .iter()
         .filter(is_meant)
-        .map(|it| it.connections)
+        .map(|client| client.connections)
         .sum()
 }
 
@@ -146,7 +152,7 @@ fn with_role(context: &Context, identities: Vec<Identity>) -> Result<Vec<Identit
     let Some(tls) = context.connection_limit.tls() else {
         return Ok(identities);
     };
-    let has_role = |it: &Identity| tls.roles.role(&it.as_str().into()).is_some();
+    let has_role = |identity: &Identity| tls.roles.role(&identity.as_str().into()).is_some();
     let (accepted, others): (Vec<_>, Vec<_>) = identities.into_iter().partition(has_role);
     match others.first().filter(|_| accepted.is_empty()) {
         None => Ok(accepted),

@@ -57,9 +57,10 @@ impl RoutingService {
 
     /// Executes a command, or only checks it.
     async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
-        Ok(match dry_run {
-            true => self.context.handle.dry_run(command).await?,
-            false => self.context.handle.propose(command).await?,
+        Ok(if dry_run {
+            self.context.handle.dry_run(command).await?
+        } else {
+            self.context.handle.propose(command).await?
         })
     }
 
@@ -88,7 +89,7 @@ impl RoutingService {
     /// Finds a release that would get more calls although it clearly fails more of them. Load is not part of the
     /// replicated state, so `apply` cannot check this.
     async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
-        let routes = shift.shifts.iter().map(|it| (it.service.clone(), 0));
+        let routes = shift.shifts.iter().map(|shift| (shift.service.clone(), 0));
         let routes: Vec<(ServiceName, u64)> = routes.collect();
         let observation = self
             .context
@@ -132,9 +133,10 @@ impl RoutingService {
             service: &teardown.service,
             group: &teardown.group,
             route_revision: route_revision.0,
-            quiet: quiet.unwrap_or(match end_streams_after.is_zero() {
-                true => QUIET_DEFAULT,
-                false => Duration::ZERO,
+            quiet: quiet.unwrap_or(if end_streams_after.is_zero() {
+                QUIET_DEFAULT
+            } else {
+                Duration::ZERO
             }),
             end_streams_after,
         };

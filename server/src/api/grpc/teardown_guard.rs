@@ -56,7 +56,9 @@ impl TeardownCheck<'_> {
             )));
         }
         let by_name = service.of_group(group);
-        let by_name = by_name.iter().flat_map(|it| observation.watchers_of(it));
+        let by_name = by_name
+            .iter()
+            .flat_map(|name| observation.watchers_of(name));
         let by_name: Vec<_> = by_name.collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(

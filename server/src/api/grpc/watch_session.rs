@@ -167,9 +167,10 @@ impl HttpBody for Session {
         }
         // The waker is set before anything is read, so that a later change wakes this task.
         me.stream.notifier().set_waker(wakes);
-        let leaving = match me.context.server_state.is_stopping() {
-            true => Some(me.context.watchers.count()),
-            false => me.leaving.as_mut().poll(wakes).is_ready().then_some(1),
+        let leaving = if me.context.server_state.is_stopping() {
+            Some(me.context.watchers.count())
+        } else {
+            me.leaving.as_mut().poll(wakes).is_ready().then_some(1)
         };
         if let Some(callers) = leaving.filter(|_| me.ending.is_none()) {
             let goodbye = goodbye(callers);

@@ -173,7 +173,10 @@ impl WatchStream {
             }
             Some(watch_request::Kind::Ack(ack)) => {
                 let service = ServiceName::parse(&ack.service).map_err(from_invalid)?;
-                let newest = self.services.get(&service).map(|it| it.newest_revision);
+                let newest = self
+                    .services
+                    .get(&service)
+                    .map(|watched| watched.newest_revision);
                 if newest.is_some_and(|newest| ack.revision <= newest) {
                     self.watchers.confirm(connection, &service, ack.revision);
                 }
@@ -215,9 +218,10 @@ impl WatchStream {
         let watcher_id = self.client.with_owner(hello.watcher_id);
         let name = self.client.own_id(&hello.name);
         let watchers = &self.watchers;
-        self.connection = Some(match hello.observer {
-            true => watchers.connect_observer(),
-            false => watchers.connect_client(watcher_id, hello.secret, name),
+        self.connection = Some(if hello.observer {
+            watchers.connect_observer()
+        } else {
+            watchers.connect_client(watcher_id, hello.secret, name)
         });
         Ok(watch_response::Kind::Welcome(Welcome {
             replica_id: self.replica.replica,
@@ -311,7 +315,7 @@ impl WatchStream {
             let instance = InstanceId::parse(&failed.instance_id).map_err(from_invalid)?;
             if self.services.contains_key(&service) {
                 let latest = self.views.latest(&service);
-                let instances = latest.present().map(|it| &it.view.instances);
+                let instances = latest.present().map(|published| &published.view.instances);
                 if instances.is_some_and(|all| all.get(&instance).is_some()) {
                     let service = latest.group_of().cloned().unwrap_or(service);
                     errors.push((service, instance, failed.errors));
@@ -352,7 +356,7 @@ impl WatchedService {
             self.newest_revision = revision;
             if published
                 .present()
-                .is_some_and(|it| has_view(it, &known_view))
+                .is_some_and(|present| has_view(present, &known_view))
             {
                 self.sent_revision = Some(revision);
                 let unchanged = watch_response::Kind::Unchanged(Unchanged {

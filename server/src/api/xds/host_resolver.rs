@@ -110,7 +110,11 @@ impl HostResolver {
             return;
         };
         if hosts.known.len() > view.instances.len() + UNUSED_MAX {
-            let used: HashSet<&Address> = view.instances.iter().map(|it| it.address()).collect();
+            let used: HashSet<&Address> = view
+                .instances
+                .iter()
+                .map(|instance| instance.address())
+                .collect();
             hosts.known.retain(|address, _| used.contains(address));
         }
     }
@@ -207,7 +211,7 @@ impl HostResolver {
         hosts.round += 1;
         hosts.is_busy = false;
         let mut found = hosts.known.values().map(|host| host.found);
-        if !found.any(|it| it == Resolution::Pending) {
+        if !found.any(|resolution| resolution == Resolution::Pending) {
             (hosts.pending_since, hosts.is_overdue) = (None, false);
         }
         if hosts.has_new {

@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn calls_that_fell_back_count_for_the_group_that_answered() {
-        let group = |region| answered_by(&calls(region, 1, 0)).map(|it| it.to_string());
+        let group = |region| answered_by(&calls(region, 1, 0)).map(|name| name.to_string());
         assert_eq!(group("v2").as_deref(), Some("v2"));
         assert_eq!(group(""), None);
     }

@@ -35,7 +35,7 @@ impl Type {
 
     /// The type with this URL, if it is supported.
     pub fn of(url: &str) -> Option<Type> {
-        Type::ALL.into_iter().find(|it| it.url() == url)
+        Type::ALL.into_iter().find(|kind| kind.url() == url)
     }
 
     /// Whether each response has the full state: resources missing in it are deleted.
@@ -104,7 +104,7 @@ mod tests {
             "catalog.trimtab",
             "catalog.trimtab:8080",
         ] {
-            let found = service(target).map(|it| it.to_string());
+            let found = service(target).map(|name| name.to_string());
             assert_eq!(found.as_deref(), Some("catalog"), "{target}");
         }
         for target in ["", "catalog:http", "catalog/v1", EDGE_ROUTE, "a b"] {
@@ -126,7 +126,8 @@ mod tests {
             ),
         ] {
             let (service, name) = group(text).expect("a group");
-            let parsed = identity.map(|it| TlsIdentity::parse(it).expect("an identity"));
+            let parsed =
+                identity.map(|identity| TlsIdentity::parse(identity).expect("an identity"));
             assert_eq!(cluster(&service, &name, parsed.as_ref()), text);
             assert_eq!(tls_identity(text).as_deref(), identity);
         }

@@ -57,15 +57,18 @@ impl ClientInfo {
         };
         let kind = format!("{} {version}", node.user_agent_name);
         // It cannot look like an identity.
-        let is_kept = |it: &char| it.is_ascii_alphanumeric() || " ._-".contains(*it);
+        let is_kept =
+            |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
         let kind: String = kind.chars().filter(is_kept).take(KIND_LENGTH_MAX).collect();
         let mut kind = kind.trim().to_owned();
         // These values mark Trimtab's own clients and DNS.
         if kind.is_empty() || kind == DNS {
             kind = "xDS client".to_owned();
         }
-        let said = node.metadata.and_then(|mut it| it.fields.remove("trimtab"));
-        let fields = match said.map(|it| it.kind) {
+        let said = node
+            .metadata
+            .and_then(|mut metadata| metadata.fields.remove("trimtab"));
+        let fields = match said.map(|value| value.kind) {
             None => BTreeMap::new(),
             Some(Some(Kind::StructValue(said))) => said.fields,
             Some(_) => return Err(XdsError::metadata("trimtab", "must be an object")),
@@ -97,12 +100,12 @@ impl EdgeConfig {
             }
             for service in &services.values {
                 let name = ServiceName::parse_ignoring_case(text(service).unwrap_or_default());
-                let name = name.map_err(|it| XdsError::metadata("trimtab.services", it))?;
+                let name = name.map_err(|error| XdsError::metadata("trimtab.services", error))?;
                 edge.services.insert(name);
             }
         }
         if let Some(listen) = fields.get("listen") {
-            let address = text(listen).and_then(|it| it.parse().ok());
+            let address = text(listen).and_then(|address| address.parse().ok());
             let rule = "must be IP:PORT, for example 127.0.0.1:8080";
             edge.listen = Some(address.ok_or_else(|| XdsError::metadata("trimtab.listen", rule))?);
         }
@@ -148,7 +151,7 @@ mod tests {
     fn node(fields: &[(&str, Value)]) -> Node {
         let fields = fields
             .iter()
-            .map(|(key, it)| ((*key).to_owned(), it.clone()));
+            .map(|(key, value)| ((*key).to_owned(), value.clone()));
         let said = value(Kind::StructValue(Struct {
             fields: fields.collect(),
         }));
@@ -200,8 +203,8 @@ mod tests {
 
     #[test]
     fn invalid_metadata_is_refused_with_the_field() {
-        let refused = |key, it| {
-            ClientInfo::of(node(&[(key, it)]))
+        let refused = |key, value| {
+            ClientInfo::of(node(&[(key, value)]))
                 .expect_err("invalid")
                 .to_string()
         };

@@ -171,9 +171,10 @@ pub fn route(host: Host<'_>, is_envoy: bool) -> Resource {
         virtual_hosts: vec![virtual_host(host, vec!["*".to_owned()])],
         ..RouteConfiguration::default()
     };
-    match is_envoy {
-        true => Resource::new(Type::Route, &with_loop_detection(route)),
-        false => Resource::new(Type::Route, &route),
+    if is_envoy {
+        Resource::new(Type::Route, &with_loop_detection(route))
+    } else {
+        Resource::new(Type::Route, &route)
     }
 }
 
@@ -184,7 +185,9 @@ pub fn edge_route(hosts: &[Host<'_>], takes_all_requests: bool) -> Resource {
     let virtual_hosts = hosts.iter().map(|host| {
         let ends = ["", ":*", DOMAIN, ".trimtab:*"].into_iter();
         let domains = ends.map(|end| format!("{}{end}", host.service));
-        let mut domains: Vec<String> = domains.filter(|it| known.insert(it.clone())).collect();
+        let mut domains: Vec<String> = domains
+            .filter(|domain| known.insert(domain.clone()))
+            .collect();
         if takes_all_requests {
             domains.push("*".to_owned());
         }
@@ -299,7 +302,8 @@ pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource
                 thresholds: vec![thresholds],
             }),
             outlier_detection: Some(outlier_detection()),
-            transport_socket: tls.map(|(it, source)| upstream_tls::transport_socket(it, source)),
+            transport_socket: tls
+                .map(|(identity, source)| upstream_tls::transport_socket(identity, source)),
             // Envoy calls ejected instances only when all are ejected. With 0 it would fail those calls.
             common_lb_config: Some(CommonLbConfig {
                 healthy_panic_threshold: Some(Percent { value: 1.0 }),
@@ -341,7 +345,7 @@ pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>]) -> Resource {
     let mut priority = 0;
     for tier in tiers {
         let mut localities: BTreeMap<(&str, &str, u32), Vec<SocketAddr>> = BTreeMap::new();
-        for member in tier.iter().filter(|it| known.insert(it.address)) {
+        for member in tier.iter().filter(|member| known.insert(member.address)) {
             let locality = localities.entry((member.group, member.zone, member.capacity));
             locality.or_default().push(member.address);
         }

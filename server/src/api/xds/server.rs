@@ -124,9 +124,10 @@ async fn should_close(context: &Context) {
     let mut no_leader = context.no_leader.clone();
     loop {
         let has_no_leader = *no_leader.borrow_and_update();
-        let changed = match has_no_leader {
-            true => timeout(SERVED_FOR, no_leader.changed()).await,
-            false => Ok(no_leader.changed().await),
+        let changed = if has_no_leader {
+            timeout(SERVED_FOR, no_leader.changed()).await
+        } else {
+            Ok(no_leader.changed().await)
         };
         if let Ok(Err(_)) = changed {
             // Raft has stopped, and the replica is stopping.

@@ -89,8 +89,11 @@ impl ServiceState {
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let snapshot = snapshot.filter(|snapshot| !snapshot.weights.is_empty());
         self.is_known = true;
-        let is_callable =
-            |it: &Option<Arc<ServiceSnapshot>>| it.as_ref().is_some_and(|it| it.is_callable);
+        let is_callable = |snapshot: &Option<Arc<ServiceSnapshot>>| {
+            snapshot
+                .as_ref()
+                .is_some_and(|snapshot| snapshot.is_callable)
+        };
         let is_final = self.has_reused_address(snapshot.as_deref())
             || self.forbids_a_group(snapshot.as_deref());
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
@@ -105,8 +108,11 @@ impl ServiceState {
     /// Whether another process registered the address of an instance since the current snapshot. Calls would
     /// reach that process.
     fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
-        let before = self.snapshot.as_ref().map_or(0, |it| it.revision);
-        snapshot.is_some_and(|it| it.address_reuse > before)
+        let before = self
+            .snapshot
+            .as_ref()
+            .map_or(0, |snapshot| snapshot.revision);
+        snapshot.is_some_and(|snapshot| snapshot.address_reuse > before)
     }
 
     /// Whether an operator has forbidden a group that the client may call now. The registry cannot be wrong about that.
@@ -125,7 +131,7 @@ impl ServiceState {
         for retained in self.retained.values_mut() {
             has_changed |= retained.sent_by.take_if(|until| now >= *until).is_some();
         }
-        let is_over = |it: &mut (Duration, _)| now >= it.0 + OUTAGE_DELAY;
+        let is_over = |outage: &mut (Duration, _)| now >= outage.0 + OUTAGE_DELAY;
         if let Some((_, snapshot)) = self.pending_outage.take_if(is_over) {
             self.apply(now, snapshot);
             has_changed = true;
@@ -139,14 +145,21 @@ impl ServiceState {
             .pending_outage
             .iter()
             .map(|(since, _)| *since + OUTAGE_DELAY);
-        let sent_by = self.retained.values().filter_map(|it| it.sent_by);
+        let sent_by = self
+            .retained
+            .values()
+            .filter_map(|retained| retained.sent_by);
         pending_outage.chain(sent_by).min()
     }
 
     /// This stream's part of the memory of its retained clusters. Streams that keep the same endpoints share them.
     pub(super) fn retained_bytes(&self) -> usize {
-        let resources = self.retained.values().filter_map(|it| it.resource.as_ref());
-        let parts = resources.map(|it| it.body.value.len() / Arc::strong_count(it));
+        let resources = self
+            .retained
+            .values()
+            .filter_map(|retained| retained.resource.as_ref());
+        let parts =
+            resources.map(|resource| resource.body.value.len() / Arc::strong_count(resource));
         parts.map(|bytes| RETAINED_BYTES + bytes).sum()
     }
 
@@ -163,8 +176,10 @@ impl ServiceState {
     fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let has_reused_address = self.has_reused_address(snapshot.as_deref());
         let before = std::mem::replace(&mut self.snapshot, snapshot);
-        let clusters = |it: &Option<Arc<ServiceSnapshot>>| {
-            let clusters = it.iter().flat_map(|it| it.clusters.keys().cloned());
+        let clusters = |snapshot: &Option<Arc<ServiceSnapshot>>| {
+            let clusters = snapshot
+                .iter()
+                .flat_map(|snapshot| snapshot.clusters.keys().cloned());
             clusters.collect::<Vec<String>>()
         };
         self.changes.any = true;
@@ -172,12 +187,16 @@ impl ServiceState {
         // Without callable endpoints, the newest route has empty clusters.
         let snapshot = self.snapshot.as_ref();
         let is_in_use = |name: &String| {
-            let is_callable =
-                |it: &ServiceSnapshot| it.clusters.get(name).is_some_and(|it| it.is_callable);
-            snapshot.is_some_and(|it| is_callable(it) || it.routes_to(name))
+            let is_callable = |snapshot: &ServiceSnapshot| {
+                snapshot
+                    .clusters
+                    .get(name)
+                    .is_some_and(|cluster| cluster.is_callable)
+            };
+            snapshot.is_some_and(|snapshot| is_callable(snapshot) || snapshot.routes_to(name))
         };
         self.retained.retain(|name, _| !is_in_use(name));
-        for (name, endpoints) in before.iter().flat_map(|it| &it.clusters) {
+        for (name, endpoints) in before.iter().flat_map(|snapshot| &snapshot.clusters) {
             if endpoints.is_callable && !is_in_use(name) && self.retained.len() < RETAINED_MAX {
                 let retained = RetainedCluster {
                     resource: Some(Arc::clone(&endpoints.resource)),
@@ -224,10 +243,12 @@ impl ServiceState {
     pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
         let last_sent = self.last_sent.iter().chain(&self.acked);
         let routes: Vec<&Route> = last_sent.chain(&self.sendable).collect();
-        let is_routed = |cluster: &String| routes.iter().any(|it| it.routes_to(cluster));
+        let is_routed =
+            |cluster: &String| routes.iter().any(|snapshot| snapshot.routes_to(cluster));
         // The client may use a route from its earlier stream, which is not known here.
-        let has_older_route =
-            |it: &RetainedCluster| !self.has_route && (self.is_called || it.resource.is_none());
+        let has_older_route = |retained: &RetainedCluster| {
+            !self.has_route && (self.is_called || retained.resource.is_none())
+        };
         let may_call = |cluster: &String, retained: &RetainedCluster| {
             is_named(cluster) || is_routed(cluster) || has_older_route(retained)
         };
@@ -260,7 +281,7 @@ impl ServiceState {
         }
         let others = snapshot.clusters.iter().filter(|(name, _)| {
             let retained = self.retained.get(*name);
-            let is_given_up = retained.is_some_and(|it| it.sent_by.is_none());
+            let is_given_up = retained.is_some_and(|retained| retained.sent_by.is_none());
             clusters.names.contains(*name) && !acked.routes_to(name) && !is_given_up
         });
         for (name, newest) in others {
@@ -271,7 +292,10 @@ impl ServiceState {
         }
         // If the client uses the current snapshot, confirm the pending one too. Then instances that wait for
         // their callers can leave before the delay is over.
-        let pending_outage = self.pending_outage.as_ref().and_then(|(_, it)| it.as_ref());
+        let pending_outage = self
+            .pending_outage
+            .as_ref()
+            .and_then(|(_, pending)| pending.as_ref());
         match pending_outage {
             Some(pending_outage) if revision == snapshot.revision => pending_outage.revision,
             _ => revision,

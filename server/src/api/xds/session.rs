@@ -228,7 +228,7 @@ impl Session {
                     watchers.confirm(connection, &service, revision);
                 }
                 Action::Nack(service, reason) => {
-                    let client = self.stream.client().map(|it| it.name.as_str());
+                    let client = self.stream.client().map(|client| client.name.as_str());
                     // `trimtab status` tells it. Clients could fill the log.
                     debug!(%service, client, reason, "an xDS client rejected a response");
                     watchers.refuse(connection, &service, reason);
@@ -240,7 +240,7 @@ impl Session {
     /// Reads services that changed.
     fn read_changes(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         let service_list = self.service_list.as_mut().map(Pin::new);
-        if service_list.is_some_and(|it| it.poll_next(context).is_ready()) {
+        if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
             self.stream.set_registered(self.shared.views.services())?;
             self.count_subscriptions()?;
             self.run_actions();
@@ -251,10 +251,11 @@ impl Session {
             let with_host_names = self
                 .with_host_names
                 .iter()
-                .filter_map(|it| self.services.get(it));
+                .filter_map(|name| self.services.get(name));
             with_host_names.for_each(Subscription::notify);
         }
-        let has_certificate = (self.stream.client()).is_some_and(|it| it.certificates.is_some());
+        let has_certificate =
+            (self.stream.client()).is_some_and(|client| client.certificates.is_some());
         // Services can change faster than their snapshots are built.
         for _ in 0..CHANGES_PER_TURN {
             let Some(service) = self.notifier.pop() else {
@@ -269,9 +270,10 @@ impl Session {
                 let now = self.shared.started.elapsed();
                 self.stream.update_service(now, &service, snapshot);
             }
-            match has_names {
-                true => self.with_host_names.insert(service),
-                false => self.with_host_names.remove(&service),
+            if has_names {
+                self.with_host_names.insert(service)
+            } else {
+                self.with_host_names.remove(&service)
             };
         }
         if self.notifier.has_more() {

@@ -67,7 +67,7 @@ impl ServiceSnapshot {
         has_certificate: bool,
         find: impl Fn(&Address) -> Option<SocketAddr>,
     ) -> ServiceSnapshot {
-        let coverage = Coverage::among(view, |it| find(it.address()).is_some());
+        let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
         let is_callable = coverage.level != Level::Nothing;
         let mut groups: BTreeMap<&GroupName, BTreeMap<Option<&TlsIdentity>, Vec<Member<'_>>>> =
             BTreeMap::new();
@@ -77,16 +77,18 @@ impl ServiceSnapshot {
             of_group.entry(identity).or_default();
         }
         // With one cluster for each group, the weights are those of the groups.
-        let whole = match groups.values().any(|it| it.len() > 1) {
-            true => SHARE_PRECISION,
-            false => 1,
+        let whole = if groups.values().any(|of_group| of_group.len() > 1) {
+            SHARE_PRECISION
+        } else {
+            1
         };
         let mut by_identity: BTreeMap<Option<&TlsIdentity>, Vec<GroupPart<'_>>> = BTreeMap::new();
         for group in &coverage.groups {
             // Without callable instances, use the weights of the route.
-            let weight = match is_callable {
-                true => group.weight,
-                false => view.effective_route().weights.get(group.name),
+            let weight = if is_callable {
+                group.weight
+            } else {
+                view.effective_route().weights.get(group.name)
             };
             let mut parts = groups.remove(group.name).unwrap_or_default();
             if parts.is_empty() && weight > 0 {
@@ -97,7 +99,7 @@ impl ServiceSnapshot {
                 let part = parts.entry(identity).or_default();
                 part.extend(member(group, instance, &find));
             }
-            let all: u64 = parts.values().map(|it| capacity(it)).sum();
+            let all: u64 = parts.values().map(|members| capacity(members)).sum();
             for (identity, members) in parts {
                 let share = match all {
                     0 => whole,
@@ -166,7 +168,10 @@ fn member<'a>(
 }
 
 fn capacity(members: &[Member<'_>]) -> u64 {
-    members.iter().map(|it| u64::from(it.capacity)).sum()
+    members
+        .iter()
+        .map(|member| u64::from(member.capacity))
+        .sum()
 }
 
 /// Endpoints that take a group's calls while the client cannot connect to any of its own, in order: groups with
@@ -176,23 +181,24 @@ fn capacity(members: &[Member<'_>]) -> u64 {
 /// that never had traffic are left out: a client whose own network fails for a moment would call them. They are added
 /// at the end only while the client calls SUSPECT instances, which may all be dead.
 fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
-    let mut weighted: Vec<_> = parts.iter().filter(|it| it.group.weight > 0).collect();
-    let instances: usize = parts.iter().map(|it| it.members.len()).sum();
+    let mut weighted: Vec<_> = parts.iter().filter(|part| part.group.weight > 0).collect();
+    let instances: usize = parts.iter().map(|part| part.members.len()).sum();
     if weighted.len() * instances > FALLBACK_ENDPOINTS_MAX {
         return Vec::new();
     }
-    weighted.sort_by_key(|it| Reverse(it.group.weight));
+    weighted.sort_by_key(|part| Reverse(part.group.weight));
     let without_weight = |level: Level| {
         let of_level = parts
             .iter()
-            .filter(move |it| it.group.weight == 0 && it.group.level == level);
-        of_level.flat_map(|it| &it.members).copied().collect()
+            .filter(move |part| part.group.weight == 0 && part.group.level == level);
+        of_level.flat_map(|part| &part.members).copied().collect()
     };
-    let levels: &[Level] = match trusts_suspect {
-        true => &[Level::Standby, Level::Dark, Level::Retiring],
-        false => &[Level::Standby],
+    let levels: &[Level] = if trusts_suspect {
+        &[Level::Standby, Level::Dark, Level::Retiring]
+    } else {
+        &[Level::Standby]
     };
-    let weighted = weighted.into_iter().map(|it| it.members.clone());
+    let weighted = weighted.into_iter().map(|part| part.members.clone());
     let others = levels.iter().map(|level| without_weight(*level));
     weighted.chain(others).collect()
 }
@@ -242,7 +248,12 @@ mod tests {
             [("catalog/v1", 9_000), ("catalog/v2", 1_000)]
         );
         assert_eq!(snapshot.clusters.len(), 3);
-        assert!(snapshot.clusters.values().all(|it| it.is_callable));
+        assert!(
+            snapshot
+                .clusters
+                .values()
+                .all(|cluster| cluster.is_callable)
+        );
     }
 
     #[test]
@@ -263,8 +274,9 @@ mod tests {
         for locality in told.endpoints {
             ports.resize(locality.priority as usize + 1, Vec::new());
             let endpoints = locality.lb_endpoints.into_iter();
-            let addresses = endpoints.filter_map(|it| it.endpoint?.address?.socket_address);
-            ports[locality.priority as usize].extend(addresses.map(|it| it.port_value));
+            let addresses =
+                endpoints.filter_map(|endpoint| endpoint.endpoint?.address?.socket_address);
+            ports[locality.priority as usize].extend(addresses.map(|address| address.port_value));
         }
         ports
     }
@@ -321,7 +333,9 @@ mod tests {
         let weights = weights(&snapshot);
         let sum: u32 = weights.iter().map(|(_, weight)| weight).sum();
         let percent = |weight: u32| (f64::from(weight) / f64::from(sum) * 100.0).round() as u32;
-        let shares = weights.iter().map(|(name, it)| (*name, percent(*it)));
+        let shares = weights
+            .iter()
+            .map(|(name, weight)| (*name, percent(*weight)));
         let expected = [
             ("catalog/v1", 30),
             (of_v1, 60),
@@ -345,9 +359,9 @@ mod tests {
             let mut weights: Vec<_> = names().map(|name| (name, u64::from(weight))).collect();
             weights[0].1 = 1;
             let weights = fit(weights);
-            let sum: u64 = weights.iter().map(|(_, it)| u64::from(*it)).sum();
+            let sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
             assert!(sum <= u64::from(u32::MAX), "{weight}: {sum}");
-            assert!(weights.iter().all(|(_, it)| *it > 0));
+            assert!(weights.iter().all(|(_, weight)| *weight > 0));
         }
     }
 }

@@ -39,7 +39,7 @@ pub(super) enum CacheLookup {
 impl SnapshotCache {
     /// Returns the snapshot of a view, for clients with or without a certificate.
     pub(super) fn of(&self, published: &Published, has_certificate: bool) -> CacheLookup {
-        let Some(view) = published.present().map(|it| &it.view) else {
+        let Some(view) = published.present().map(|present| &present.view) else {
             return CacheLookup::Ready(None, false);
         };
         // The lock makes other streams wait instead of building the same snapshot.

@@ -112,7 +112,7 @@ impl Stream {
 
     /// Whether the client wants all services.
     pub fn wants_registered(&self) -> bool {
-        let names_none = |it: &ClientInfo| it.edge.services.is_empty();
+        let names_none = |client: &ClientInfo| client.edge.services.is_empty();
         self.client.as_ref().is_some_and(names_none) && self.wants_edge()
     }
 
@@ -124,14 +124,19 @@ impl Stream {
             .iter()
             .filter(|(_, state)| state.snapshot.is_some());
         let there = there.map(|(service, _)| service.clone());
-        let there: Vec<ServiceName> = there.filter(|it| self.registered.contains(it)).collect();
+        let there: Vec<ServiceName> = there
+            .filter(|service| self.registered.contains(service))
+            .collect();
         self.registered = there.into_iter().collect();
         // Otherwise one more service would end the stream, and the client would keep its last routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
         // Once, when the last place is taken.
         if new.len() > room && room > 0 && self.wants_edge() {
-            let (services, client) = (services.len(), self.client.as_ref().map(|it| &it.name));
+            let (services, client) = (
+                services.len(),
+                self.client.as_ref().map(|client| &client.name),
+            );
             warn!(
                 services,
                 ?client,
@@ -160,7 +165,11 @@ impl Stream {
     /// Number of the services and names that it follows. A long name counts more than once. So do old endpoints
     /// that only this stream keeps in memory.
     pub fn subscriptions(&self) -> usize {
-        let names: usize = self.subscriptions.iter().map(|it| it.count).sum();
+        let names: usize = self
+            .subscriptions
+            .iter()
+            .map(|subscription| subscription.count)
+            .sum();
         let retained = self.services.values().map(ServiceState::retained_bytes);
         self.services.len() + names + retained.sum::<usize>() / SUBSCRIPTION_BYTES
     }
@@ -185,7 +194,7 @@ impl Stream {
             .filter_map(TypeSubscription::ack_deadline);
         let delays = Type::ALL
             .into_iter()
-            .filter_map(|it| self.delayed_until(it));
+            .filter_map(|kind| self.delayed_until(kind));
         let all = services.chain(answers).chain(delays);
         all.filter(|at| *at > now).min()
     }
@@ -199,13 +208,15 @@ impl Stream {
             return None;
         }
         let passed = self.services.values_mut().map(|state| state.expire(now));
-        if passed.fold(false, |any, it| any | it) {
+        if passed.fold(false, |any, has_passed| any | has_passed) {
             self.advance();
         }
         if self.services.values().any(|state| !state.is_known) {
             return None;
         }
-        Type::ALL.into_iter().find_map(|it| self.respond(it, now))
+        Type::ALL
+            .into_iter()
+            .find_map(|kind| self.respond(kind, now))
     }
 
     /// Whether the client keeps its previous view because the registry is too new.
@@ -240,18 +251,22 @@ impl Stream {
         let mut wanted: BTreeMap<ServiceName, bool> = BTreeMap::new();
         for kind in [Type::Cluster, Type::Endpoints] {
             let services = self.subscription(kind).services.iter();
-            wanted.extend(services.map(|it| (it.clone(), false)));
+            wanted.extend(services.map(|service| (service.clone(), false)));
         }
         if self.wants_edge() {
             let edge = self.client.as_ref().map(|client| &client.edge);
             let listens = self.subscription(Type::Listener).is_wildcard
                 && edge.is_some_and(|edge| edge.listen.is_some());
             let is_called = listens || self.subscription(Type::Route).names.contains(EDGE_ROUTE);
-            wanted.extend(self.edge().iter().map(|it| (it.clone(), is_called)));
+            wanted.extend(
+                self.edge()
+                    .iter()
+                    .map(|service| (service.clone(), is_called)),
+            );
         }
         for kind in [Type::Listener, Type::Route] {
             let services = self.subscription(kind).services.iter();
-            wanted.extend(services.map(|it| (it.clone(), true)));
+            wanted.extend(services.map(|service| (service.clone(), true)));
         }
         if wanted.len() > SERVICES_MAX {
             return Err(XdsError::TooMany {
@@ -311,15 +326,16 @@ impl Stream {
             .refused
             .iter()
             .flat_map(|name| match kind {
-                Type::Cluster | Type::Endpoints => {
-                    names::group(name).map(|it| it.0).into_iter().collect()
-                }
+                Type::Cluster | Type::Endpoints => names::group(name)
+                    .map(|parsed| parsed.0)
+                    .into_iter()
+                    .collect(),
                 Type::Listener | Type::Route => self.routed_by(name),
             })
             .collect();
         let refusals = refused.into_iter();
         self.actions
-            .extend(refusals.map(|it| Action::Nack(it, ack.reason.clone())));
+            .extend(refusals.map(|service| Action::Nack(service, ack.reason.clone())));
     }
 
     /// The services that use a route or listener.
@@ -342,7 +358,10 @@ impl Stream {
             listeners.is_due |= changes.clusters;
             let is_there = |snapshot: &ServiceSnapshot| {
                 snapshot.weights.iter().all(|(name, _)| {
-                    let is_empty = !snapshot.clusters.get(name).is_some_and(|it| it.is_callable);
+                    let is_empty = !snapshot
+                        .clusters
+                        .get(name)
+                        .is_some_and(|cluster| cluster.is_callable);
                     let has_endpoints = endpoints.has_endpoints(name);
                     clusters.has_endpoints(name).is_some()
                         && has_endpoints.is_some_and(|has_endpoints| has_endpoints || is_empty)
@@ -378,8 +397,12 @@ impl Stream {
                 if subscription.names.contains(EDGE_ROUTE)
                     && !subscription.was_sent(EDGE_ROUTE) =>
             {
-                let edge = self.edge().iter().filter_map(|it| self.services.get(it));
-                let mut waiting = edge.filter(|it| it.snapshot.is_some() && it.sendable.is_none());
+                let edge = self
+                    .edge()
+                    .iter()
+                    .filter_map(|service| self.services.get(service));
+                let mut waiting =
+                    edge.filter(|state| state.snapshot.is_some() && state.sendable.is_none());
                 waiting.next().map(|_| requested_at + CLUSTERS_WITHIN)
             }
             _ => None,

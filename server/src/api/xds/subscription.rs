@@ -113,11 +113,15 @@ impl TypeSubscription {
         }
         let answered = self
             .pending
-            .take_if(|it| it.nonce == request.response_nonce);
+            .take_if(|pending| pending.nonce == request.response_nonce);
         // Any other request has no effect, so it costs nothing.
         self.is_due |= has_new_names || answered.is_some();
         let ack = answered.map(|response| {
-            self.record_ack(kind, response, request.error_detail.map(|it| it.message))
+            self.record_ack(
+                kind,
+                response,
+                request.error_detail.map(|detail| detail.message),
+            )
         });
         Ok((has_new_names, ack))
     }
@@ -143,7 +147,7 @@ impl TypeSubscription {
         (self.is_wildcard, self.names) = (is_wildcard, names);
         let services = self.names.iter();
         self.services = services
-            .filter_map(|it| names::named_by(kind, it))
+            .filter_map(|name| names::named_by(kind, name))
             .collect();
         let counts = self.names.iter().map(|name| 1 + name.len() / NAME_BYTES);
         self.count = counts.sum();
@@ -165,7 +169,7 @@ impl TypeSubscription {
         ack.reason = reason.unwrap_or_default();
         // Clients accept valid resources of a response and name the others in the error.
         let said: HashSet<&str> = words(&ack.reason).take(REASON_WORDS_MAX).collect();
-        let named = |name: &String| words(name).next().is_some_and(|it| said.contains(it));
+        let named = |name: &String| words(name).next().is_some_and(|word| said.contains(word));
         let names_some = response.versions.keys().any(named);
         let (refused, accepted) = response
             .versions
@@ -189,7 +193,7 @@ impl TypeSubscription {
     pub(super) fn confirm(&mut self, name: &str, version: u64, revision: u64) {
         let is_last = self.last_version(name) == Some(version);
         let acked = self.accepted.get_mut(name).filter(|_| is_last);
-        if let Some(acked) = acked.filter(|it| it.version == version) {
+        if let Some(acked) = acked.filter(|acked| acked.version == version) {
             acked.revision = revision;
         }
     }
@@ -220,7 +224,7 @@ impl TypeSubscription {
 
     /// Whether a response may be sent now.
     pub(super) fn is_ready(&self, now: Duration) -> bool {
-        let waits = |it: &Pending| now.saturating_sub(it.since) < ACK_TIMEOUT;
+        let waits = |pending: &Pending| now.saturating_sub(pending.since) < ACK_TIMEOUT;
         self.requested_at.is_some() && self.is_due && !self.pending.as_ref().is_some_and(waits)
     }
 
@@ -256,9 +260,10 @@ impl TypeSubscription {
             ..DiscoveryResponse::default()
         };
         let mut versions = BTreeMap::new();
-        let mut last_sent = match is_whole {
-            true => BTreeMap::new(),
-            false => std::mem::take(&mut self.last_sent),
+        let mut last_sent = if is_whole {
+            BTreeMap::new()
+        } else {
+            std::mem::take(&mut self.last_sent)
         };
         let mut bytes = 0;
         // Otherwise a large service that changes all the time would be sent again and again, and later ones never.
@@ -268,7 +273,7 @@ impl TypeSubscription {
             match content {
                 Content::Known(sent, resource) => {
                     let last = last_sent.get(&name).copied().flatten();
-                    let is_new = last.is_none_or(|it| it.version != sent.version);
+                    let is_new = last.is_none_or(|last| last.version != sent.version);
                     if is_new && !is_whole && bytes >= RESPONSE_BYTES_MAX {
                         self.is_due = true;
                         self.left_over.get_or_insert(name);
@@ -318,7 +323,7 @@ fn unknown(name: &str) -> ResourceError {
 fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     let mut bytes = Vec::new();
     for (name, sent) in last_sent {
-        let version = sent.map_or(0, |it| it.version);
+        let version = sent.map_or(0, |sent| sent.version);
         bytes.extend_from_slice(name.as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(&version.to_le_bytes());
@@ -328,8 +333,8 @@ fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
 
 /// The parts of a text that can name a cluster or service. A name with other characters counts as its first part.
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    let is_part = |it: char| it.is_ascii_alphanumeric() || "-_/.".contains(it);
-    let words = text.split(move |it| !is_part(it));
+    let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
+    let words = text.split(move |character| !is_part(character));
     // A dot can be part of a name or end a sentence.
     let words = words.map(|word| word.trim_matches('.'));
     words.filter(|word| !word.is_empty())
@@ -405,7 +410,8 @@ mod tests {
 
     #[test]
     fn rejected_names_match_whole_words() {
-        let refused = |reason, sent: &[&str]| refused(reason, sent.iter().map(|it| (*it).into()));
+        let refused =
+            |reason, sent: &[&str]| refused(reason, sent.iter().map(|name| (*name).into()));
         let reason = "resource index 0: catalog/v21: INVALID_ARGUMENT; catalog/v3.";
         let sent = ["catalog/v2", "catalog/v21", "catalog/v3", "v21"];
         assert_eq!(refused(reason, &sent), ["catalog/v21", "catalog/v3"]);
@@ -433,7 +439,7 @@ mod tests {
         let mut subscription = TypeSubscription::default();
         let mut ask = |names: &[&str]| {
             let request = DiscoveryRequest {
-                resource_names: names.iter().map(|it| (*it).to_owned()).collect(),
+                resource_names: names.iter().map(|name| (*name).to_owned()).collect(),
                 ..DiscoveryRequest::default()
             };
             let asked = subscription.handle_request(Type::Route, Duration::ZERO, request);

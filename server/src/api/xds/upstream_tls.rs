@@ -130,7 +130,7 @@ mod tests {
             let names = grpc.expect("a context").match_subject_alt_names;
             assert_eq!(names[0].exact, name);
             let envoy = of(&secrets).combined_validation_context;
-            let names = envoy.and_then(|it| it.default_validation_context);
+            let names = envoy.and_then(|combined| combined.default_validation_context);
             let name_matcher = &names.expect("a context").match_typed_subject_alt_names[0];
             assert_eq!(name_matcher.san_type(), san_type);
             assert_eq!(name_matcher.matcher.as_ref().expect("one").exact, name);

@@ -55,9 +55,10 @@ fn file_format_does_not_change() {
 fn file_that_is_too_short_or_too_long_is_refused() {
     let file = file(b"some state");
     for length in 0..file.len() {
-        let expected = match length < MAGIC.len() {
-            true => FormatError::Foreign,
-            false => FormatError::Damaged,
+        let expected = if length < MAGIC.len() {
+            FormatError::Foreign
+        } else {
+            FormatError::Damaged
         };
         assert_eq!(decode(&file.slice(..length)), Err(expected), "{length}");
     }

@@ -73,8 +73,8 @@ impl ExpiredInstances {
                 && change.kind == InstanceChangeKind::Expired
             {
                 let instances = change.instances.iter();
-                let instances = instances.map(|it| Registered::of(&change.service, it));
-                (self.newer).extend(instances.map(|it| self.hasher.hash_one(it)));
+                let instances = instances.map(|instance| Registered::of(&change.service, instance));
+                (self.newer).extend(instances.map(|registered| self.hasher.hash_one(registered)));
             }
         }
         if self.newer.len() >= REMEMBERED_MIN {

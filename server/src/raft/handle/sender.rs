@@ -58,8 +58,10 @@ impl Handle {
         let members = peers.ids().into_iter().filter(|member| *member != id);
         let answers: FuturesUnordered<_> = members.map(|member| peers.identify(member)).collect();
         let mut answers = answers.filter_map(|answer| {
-            let answer = answer.ok().filter(|it| it.cluster_id == self.cluster_id());
-            ready(answer.map(|it| it.voters.iter().any(|voter| voter.replica_id == id)))
+            let answer = answer
+                .ok()
+                .filter(|answer| answer.cluster_id == self.cluster_id());
+            ready(answer.map(|answer| answer.voters.iter().any(|voter| voter.replica_id == id)))
         });
         let mut is_named = None;
         while let Some(names) = answers.next().await {

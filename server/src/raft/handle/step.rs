@@ -63,7 +63,8 @@ impl Handle {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
         };
-        let is_new = (messages.iter()).any(|it| is_for_all(it.get_msg_type()) && it.term >= term);
+        let is_new = (messages.iter())
+            .any(|message| is_for_all(message.get_msg_type()) && message.term >= term);
         let contact = Member {
             address: request.from_address,
             disk_id: request.from_disk,

@@ -63,7 +63,7 @@ impl Replica {
         leads && not_saved.contains(&self.node.raft.pending_conf_index)
             || committed
                 .iter()
-                .any(|it| is_change(it) && not_saved.contains(&it.index))
+                .any(|entry| is_change(entry) && not_saved.contains(&entry.index))
     }
 
     /// Continues after the last batch was made durable, and applies committed entries.

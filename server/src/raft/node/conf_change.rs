@@ -102,9 +102,10 @@ impl Replica {
         message.set_entries(vec![entry]);
         self.node.step(message).map_err(|_| ChangeError::Full)?;
         // If another change is pending, Raft appends an empty entry instead.
-        match self.node.raft.pending_conf_index == self.last_index() {
-            true => Ok(ChangeProposal::Appended),
-            false => Err(ChangeError::InProgress),
+        if self.node.raft.pending_conf_index == self.last_index() {
+            Ok(ChangeProposal::Appended)
+        } else {
+            Err(ChangeError::InProgress)
         }
     }
 
@@ -183,10 +184,10 @@ impl Replica {
             return Err(ChangeError::NotAMember { id });
         }
         if voters.contains(&id) {
-            return match replacing.is_some_and(|replaced| self.membership().get(replaced).is_some())
-            {
-                true => Err(ChangeError::VotesAlready { id }),
-                false => Ok(None),
+            return if replacing.is_some_and(|replaced| self.membership().get(replaced).is_some()) {
+                Err(ChangeError::VotesAlready { id })
+            } else {
+                Ok(None)
             };
         }
         if let Some(replaced) = replacing {
@@ -218,9 +219,10 @@ impl Replica {
 
     fn check_remove(&self, id: u64, force: bool) -> Result<Option<Steps>, ChangeError> {
         if self.membership().get(id).is_none() {
-            return match self.membership().is_former_member(id) {
-                true => Ok(None),
-                false => Err(ChangeError::NotAMember { id }),
+            return if self.membership().is_former_member(id) {
+                Ok(None)
+            } else {
+                Err(ChangeError::NotAMember { id })
             };
         }
         let mut voters = self.roles().voters.clone();
@@ -340,9 +342,10 @@ impl Replica {
             return;
         }
         let resignation = self.resignation();
-        let said = match self.owes_commit {
-            true => &mut self.messages_awaiting_commit,
-            false => &mut effects.messages,
+        let said = if self.owes_commit {
+            &mut self.messages_awaiting_commit
+        } else {
+            &mut effects.messages
         };
         said.extend(resignation);
         let term = self.term();
@@ -366,9 +369,10 @@ impl Replica {
     /// Stops the replica when a snapshot does not name it as a member.
     pub(super) fn must_be_member(&self) -> Result<(), FatalError> {
         let id = self.id();
-        match self.is_removed() {
-            true => Err(FatalError::Removed { id }),
-            false => Ok(()),
+        if self.is_removed() {
+            Err(FatalError::Removed { id })
+        } else {
+            Ok(())
         }
     }
 }

@@ -53,8 +53,13 @@ fn proposal_through_follower_is_applied_everywhere_and_none_is_taken_without_lea
     cluster.agree();
     assert_eq!(cluster.instances(1), 1);
     let decided = &cluster.members[&1].decided;
-    let own = decided.iter().filter(|it| it.id.incarnation == 101);
-    assert_eq!(own.map(|it| it.id.sequence).collect::<Vec<_>>(), [2]);
+    let own = decided
+        .iter()
+        .filter(|decision| decision.id.incarnation == 101);
+    assert_eq!(
+        own.map(|decision| decision.id.sequence).collect::<Vec<_>>(),
+        [2]
+    );
 }
 
 /// A leader that was paused finds old proposals in its queue when it continues.
@@ -285,11 +290,11 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
     while !cluster
         .on_the_way
         .iter()
-        .any(|it| it.get_msg_type() == MessageType::MsgReadIndexResp)
+        .any(|message| message.get_msg_type() == MessageType::MsgReadIndexResp)
     {
         let ids: Vec<u64> = cluster.members.keys().copied().collect();
         ids.into_iter().for_each(|id| cluster.work(id));
-        let is_answer = |it: &Message| it.get_msg_type() == MessageType::MsgReadIndexResp;
+        let is_answer = |message: &Message| message.get_msg_type() == MessageType::MsgReadIndexResp;
         if !cluster.on_the_way.iter().any(is_answer) {
             let message = cluster.on_the_way.pop_front().expect("is under way");
             cluster.deliver(message);
@@ -297,7 +302,7 @@ fn read_is_not_answered_by_a_response_to_an_earlier_process() {
     }
     // The answer is late: meanwhile the replica restarts, and the others commit another entry.
     let mut late = std::mem::take(&mut cluster.on_the_way);
-    late.retain(|it| it.get_msg_type() == MessageType::MsgReadIndexResp);
+    late.retain(|message| message.get_msg_type() == MessageType::MsgReadIndexResp);
     cluster.configs.get_mut(&2).expect("a member").incarnation += 1_000;
     cluster.restart(2);
     cluster.isolate(2);

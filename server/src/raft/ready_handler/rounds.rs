@@ -106,7 +106,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
         let decided = effects.decided.into_iter();
         let completions = decided
-            .filter_map(|it| self.proposals.complete(it))
+            .filter_map(|decision| self.proposals.complete(decision))
             .collect();
         self.parts.transport.complete(completions);
         if effects.restored {

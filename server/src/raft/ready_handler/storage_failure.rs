@@ -47,15 +47,18 @@ impl LogEnd {
     pub(super) fn of(restored: &Saved) -> Self {
         let base = &restored.base;
         let last = restored.entries.last();
-        let (term, index) = last.map_or((base.term, base.index), |it| (it.term, it.index));
+        let (term, index) = last.map_or((base.term, base.index), |entry| (entry.term, entry.index));
         Self { term, index }
     }
 
     /// The end of the log after a write. `None` if it has neither entries nor a snapshot from the leader.
     pub(super) fn after(save: &Save) -> Option<Self> {
-        let last = save.entries.last().map(|it| (it.term, it.index));
-        let installed = save.snapshot.as_ref().and_then(|it| it.metadata.as_ref());
-        let (term, index) = last.or(installed.map(|it| (it.term, it.index)))?;
+        let last = save.entries.last().map(|entry| (entry.term, entry.index));
+        let installed = save
+            .snapshot
+            .as_ref()
+            .and_then(|snapshot| snapshot.metadata.as_ref());
+        let (term, index) = last.or(installed.map(|metadata| (metadata.term, metadata.index)))?;
         Some(Self { term, index })
     }
 }
@@ -69,9 +72,10 @@ enum ReopenError {
 
 impl From<StorageError> for ReopenError {
     fn from(error: StorageError) -> Self {
-        match error.may_pass() {
-            true => Self::Retry(error),
-            false => Self::Fatal(FatalError::Storage(error.to_string())),
+        if error.may_pass() {
+            Self::Retry(error)
+        } else {
+            Self::Fatal(FatalError::Storage(error.to_string()))
         }
     }
 }

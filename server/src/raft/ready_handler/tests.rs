@@ -44,9 +44,10 @@ struct Noting {
 
 /// Makes every write to the disk fail, or repairs the disk.
 fn set_broken(disk: &Disk, is_broken: bool) {
-    match is_broken {
-        true => disk.fail_after(0),
-        false => disk.repair(),
+    if is_broken {
+        disk.fail_after(0)
+    } else {
+        disk.repair()
     }
 }
 
@@ -170,13 +171,16 @@ impl Trio {
         self.engines
             .keys()
             .copied()
-            .filter(|it| *it != id)
+            .filter(|other| *other != id)
             .collect()
     }
 
     fn tick(&mut self) {
         let frozen = self.frozen;
-        let running = self.engines.iter_mut().filter(|it| Some(*it.0) != frozen);
+        let running = self
+            .engines
+            .iter_mut()
+            .filter(|engine| Some(*engine.0) != frozen);
         for (_, engine) in running {
             engine.round([], 1).expect("works");
         }
@@ -187,7 +191,7 @@ impl Trio {
     fn carry(&mut self, from: u64, to: u64) {
         let letters = std::mem::take(&mut self.at(from).parts().transport.0);
         let letters = letters.into_iter().filter(|letter| letter.to == to);
-        let messages = letters.inspect(|it| check(it).expect("is well formed"));
+        let messages = letters.inspect(|message| check(message).expect("is well formed"));
         let input = Input::Step {
             from_disk: 10 + from,
             messages: messages.collect(),

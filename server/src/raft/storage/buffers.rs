@@ -13,8 +13,9 @@ const MAPPED_FROM: usize = (32 << 20) + 1;
 /// The capacity to reserve for this number of bytes. The unused part takes address space, but no memory.
 pub(crate) fn room_for(bytes: u64) -> usize {
     let needed = usize::try_from(bytes.min(SET_ASIDE_MAX)).unwrap_or_default();
-    match bytes < SMALL {
-        true => needed,
-        false => needed.max(MAPPED_FROM),
+    if bytes < SMALL {
+        needed
+    } else {
+        needed.max(MAPPED_FROM)
     }
 }

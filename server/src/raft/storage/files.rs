@@ -86,9 +86,10 @@ impl Files for DataDir {
         // The old lock would prevent the new one.
         *held = None;
         let directory = File::open(&self.path)?;
-        match self.is_read_only {
-            true => directory.try_lock_shared()?,
-            false => directory.try_lock()?,
+        if self.is_read_only {
+            directory.try_lock_shared()?
+        } else {
+            directory.try_lock()?
         }
         *held = Some(directory);
         for name in self.list()? {

@@ -60,9 +60,10 @@ pub fn has_log(directory: &Path) -> bool {
 /// Refuses a directory without a log that has other files of a replica. An interrupted restore or a lost log leaves
 /// them.
 pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
-    match has_log(directory) {
-        true => Ok(()),
-        false => check_unused(directory, &DataDir::new(directory, true)),
+    if has_log(directory) {
+        Ok(())
+    } else {
+        check_unused(directory, &DataDir::new(directory, true))
     }
 }
 
@@ -141,7 +142,7 @@ impl Log {
     /// Reads the newest segment, and those before it that have entries after the log's base.
     pub(super) fn read(path: &Path, files: &dyn Files) -> Result<Option<Self>, StorageError> {
         let names = files.list().map_err(StorageError::io("read", path))?;
-        let Some(newest) = names.iter().filter_map(|it| segment_number(it)).max() else {
+        let Some(newest) = names.iter().filter_map(|name| segment_number(name)).max() else {
             return Ok(None);
         };
         let (head, batches, tail) = read_segment(path, files, newest)?;
@@ -163,7 +164,10 @@ impl Log {
             entries: Vec::new(),
             tail,
         };
-        log.head.log_end = segments.last().map(|it| it.1.log_end).unwrap_or_default();
+        log.head.log_end = segments
+            .last()
+            .map(|segment| segment.1.log_end)
+            .unwrap_or_default();
         for (number, head, batches) in segments.into_iter().rev() {
             let replayed = log.replay(number, &head, batches);
             let path = path.join(segment_name(number));
@@ -260,7 +264,10 @@ fn misfit(saved: &Saved) -> Option<String> {
     let metadata = saved.snapshot.metadata.clone().unwrap_or_default();
     let (base, commit) = (saved.base, saved.hard_state.commit);
     let last = saved.entries.last().map_or(base.index, |entry| entry.index);
-    let at_snapshot = saved.entries.iter().find(|it| it.index == metadata.index);
+    let at_snapshot = saved
+        .entries
+        .iter()
+        .find(|entry| entry.index == metadata.index);
     let term = at_snapshot.map_or(base.term, |entry| entry.term);
     let expected = base.index + saved.entries.len() as u64;
     if last != expected {

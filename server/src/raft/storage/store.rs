@@ -206,9 +206,12 @@ impl Storage {
             // That proves nothing: the process may have too many files open.
             Err(_) => return Ok(()),
         };
-        let segments = self.segments.iter().map(|it| segment_name(it.number));
+        let segments = self
+            .segments
+            .iter()
+            .map(|segment| segment_name(segment.number));
         let snapshot = self.head.snapshot.iter();
-        let mut needed = segments.chain(snapshot.map(|it| snapshot_name(it.index())));
+        let mut needed = segments.chain(snapshot.map(|snapshot| snapshot_name(snapshot.index())));
         match needed.find(|name| !names.contains(name)) {
             None => Ok(()),
             Some(name) => Err(StorageError::Deleted {
@@ -265,7 +268,9 @@ impl Storage {
     ///
     /// When a write or a sync fails, or the entries leave a gap. Then all, some or none of it may be on disk.
     pub fn save(&mut self, round: Round<'_>) -> Result<(), StorageError> {
-        let installed = round.installed.and_then(|it| it.metadata.as_ref());
+        let installed = round
+            .installed
+            .and_then(|snapshot| snapshot.metadata.as_ref());
         let log_end = installed.map_or(self.head.log_end.index, |metadata| metadata.index);
         if let Some(Entry { index: first, .. }) = round.entries.first()
             && *first > log_end.saturating_add(1)
@@ -286,9 +291,10 @@ impl Storage {
             self.head.snapshot = Some(file);
             (self.head.base, self.head.log_end) = (at, at);
         }
-        match round.installed.is_none() && self.has_room() {
-            true => self.append(record)?,
-            false => self.begin_segment(Some(record))?,
+        if round.installed.is_none() && self.has_room() {
+            self.append(record)?
+        } else {
+            self.begin_segment(Some(record))?
         }
         self.head.hard_state = *round.hard_state;
         if let Some(last) = round.entries.last() {
@@ -409,7 +415,10 @@ impl Storage {
     /// Removes segments without an entry after the log's base, and snapshots before the latest.
     fn remove_old(&mut self) -> io::Result<()> {
         let base = self.head.base.index;
-        let first = self.segments.iter().rposition(|it| it.log_end <= base);
+        let first = self
+            .segments
+            .iter()
+            .rposition(|segment| segment.log_end <= base);
         self.segments.drain(..first.unwrap_or_default());
         let first = self.segments.first().map_or(0, |first| first.number);
         let latest = self.head.snapshot.as_ref().map_or(0, SnapshotFile::index);

@@ -209,9 +209,10 @@ impl Attached {
             Some(left) => image.fails_after = Some(left - 1),
             None => {}
         }
-        match image.is_failing {
-            true => Err(io::Error::other("input/output error")),
-            false => Ok(image),
+        if image.is_failing {
+            Err(io::Error::other("input/output error"))
+        } else {
+            Ok(image)
         }
     }
 

@@ -97,10 +97,12 @@ pub(super) fn read(
     let Some(header) = Header::read(segment, offset, rest) else {
         let is_followed = next_header(segment, bytes, offset).is_some();
         // The first sector of a torn record may be missing.
-        return match is_unused(rest.get(..SECTOR_BYTES).unwrap_or(rest)) {
-            true if is_followed => Err("a record is missing, and others follow"),
-            true => Ok(None),
-            false => Err("the checksum of a record's header does not match"),
+        return if !is_unused(rest.get(..SECTOR_BYTES).unwrap_or(rest)) {
+            Err("the checksum of a record's header does not match")
+        } else if is_followed {
+            Err("a record is missing, and others follow")
+        } else {
+            Ok(None)
         };
     };
     let payload = offset + HEADER_BYTES..offset + HEADER_BYTES + header.payload_bytes as usize;
@@ -111,9 +113,10 @@ pub(super) fn read(
     if crc32fast::hash(&record[HEADER_BYTES..]) == header.checksum {
         return Ok(Some((bytes.slice(payload), end)));
     }
-    match record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]) {
-        true => Ok(None),
-        false => Err("the checksum of a record does not match"),
+    if record.chunks(SECTOR_BYTES).any(is_unused) && is_unused(&bytes[end..]) {
+        Ok(None)
+    } else {
+        Err("the checksum of a record does not match")
     }
 }
 

@@ -137,7 +137,7 @@ async fn idle_replica_accepts_the_largest_batch_of_large_commands() {
     let mut commands = registrations(COMMANDS_MAX);
     for command in &mut commands {
         if let Command::Register(register) = command {
-            let pair = |it| (format!("k{it}"), "x".repeat(METADATA_VALUE_BYTES_MAX));
+            let pair = |number| (format!("k{number}"), "x".repeat(METADATA_VALUE_BYTES_MAX));
             register.instance.metadata = Metadata::new((0..4).map(pair).collect()).expect("small");
         }
     }

@@ -200,16 +200,17 @@ impl Watchers {
         if let Some(changes) = table.caller_log.since(known) {
             update.since = known;
             for change in changes {
-                let list = match change.is_added {
-                    true => &mut update.added,
-                    false => &mut update.removed,
+                let list = if change.is_added {
+                    &mut update.added
+                } else {
+                    &mut update.removed
                 };
                 change.caller.add_to(list, &change.service);
             }
             return update;
         }
         let broken = table.broken.values();
-        let broken = broken.filter(|it| it.caller.is_listed_when_broken());
+        let broken = broken.filter(|watcher| watcher.caller.is_listed_when_broken());
         for watcher in table.watchers.values().chain(broken) {
             for service in watcher.confirmed.keys() {
                 watcher.caller.add_to(&mut update.added, service);
@@ -224,7 +225,7 @@ impl Watchers {
         let table = self.lock();
         for (_, connection) in table.acked.of(service) {
             let watcher = table.watchers.get(&connection);
-            if let Some(Caller::Stock(name)) = watcher.map(|it| &it.caller) {
+            if let Some(Caller::Stock(name)) = watcher.map(|watcher| &watcher.caller) {
                 *callers.entry(name.to_string()).or_default() += 1;
             }
         }
@@ -278,9 +279,10 @@ mod tests {
         let service = |number| ServiceName::parse(&format!("s{number}")).expect("valid");
         let connect = |id: &str, kind: &str| {
             let (id, name, kind) = (id.to_owned(), "web".to_owned(), kind.to_owned());
-            let connection = match kind.is_empty() {
-                true => watchers.connect(id, name, kind),
-                false => watchers.connect_stock(id, name, kind, [127, 0, 0, 1].into()),
+            let connection = if kind.is_empty() {
+                watchers.connect(id, name, kind)
+            } else {
+                watchers.connect_stock(id, name, kind, [127, 0, 0, 1].into())
             };
             (0..100).for_each(|number| watchers.subscribe(connection, service(number)));
             connection

@@ -112,7 +112,9 @@ mod tests {
         let v1 = GroupName::parse("v1").expect("valid");
         let calls = |now| -> Vec<(String, u64)> {
             let in_flight = watchers.in_flight(now, &catalog).into_iter();
-            in_flight.map(|it| (it.watcher_id, it.calls)).collect()
+            in_flight
+                .map(|caller| (caller.watcher_id, caller.calls))
+                .collect()
         };
         let text = |text: &str| text.to_owned();
         let client = watchers.connect(text("w1"), text("web"), String::new());
@@ -142,7 +144,7 @@ mod tests {
         watchers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
         watchers.set_in_flight(client, vec![(group("v1"), 0)]);
         let in_flight = watchers.in_flight(Duration::ZERO, &catalog).into_iter();
-        let in_flight: Vec<_> = in_flight.map(|it| (it.group, it.calls)).collect();
+        let in_flight: Vec<_> = in_flight.map(|load| (load.group, load.calls)).collect();
         assert_eq!(in_flight, [("v2".to_owned(), 2)]);
         watchers.set_in_flight(client, vec![(group("v2"), 0)]);
         assert_eq!(watchers.in_flight(Duration::ZERO, &catalog), []);
@@ -158,7 +160,7 @@ mod tests {
             watchers.set_in_flight(client, vec![(group.clone(), 1)]);
         }
         let in_flight = watchers.in_flight(Duration::ZERO, &catalog);
-        let calls: u64 = in_flight.iter().map(|it| it.calls).sum();
+        let calls: u64 = in_flight.iter().map(|load| load.calls).sum();
         assert_eq!((in_flight.len(), calls), (NAMED_MAX + 1, 3_000));
     }
 }

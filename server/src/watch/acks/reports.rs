@@ -94,7 +94,8 @@ impl Reports {
         called: &Called,
         load: Load,
     ) {
-        let is_known = (self.callers.get(service)).is_some_and(|it| it.contains_key(identity));
+        let is_known =
+            (self.callers.get(service)).is_some_and(|callers| callers.contains_key(identity));
         if !is_known && load.errors == 0 {
             return;
         }
@@ -103,7 +104,7 @@ impl Reports {
             make_room(callers, |groups| {
                 groups
                     .values()
-                    .map(|it| it.errors(now))
+                    .map(|report| report.errors(now))
                     .fold(0, u64::saturating_add)
             });
         }

@@ -37,7 +37,7 @@ fn watcher_with_broken_stream_counts_for_three_seconds() {
     let catalog = service("catalog");
     let known = |now| {
         let all = watchers.confirmations(now, &catalog).into_iter();
-        all.map(|it| (it.watcher_id, it.revision))
+        all.map(|watcher| (watcher.watcher_id, watcher.revision))
             .collect::<Vec<_>>()
     };
     for (id, confirmed) in [("w1", 7), ("w2", 8)] {
@@ -67,7 +67,7 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
     let known = || watchers.confirmations(at(0), &catalog).pop();
     watchers.refuse(connection, &catalog, "not followed".to_owned());
     watchers.subscribe(connection, catalog.clone());
-    assert_eq!(known().map(|it| it.refusal), Some(String::new()));
+    assert_eq!(known().map(|watcher| watcher.refusal), Some(String::new()));
     watchers.confirm(connection, &catalog, 7);
     watchers.refuse(connection, &catalog, "no such policy".to_owned());
     let refused = known().expect("followed");
@@ -86,7 +86,7 @@ fn refusal_is_reported_until_a_newer_revision_is_acknowledged() {
         (1, 1, 1)
     );
     watchers.confirm(connection, &catalog, 8);
-    assert_eq!(known().map(|it| it.refusal), Some(String::new()));
+    assert_eq!(known().map(|watcher| watcher.refusal), Some(String::new()));
 }
 
 #[test]

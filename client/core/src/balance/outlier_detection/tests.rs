@@ -62,7 +62,10 @@ impl Group {
     }
 
     fn ejected(&self) -> usize {
-        self.counters.iter().filter(|it| it.is_ejected()).count()
+        self.counters
+            .iter()
+            .filter(|counters| counters.is_ejected())
+            .count()
     }
 
     /// Expects a single new ejection, and returns its duration.

@@ -30,7 +30,9 @@ fn picker(groups: &[(u32, usize)]) -> Pickable {
         name: name.into(),
         state: GroupState::Standby,
         weight: *weight,
-        instances: (0..*instances).map(|it| instance(name, it)).collect(),
+        instances: (0..*instances)
+            .map(|number| instance(name, number))
+            .collect(),
     });
     let view = View {
         revision: 1,

@@ -118,11 +118,16 @@ fn suspects_are_called_only_while_no_ready_endpoint_is_connected() {
 fn endpoint_that_disconnected_after_the_picker_was_built_is_skipped() {
     for balancing in [Balancing::LeastLoaded, Balancing::RoundRobin] {
         let group = group("v1", Active, 10_000, &[Connected; 5]);
-        let stats = group.candidates.iter().map(|it| Arc::clone(&it.stats));
+        let stats = group
+            .candidates
+            .iter()
+            .map(|candidate| Arc::clone(&candidate.stats));
         let stats: Vec<_> = stats.collect();
         let mut state = PickerState::default();
         let picker = Picker::new(vec![group], &config(balancing), &mut state, &mut rng());
-        stats[..4].iter().for_each(|it| it.set_state(Disconnected));
+        stats[..4]
+            .iter()
+            .for_each(|stats| stats.set_state(Disconnected));
         assert_eq!(calls_by_group(&picker, 100).len(), 1);
         stats[4].set_state(Disconnected);
         assert!(pick(&picker, 0, &mut rng()).is_none());
@@ -134,11 +139,11 @@ fn retry_avoids_endpoints_that_hang() {
     let picker = picker(vec![group("v1", Active, 10_000, &[Connected; 6])]);
     let (mut rng, now) = (rng(), Instant::now());
     for hanging in 0..3 {
-        let is_it = |it: &Fake| it.number == hanging;
-        let endpoint = picker.pick(0, None, is_it, now, &mut rng).unwrap();
+        let is_hanging = |endpoint: &Fake| endpoint.number == hanging;
+        let endpoint = picker.pick(0, None, is_hanging, now, &mut rng).unwrap();
         (0..3).for_each(|_| endpoint.stats.call_started());
     }
-    let is_untried = |it: &Fake| it.number != 0;
+    let is_untried = |endpoint: &Fake| endpoint.number != 0;
     let retries = (0..10_000).filter(|_| {
         let endpoint = picker.pick_for_retry(0, None, is_untried, now, &mut rng);
         endpoint.unwrap().number < 3
@@ -159,7 +164,7 @@ fn other_groups_are_picked_by_share_if_they_have_an_accepted_endpoint() {
     let (mut rng, now) = (rng(), Instant::now());
     let mut counts = BTreeMap::<&str, u32>::new();
     for _ in 0..10_000 {
-        let accepts = |it: &Fake| it.group != "v3";
+        let accepts = |endpoint: &Fake| endpoint.group != "v3";
         let endpoint = picker.pick_other_group(Some(0), None, accepts, now, &mut rng);
         *counts.entry(endpoint.unwrap().group).or_default() += 1;
     }
@@ -223,7 +228,10 @@ fn equal_endpoints_share_few_calls_evenly() {
 #[test]
 fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
     let group = group("v1", Active, 10_000, &[Connected; 10]);
-    let stats = group.candidates.iter().map(|it| Arc::clone(&it.stats));
+    let stats = group
+        .candidates
+        .iter()
+        .map(|candidate| Arc::clone(&candidate.stats));
     let stats: Vec<_> = stats.collect();
     let (picker, mut rng, begun) = (picker(vec![group]), rng(), Instant::now());
     let mut calls_to_slow = |now| {
@@ -241,7 +249,7 @@ fn slow_endpoint_gets_no_calls_until_it_is_tried_again() {
     }
     assert_eq!(calls_to_slow(begun), 0);
     let later = begun + Duration::from_secs(30);
-    for stats in stats.iter().enumerate().filter(|it| it.0 != 4) {
+    for stats in stats.iter().enumerate().filter(|entry| entry.0 != 4) {
         stats.1.latency().record(later, Duration::from_millis(10));
     }
     assert!(calls_to_slow(later) > 0);
@@ -283,7 +291,7 @@ proptest! {
         let groups: Vec<_> = shape
             .map(|((weight, state, endpoints), name)| {
                 let states = [Connected, Disconnected, Connecting];
-                let endpoints: Vec<_> = endpoints.iter().map(|it| states[*it]).collect();
+                let endpoints: Vec<_> = endpoints.iter().map(|index| states[*index]).collect();
                 let state = [Active, Dark, Standby, Retiring, RolledBack][*state];
                 group(name, state, weight * 1_000, &endpoints)
             })

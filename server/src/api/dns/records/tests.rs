@@ -133,7 +133,10 @@ fn instances_of_one_host_have_one_address_and_draining_ones_none() {
     );
     assert_eq!(drawn(Family::V6), ["::1".parse::<IpAddr>().expect("v6")]);
     let targets = records.targets(None, recipient(1, 512)).targets;
-    let mut hosts: Vec<String> = targets.iter().map(|it| it.0.host.to_string()).collect();
+    let mut hosts: Vec<String> = targets
+        .iter()
+        .map(|target| target.0.host.to_string())
+        .collect();
     hosts.sort();
     hosts.dedup();
     let expected = [

@@ -36,9 +36,10 @@ fn ask(name: &Name, wanted: RecordType) -> Response {
 /// The response code, and the records of the answer or authority section.
 fn response_to(name: &str, wanted: RecordType) -> String {
     let answer = ask(&Name::from_ascii(name).expect("a name"), wanted);
-    let records = match answer.answers.is_empty() {
-        true => &answer.authorities,
-        false => &answer.answers,
+    let records = if answer.answers.is_empty() {
+        &answer.authorities
+    } else {
+        &answer.answers
     };
     let mut data: Vec<String> = records
         .iter()

@@ -134,9 +134,10 @@ impl<'a> Calls<'a> {
         let weighted: Vec<&Load> = weighted.filter(|load| load.calls > 0).collect();
         let has_weighted = !weighted.is_empty();
         // Calls to a group without weight are from before a rollback, unless there are no others.
-        let loads: Vec<&Load> = match has_weighted {
-            true => weighted,
-            false => self.groups.iter().map(|(_, load)| *load).collect(),
+        let loads: Vec<&Load> = if has_weighted {
+            weighted
+        } else {
+            self.groups.iter().map(|(_, load)| *load).collect()
         };
         let sum = |of: fn(&Load) -> u64| -> u64 { loads.iter().map(|load| of(load)).sum() };
         let load = Load {
@@ -148,9 +149,10 @@ impl<'a> Calls<'a> {
         if load.errors < FAILED_ALARM || part < FAILED_PART_ALARM {
             return None;
         }
-        let how_many = match load.errors == load.calls {
-            true => format!("all {} calls", load.calls),
-            false => format!("{} of the {} calls", percent(part), load.calls),
+        let how_many = if load.errors == load.calls {
+            format!("all {} calls", load.calls)
+        } else {
+            format!("{} of the {} calls", percent(part), load.calls)
         };
         let without = match self.no_instance {
             0 => String::new(),

@@ -12,7 +12,10 @@ use crate::api::xds::subscription::{Content, SentVersion};
 impl Stream {
     pub(super) fn clusters(&self) -> BTreeMap<String, Content> {
         let subscription = self.subscription(Type::Cluster);
-        let certificates = self.client.as_ref().and_then(|it| it.certificates.as_ref());
+        let certificates = self
+            .client
+            .as_ref()
+            .and_then(|client| client.certificates.as_ref());
         let by_name = subscription
             .names
             .iter()
@@ -23,7 +26,10 @@ impl Stream {
         let mut contents: BTreeMap<_, _> = by_name.collect();
         if subscription.is_wildcard {
             for state in self.services.values() {
-                let offered = state.snapshot.iter().flat_map(|it| it.clusters.keys());
+                let offered = state
+                    .snapshot
+                    .iter()
+                    .flat_map(|snapshot| snapshot.clusters.keys());
                 for name in offered.chain(state.retained.keys()) {
                     let cluster = resources::cluster(name, certificates);
                     contents.insert(name.clone(), known(cluster));
@@ -36,7 +42,7 @@ impl Stream {
     pub(super) fn endpoints(&self) -> BTreeMap<String, Content> {
         let names = self.subscription(Type::Endpoints).names.iter();
         names
-            .map(|it| (it.clone(), self.endpoints_of(it)))
+            .map(|name| (name.clone(), self.endpoints_of(name)))
             .collect()
     }
 
@@ -57,8 +63,14 @@ impl Stream {
             Some((sent, &*endpoints.resource))
         });
         let is_named = self.subscription(Type::Cluster).names.contains(name);
-        let is_routed = state.snapshot.as_ref().is_some_and(|it| it.routes_to(name));
-        match (offered, state.retained.get(name).map(|it| &it.resource)) {
+        let is_routed = state
+            .snapshot
+            .as_ref()
+            .is_some_and(|snapshot| snapshot.routes_to(name));
+        match (
+            offered,
+            state.retained.get(name).map(|retained| &retained.resource),
+        ) {
             (Some((sent, resource)), _) if sent.is_callable => {
                 Content::Known(sent, resource.clone())
             }
@@ -84,8 +96,10 @@ impl Stream {
         let subscription = self.subscription(Type::Listener);
         let by_name = subscription.names.iter().map(|name| {
             let service = names::service(name);
-            let state = service.as_ref().and_then(|it| self.services.get(it));
-            let content = match (&service, state.and_then(|it| it.snapshot.as_ref())) {
+            let state = service
+                .as_ref()
+                .and_then(|service| self.services.get(service));
+            let content = match (&service, state.and_then(|state| state.snapshot.as_ref())) {
                 (Some(service), Some(_)) => known(resources::listener(name, service.as_str())),
                 _ => Content::Unknown,
             };
@@ -114,8 +128,9 @@ impl Stream {
 
     fn route(&self, name: &str) -> Content {
         let service = ServiceName::parse(name).ok();
-        let is_envoy = (self.client.as_ref()).is_some_and(|it| it.kind.starts_with("envoy"));
-        match service.as_ref().and_then(|it| self.host(it)) {
+        let is_envoy =
+            (self.client.as_ref()).is_some_and(|client| client.kind.starts_with("envoy"));
+        match service.as_ref().and_then(|service| self.host(service)) {
             Some(host) => known(resources::route(host, is_envoy)),
             None => Content::Unknown,
         }
@@ -129,7 +144,11 @@ impl Stream {
     }
 
     fn edge_route(&self) -> Resource {
-        let hosts: Vec<Host<'_>> = self.edge().iter().filter_map(|it| self.host(it)).collect();
+        let hosts: Vec<Host<'_>> = self
+            .edge()
+            .iter()
+            .filter_map(|service| self.host(service))
+            .collect();
         let named = self.client.as_ref().map(|client| &client.edge.services);
         resources::edge_route(&hosts, named.is_some_and(|named| named.len() == 1))
     }

@@ -70,7 +70,10 @@ fn stream_keeps_no_old_snapshot_in_memory() {
             // The client acknowledges nothing.
             while caller.answer(START) {}
         }
-        let kept: Vec<bool> = old.iter().map(|it| it.strong_count() > 0).collect();
+        let kept: Vec<bool> = old
+            .iter()
+            .map(|snapshot| snapshot.strong_count() > 0)
+            .collect();
         assert_eq!(kept, [false, false, true], "{client_kind:?}");
     }
 }
@@ -190,8 +193,10 @@ fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
     caller.stream.update_service(START, &Catalog::name(), None);
     let mut sent = |now| {
         let responses = std::iter::from_fn(|| caller.stream.next(now));
-        let endpoints = responses.filter(|it| it.type_url == Type::Endpoints.url());
-        endpoints.flat_map(|it| it.resources).collect::<Vec<_>>()
+        let endpoints = responses.filter(|response| response.type_url == Type::Endpoints.url());
+        endpoints
+            .flat_map(|response| response.resources)
+            .collect::<Vec<_>>()
     };
     assert_eq!(sent(START), []);
     let empty = resources::endpoints("catalog/v1", &[]);
@@ -255,7 +260,10 @@ fn unknown_service_is_reported_and_sent_once_registered() {
     let response = caller.stream.next(START).expect("an answer");
     assert!(response.resources.is_empty());
     let error = &response.resource_errors[0];
-    let name = error.resource_name.as_ref().map(|it| it.name.as_str());
+    let name = error
+        .resource_name
+        .as_ref()
+        .map(|resource| resource.name.as_str());
     assert_eq!(name, Some("catalog"));
     let mut late = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));
     late.settle(START);
@@ -356,12 +364,11 @@ impl Scenario {
                 let view = self.catalog.view();
                 let group = |at: usize| view.groups[at % view.groups.len()].0.to_string();
                 let (one, other) = (group(*one), group(*other));
-                match one == other {
-                    true => self.catalog.weigh(&[(&one, 10_000)]),
-                    false => {
-                        let weights = [(one.as_str(), *weight), (&other, 10_000 - weight)];
-                        self.catalog.weigh(&weights);
-                    }
+                if one == other {
+                    self.catalog.weigh(&[(&one, 10_000)])
+                } else {
+                    let weights = [(one.as_str(), *weight), (&other, 10_000 - weight)];
+                    self.catalog.weigh(&weights);
                 }
             }
             Step::Register(group) => self.register(*group),
@@ -475,7 +482,10 @@ fn request() -> impl Strategy<Value = DiscoveryRequest> {
         9 => (0..4_usize).prop_map(|at| Type::ALL[at].url().to_owned()),
         1 => any::<String>(),
     ];
-    let nonce = prop_oneof![(0..5_u8).prop_map(|it| it.to_string()), any::<String>()];
+    let nonce = prop_oneof![
+        (0..5_u8).prop_map(|number| number.to_string()),
+        any::<String>()
+    ];
     let error = prop_oneof![3 => Just(None), 1 => any::<String>().prop_map(Some)];
     (vec(name, 0..4), url, nonce, error, any::<String>()).prop_map(
         |(resource_names, type_url, response_nonce, error, version_info)| DiscoveryRequest {

@@ -12,7 +12,9 @@ fn large(sequence: u64) -> Bytes {
     let mut command = register("catalog", &format!("i{sequence}"));
     let values = METADATA_BYTES_MAX / METADATA_VALUE_BYTES_MAX - 1;
     let value = || format!("{sequence:0>width$}", width = METADATA_VALUE_BYTES_MAX);
-    let pairs: BTreeMap<_, _> = (0..values).map(|it| (format!("k{it}"), value())).collect();
+    let pairs: BTreeMap<_, _> = (0..values)
+        .map(|number| (format!("k{number}"), value()))
+        .collect();
     if let Command::Register(register) = &mut command {
         register.instance.metadata = Metadata::new(pairs).expect("small enough");
     }
@@ -28,8 +30,8 @@ fn no_snapshot_of_a_large_registry_is_taken_after_few_changes() {
     let mut taken = Vec::new();
     for round in 0..ROUNDS {
         let term = cluster.at(1).term();
-        let commands = (0..EVERY).map(|it| {
-            let sequence = round * EVERY + it + 1;
+        let commands = (0..EVERY).map(|offset| {
+            let sequence = round * EVERY + offset + 1;
             let incarnation = 101;
             (
                 ProposalId {

@@ -67,7 +67,10 @@ impl Disk {
 
     /// Adds the data to snapshots that are sent.
     pub(super) fn fill(&self, mut messages: Vec<Message>) -> Vec<Message> {
-        for snapshot in messages.iter_mut().filter_map(|it| it.snapshot.as_mut()) {
+        for snapshot in messages
+            .iter_mut()
+            .filter_map(|message| message.snapshot.as_mut())
+        {
             assert_eq!(snapshot.get_metadata(), self.snapshot.get_metadata());
             snapshot.data = self.snapshot.data.clone();
         }
@@ -236,9 +239,9 @@ impl Cluster {
     pub(super) fn say_farewell(&mut self, id: u64) {
         let disk_id = self.configs[&id].disk_id;
         let knows = |other: &u64| {
-            let seat = self.members.get(other).filter(|it| it.ended.is_none());
+            let seat = self.members.get(other).filter(|seat| seat.ended.is_none());
             let is_cut = self.cut.contains(&(id, *other)) || self.cut.contains(&(*other, id));
-            !is_cut && seat.is_some_and(|it| it.replica.membership().was_removed(disk_id))
+            !is_cut && seat.is_some_and(|seat| seat.replica.membership().was_removed(disk_id))
         };
         let mut removal = RemovalConfirmations::default();
         for from in self.members.keys().copied().filter(knows) {
@@ -260,7 +263,11 @@ impl Cluster {
     pub(super) fn deliver(&mut self, message: Message) {
         let (from, to) = (message.from, message.to);
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
-        let is_running = |id: u64| self.members.get(&id).is_some_and(|it| it.ended.is_none());
+        let is_running = |id: u64| {
+            self.members
+                .get(&id)
+                .is_some_and(|seat| seat.ended.is_none())
+        };
         let arrives = !self.cut.contains(&(from, to)) && is_running(to);
         if arrives {
             message::check(&message).expect("is well formed");

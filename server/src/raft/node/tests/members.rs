@@ -357,7 +357,11 @@ fn returning_replica_follows_a_leader_with_a_reused_id() {
     assert!(cluster.leads(2), "nothing is wrong with it");
     assert_eq!(cluster.instances(4), 2);
     assert_eq!(
-        cluster.at(4).membership().get(2).map(|it| it.disk_id),
+        cluster
+            .at(4)
+            .membership()
+            .get(2)
+            .map(|member| member.disk_id),
         Some(22)
     );
 }

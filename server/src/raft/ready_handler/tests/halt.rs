@@ -251,15 +251,17 @@ fn disk_that_lost_durable_data_stops_the_replica() {
         drop(propose(&mut engine, "i1"));
         assert!(engine.status().halted.is_some());
         set_broken(&disk, false);
-        disk.replace(match forgets_all {
-            true => old.into_keys().map(|name| (name, Vec::new())).collect(),
-            false => old,
+        disk.replace(if forgets_all {
+            old.into_keys().map(|name| (name, Vec::new())).collect()
+        } else {
+            old
         });
         let ended = (0..20).find_map(|_| engine.round([], 1).err());
         let ended = ended.expect("does not go on");
-        match forgets_all {
-            true => assert!(matches!(ended, FatalError::Storage(_)), "{ended}"),
-            false => assert!(matches!(ended, FatalError::Forgotten { .. }), "{ended}"),
+        if forgets_all {
+            assert!(matches!(ended, FatalError::Storage(_)), "{ended}")
+        } else {
+            assert!(matches!(ended, FatalError::Forgotten { .. }), "{ended}")
         }
     }
 }
@@ -274,7 +276,7 @@ fn disk_that_lost_an_acknowledged_entry_stops_the_replica() {
     drop(propose(trio.at(leader), "i2"));
     trio.carry(leader, follower);
     let stored = trio.at(follower).parts().store.written.last().cloned();
-    assert_eq!(stored.map(|it| it.entries), Some(vec![applied + 1]));
+    assert_eq!(stored.map(|save| save.entries), Some(vec![applied + 1]));
     assert_eq!(trio.at(follower).status().applied, applied);
 
     trio.break_disk(follower, true);

@@ -117,7 +117,7 @@ proptest! {
         let mut saved = loaded(&storage);
         for step in &steps {
             // The replica never takes the same snapshot twice.
-            let taken = saved.snapshot.metadata.as_ref().map_or(0, |it| it.index);
+            let taken = saved.snapshot.metadata.as_ref().map_or(0, |metadata| metadata.index);
             if matches!(step.action, Action::Compact { .. }) && saved.hard_state.commit <= taken {
                 continue;
             }

@@ -149,7 +149,7 @@ impl Caller {
 
     /// Starts calls to these clusters that are not sent yet.
     pub(super) fn wait_for(&mut self, clusters: &[&str]) {
-        self.waiting = clusters.iter().map(|it| (*it).to_owned()).collect();
+        self.waiting = clusters.iter().map(|name| (*name).to_owned()).collect();
         self.take_up();
     }
 
@@ -157,7 +157,7 @@ impl Caller {
     pub(super) fn can_call(&self) -> bool {
         let has_some = |name: &String| {
             let addresses = self.clusters.get(name).and_then(Option::as_ref);
-            addresses.is_some_and(|it| !it.is_empty())
+            addresses.is_some_and(|addresses| !addresses.is_empty())
         };
         self.route.keys().all(has_some)
     }
@@ -195,7 +195,11 @@ impl Caller {
     fn take_clusters(&mut self, response: &DiscoveryResponse) {
         let clusters = response.resources.iter();
         let last_sent: BTreeSet<String> = clusters
-            .map(|it| Cluster::decode(it.value.clone()).expect("a cluster").name)
+            .map(|resource| {
+                Cluster::decode(resource.value.clone())
+                    .expect("a cluster")
+                    .name
+            })
             .collect();
         self.clusters.retain(|name, _| last_sent.contains(name));
         for name in &last_sent {
@@ -208,10 +212,15 @@ impl Caller {
         for any in &response.resources {
             let last_sent = ClusterLoadAssignment::decode(any.value.clone()).expect("endpoints");
             // Other priorities belong to other groups.
-            let own = last_sent.endpoints.iter().filter(|it| it.priority == 0);
-            let endpoints = own.flat_map(|it| &it.lb_endpoints);
-            let addresses = endpoints.filter_map(|it| it.endpoint.as_ref()?.address.as_ref());
-            let ports = addresses.filter_map(|it| Some(it.socket_address.as_ref()?.port_value));
+            let own = last_sent
+                .endpoints
+                .iter()
+                .filter(|locality| locality.priority == 0);
+            let endpoints = own.flat_map(|locality| &locality.lb_endpoints);
+            let addresses =
+                endpoints.filter_map(|endpoint| endpoint.endpoint.as_ref()?.address.as_ref());
+            let ports =
+                addresses.filter_map(|address| Some(address.socket_address.as_ref()?.port_value));
             if let Some(cluster) = self.clusters.get_mut(&last_sent.cluster_name) {
                 *cluster = Some(ports.collect());
             }
@@ -221,15 +230,18 @@ impl Caller {
     fn take_listeners(&mut self, response: &DiscoveryResponse) {
         let managers = response.resources.iter().filter_map(|any| {
             let last_sent = Listener::decode(any.value.clone()).expect("a listener");
-            let of_grpc = last_sent.api_listener.and_then(|it| it.api_listener);
+            let of_grpc = last_sent
+                .api_listener
+                .and_then(|listener| listener.api_listener);
             let chains = last_sent
                 .filter_chains
                 .into_iter()
-                .flat_map(|it| it.filters);
-            let manager = of_grpc.or_else(|| chains.filter_map(|it| it.typed_config).next())?;
+                .flat_map(|chain| chain.filters);
+            let manager =
+                of_grpc.or_else(|| chains.filter_map(|filter| filter.typed_config).next())?;
             HttpConnectionManager::decode(manager.value.as_slice()).ok()
         });
-        let routes = managers.filter_map(|it| Some(it.rds?.route_config_name));
+        let routes = managers.filter_map(|manager| Some(manager.rds?.route_config_name));
         let routes = routes.collect();
         self.ask_if_new(Type::Route, routes);
     }
@@ -237,10 +249,14 @@ impl Caller {
     fn take_route(&mut self, response: &DiscoveryResponse) {
         for any in &response.resources {
             let last_sent = RouteConfiguration::decode(any.value.clone()).expect("a route");
-            let routes = last_sent.virtual_hosts.into_iter().flat_map(|it| it.routes);
-            let weighted = routes.filter_map(|it| it.route?.weighted_clusters);
-            let clusters = weighted.flat_map(|it| it.clusters);
-            let weights = clusters.map(|it| (it.name, it.weight.unwrap_or_default()));
+            let routes = last_sent
+                .virtual_hosts
+                .into_iter()
+                .flat_map(|host| host.routes);
+            let weighted = routes.filter_map(|route| route.route?.weighted_clusters);
+            let clusters = weighted.flat_map(|weighted| weighted.clusters);
+            let weights =
+                clusters.map(|cluster| (cluster.name, cluster.weight.unwrap_or_default()));
             self.pending_route = weights.collect();
         }
     }

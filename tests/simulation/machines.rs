@@ -8,20 +8,20 @@ use trimtab_server::raft::error::FatalError;
 
 use crate::chance::Chance;
 use crate::disk::Disk;
-use crate::host::{Host, Kept, Machine};
+use crate::host::{Host, Kept, StartParams};
 use crate::packet::{Answer, Flow, Node, Packet, Reply};
 use crate::planted::Planted;
 use crate::world::{DRIFT_MAX, Event, World};
 
 /// The time between two checks of leases in milliseconds, as in production.
-const JUDGE_EVERY: u64 = 100;
+const CHECK_LEASES_EVERY: u64 = 100;
 /// The length of a Raft tick in milliseconds, as in production.
 const TICK: u64 = 50;
 /// The maximum number of ticks that run after a pause, as in production.
 const TICKS_AT_ONCE: u64 = 2;
 
 /// The machine of a replica, whether or not its process runs.
-pub(crate) struct Seat {
+pub(crate) struct ReplicaMachine {
     pub(crate) id: u64,
     pub(crate) disk: Disk,
     /// The id by which the other replicas know the disk.
@@ -34,7 +34,7 @@ pub(crate) struct Seat {
     pub(crate) inbox: Vec<Event>,
     /// The speed of its clock, in parts per thousand. 1,000 is exact.
     rate: u64,
-    judged: u64,
+    leases_checked_at: u64,
     /// The disk may fail until this time.
     pub(crate) bad_until: u64,
     pub(crate) is_halted: bool,
@@ -50,7 +50,7 @@ pub(crate) struct Seat {
     pub(crate) is_out: bool,
 }
 
-impl Seat {
+impl ReplicaMachine {
     pub(crate) fn new(id: u64, chance: &mut Chance) -> Self {
         Self {
             id,
@@ -62,7 +62,7 @@ impl Seat {
             paused_until: 0,
             inbox: Vec::new(),
             rate: chance.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX),
-            judged: 0,
+            leases_checked_at: 0,
             bad_until: 0,
             is_halted: false,
             doomed: false,
@@ -88,11 +88,11 @@ impl Seat {
 
 impl World {
     pub(crate) fn tick(&mut self, replica: u64, life: u64) -> Result<(), String> {
-        let seat = &self.seats[replica as usize - 1];
-        if seat.life != life {
+        let machine = &self.machines[replica as usize - 1];
+        if machine.life != life {
             return Ok(());
         }
-        let next = self.now + TICK * 1_000 / seat.rate;
+        let next = self.now + TICK * 1_000 / machine.rate;
         self.at(next, Event::Tick { replica, life });
         self.with_host(replica, Host::tick)?;
         self.end_if_stopped(replica);
@@ -101,17 +101,17 @@ impl World {
 
     /// Ends a process that was told to stop, when it has nothing left to do.
     fn end_if_stopped(&mut self, replica: u64) {
-        let seat = &mut self.seats[replica as usize - 1];
+        let machine = &mut self.machines[replica as usize - 1];
         let has_stopped =
-            (seat.host.as_ref()).is_some_and(|host| host.stopping && host.has_stopped());
+            (machine.host.as_ref()).is_some_and(|host| host.stopping && host.has_stopped());
         if !has_stopped {
             return;
         }
         // Close the storage before the power is cut. A crash does it the other way round.
-        seat.host = None;
-        seat.life += 1;
-        seat.inbox.clear();
-        cut_power(&seat.disk, &mut self.chance);
+        machine.host = None;
+        machine.life += 1;
+        machine.inbox.clear();
+        cut_power(&machine.disk, &mut self.chance);
         self.counts.stops += 1;
         self.flip_a_bit(replica);
         self.end_streams_of(replica);
@@ -129,29 +129,32 @@ impl World {
         }
     }
 
-    pub(crate) fn judge(&mut self, replica: u64, life: u64) -> Result<(), String> {
+    pub(crate) fn check_leases(&mut self, replica: u64, life: u64) -> Result<(), String> {
         let now = self.now;
-        let seat = &mut self.seats[replica as usize - 1];
-        if seat.life != life {
+        let machine = &mut self.machines[replica as usize - 1];
+        if machine.life != life {
             return Ok(());
         }
-        let elapsed = Duration::from_micros((now - seat.judged) * seat.rate);
-        seat.judged = now;
-        self.at(now + JUDGE_EVERY, Event::Judge { replica, life });
-        self.with_host(replica, |host| host.judge(elapsed))
+        let elapsed = Duration::from_micros((now - machine.leases_checked_at) * machine.rate);
+        machine.leases_checked_at = now;
+        self.at(
+            now + CHECK_LEASES_EVERY,
+            Event::CheckLeases { replica, life },
+        );
+        self.with_host(replica, |host| host.check_leases(elapsed))
     }
 
     pub(crate) fn resume(&mut self, replica: u64) -> Result<(), String> {
-        let seat = &mut self.seats[replica as usize - 1];
-        if seat.paused_until > self.now {
+        let machine = &mut self.machines[replica as usize - 1];
+        if machine.paused_until > self.now {
             return Ok(());
         }
-        let mut waiting = std::mem::take(&mut seat.inbox);
+        let mut waiting = std::mem::take(&mut machine.inbox);
         // Timers that were due during the pause run before or after the messages that arrived.
         let mut ticks = 0;
         let timers_first = self.chance.per_mille(500);
         waiting.sort_by_key(|event| {
-            let is_timer = matches!(event, Event::Tick { .. } | Event::Judge { .. });
+            let is_timer = matches!(event, Event::Tick { .. } | Event::CheckLeases { .. });
             is_timer != timers_first
         });
         for event in waiting {
@@ -168,40 +171,43 @@ impl World {
 
     pub(crate) fn restart(&mut self, replica: u64) -> Result<(), String> {
         let now = self.now;
-        let seat = &mut self.seats[replica as usize - 1];
-        if seat.host.is_some() || seat.is_out {
+        let machine = &mut self.machines[replica as usize - 1];
+        if machine.host.is_some() || machine.is_out {
             return Ok(());
         }
-        let is_bad = seat.bad_until > now;
+        let is_bad = machine.bad_until > now;
         if !is_bad {
-            seat.disk.repair();
+            machine.disk.repair();
         }
-        seat.life += 1;
-        seat.paused_until = 0;
-        seat.inbox.clear();
-        let machine = Machine {
+        machine.life += 1;
+        machine.paused_until = 0;
+        machine.inbox.clear();
+        let params = StartParams {
             id: replica,
-            life: seat.life,
-            disk: &seat.disk,
-            disk_id: seat.disk_id,
-            founds: seat.founds,
+            life: machine.life,
+            disk: &machine.disk,
+            disk_id: machine.disk_id,
+            founds: machine.founds,
         };
-        match Host::start(&self.setup, machine, now) {
+        match Host::start(&self.setup, params, now) {
             Ok(mut host) => {
-                let life = seat.life;
+                let life = machine.life;
                 let found = host.kept();
-                if seat.synced.is_missing_in(&found) && self.setup.planted.is_none() {
+                if machine.synced.is_missing_in(&found) && self.setup.planted.is_none() {
                     return self.came_back_short(replica, found);
                 }
-                seat.host = Some(host);
-                seat.newest_at_start = self.ledger.newest_revisions();
-                seat.judged = now;
+                machine.host = Some(host);
+                machine.newest_at_start = self.ledger.newest_revisions();
+                machine.leases_checked_at = now;
                 self.at(now + 1, Event::Tick { replica, life });
-                self.at(now + JUDGE_EVERY, Event::Judge { replica, life });
+                self.at(
+                    now + CHECK_LEASES_EVERY,
+                    Event::CheckLeases { replica, life },
+                );
                 self.with_host(replica, Host::resume)
             }
             Err(_) if is_bad => {
-                cut_power(&seat.disk, &mut self.chance);
+                cut_power(&machine.disk, &mut self.chance);
                 self.at(now + 500, Event::Restart { replica });
                 Ok(())
             }
@@ -210,7 +216,7 @@ impl World {
                 Ok(())
             }
             Err(reason) if reason.contains("was removed") && self.is_removed(replica) => {
-                self.put_away(replica);
+                self.take_out_of_service(replica);
                 Ok(())
             }
             Err(reason) => Err(format!("replica {replica} cannot start: {reason}")),
@@ -224,7 +230,7 @@ impl World {
         work: impl FnOnce(&mut Host) -> Result<(), FatalError>,
     ) -> Result<(), String> {
         let at = replica as usize - 1;
-        let Some(mut host) = self.seats[at].host.take() else {
+        let Some(mut host) = self.machines[at].host.take() else {
             return Ok(());
         };
         let term = host.replica().term();
@@ -236,7 +242,7 @@ impl World {
         let voted_for = done.voted_for;
         let leads = host.leads().then(|| host.replica().term());
         let contradicted_by = host.replica().contradicted_by();
-        self.seats[at].host = Some(host);
+        self.machines[at].host = Some(host);
         // A planted bug must be found by its effects, and not by this alarm.
         if let (Some(leader), None) = (contradicted_by, self.setup.planted) {
             return Err(format!(
@@ -246,8 +252,9 @@ impl World {
         if let Some(term) = leads {
             self.ledger.leads(term, replica)?;
         }
-        for (keys, command) in done.judged {
-            self.heard.judged(self.now, &keys, command, &self.ledger);
+        for (keys, command) in done.proposed_expiries {
+            self.heard
+                .expiry_proposed(self.now, &keys, command, &self.ledger);
         }
         self.ledger.now = self.now;
         for round in done.rounds {
@@ -270,12 +277,12 @@ impl World {
             self.flow(stream, false, flow, delay);
         }
         let Err(error) = worked else {
-            let seat = &mut self.seats[at];
-            if let Some(host) = seat.host.as_mut() {
-                let was_halted = std::mem::replace(&mut seat.is_halted, host.is_halted);
+            let machine = &mut self.machines[at];
+            if let Some(host) = machine.host.as_mut() {
+                let was_halted = std::mem::replace(&mut machine.is_halted, host.is_halted);
                 self.counts.disk_errors += u64::from(host.is_halted && !was_halted);
                 if !host.is_halted {
-                    seat.synced = host.kept();
+                    machine.synced = host.kept();
                 }
             }
             if took_term {
@@ -283,9 +290,9 @@ impl World {
             }
             return Ok(());
         };
-        let seat = &mut self.seats[at];
+        let machine = &mut self.machines[at];
         let is_storage = matches!(error, FatalError::Storage(_));
-        if is_storage && seat.doomed {
+        if is_storage && machine.doomed {
             self.crash(replica);
             return Ok(());
         }
@@ -299,7 +306,7 @@ impl World {
             && matches!(error, FatalError::LostEntries { .. });
         if (is_removed || is_planted) && self.is_removed(replica) {
             self.counts.members_gone += 1;
-            self.put_away(replica);
+            self.take_out_of_service(replica);
             return Ok(());
         }
         Err(format!("replica {replica} stopped: {error}"))
@@ -307,10 +314,10 @@ impl World {
 
     /// Simulates a slow disk. Messages that waited for the sync are sent late, and the replica is paused until then.
     fn slow_sync(&mut self, at: usize) -> u64 {
-        let seat = &mut self.seats[at];
-        let syncs = seat.disk.syncs();
-        let has_synced = std::mem::replace(&mut seat.syncs, syncs) != syncs;
-        if !has_synced || seat.slow_until <= self.now {
+        let machine = &mut self.machines[at];
+        let syncs = machine.disk.syncs();
+        let has_synced = std::mem::replace(&mut machine.syncs, syncs) != syncs;
+        if !has_synced || machine.slow_until <= self.now {
             return 0;
         }
         let delay = self.chance.between(5, 250);
@@ -321,8 +328,8 @@ impl World {
     /// Pauses a process. Messages to it wait.
     pub(crate) fn pause(&mut self, replica: u64, length: u64) {
         let until = self.now + length;
-        let seat = &mut self.seats[replica as usize - 1];
-        seat.paused_until = seat.paused_until.max(until);
+        let machine = &mut self.machines[replica as usize - 1];
+        machine.paused_until = machine.paused_until.max(until);
         self.at(until, Event::Resume { replica });
         if length > 3_000 {
             for stream in self.streams_of(replica) {
@@ -339,7 +346,7 @@ impl World {
             self.put_out(replica);
             return Ok(());
         }
-        let had = self.seats[replica as usize - 1].synced;
+        let had = self.machines[replica as usize - 1].synced;
         Err(format!(
             "replica {replica} had {had:?}, came back with {found:?}"
         ))
@@ -348,24 +355,25 @@ impl World {
     /// A replica found its data damaged. It stays stopped until an operator acts.
     fn put_out(&mut self, replica: u64) {
         self.counts.refusals += 1;
-        self.put_away(replica);
+        self.take_out_of_service(replica);
     }
 
     /// Stops a process for good.
-    pub(crate) fn put_away(&mut self, replica: u64) {
-        let seat = &mut self.seats[replica as usize - 1];
-        seat.host = None;
-        seat.is_out = true;
-        seat.life += 1;
-        seat.inbox.clear();
+    pub(crate) fn take_out_of_service(&mut self, replica: u64) {
+        let machine = &mut self.machines[replica as usize - 1];
+        machine.host = None;
+        machine.is_out = true;
+        machine.life += 1;
+        machine.inbox.clear();
         self.end_streams_of(replica);
     }
 
     /// Kills a process. Data that its disk had not synced may be lost.
     pub(crate) fn crash(&mut self, replica: u64) {
-        let wait = match self.healed {
-            true => 10,
-            false => self.chance.between(20, 4_000),
+        let wait = if self.healed {
+            10
+        } else {
+            self.chance.between(20, 4_000)
         };
         self.crash_for(replica, wait);
     }
@@ -387,16 +395,16 @@ impl World {
 
     /// Kills a process, and restarts it after `wait` milliseconds.
     pub(crate) fn crash_for(&mut self, replica: u64, wait: u64) {
-        let seat = &mut self.seats[replica as usize - 1];
-        cut_power(&seat.disk, &mut self.chance);
-        if seat.doomed {
-            seat.doomed = false;
-            seat.disk.repair();
+        let machine = &mut self.machines[replica as usize - 1];
+        cut_power(&machine.disk, &mut self.chance);
+        if machine.doomed {
+            machine.doomed = false;
+            machine.disk.repair();
         }
-        seat.host = None;
-        seat.life += 1;
-        seat.inbox.clear();
-        seat.paused_until = 0;
+        machine.host = None;
+        machine.life += 1;
+        machine.inbox.clear();
+        machine.paused_until = 0;
         self.counts.crashes += 1;
         self.flip_a_bit(replica);
         self.end_streams_of(replica);

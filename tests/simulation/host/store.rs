@@ -28,7 +28,7 @@ struct Late {
 
 /// The store of one process.
 #[derive(Debug)]
-pub(crate) struct Vault {
+pub(crate) struct SimulatedStore {
     storage: Storage,
     disk: Disk,
     planted: Option<Planted>,
@@ -45,7 +45,7 @@ pub(crate) struct Vault {
     early: (Registry, BTreeSet<u64>),
 }
 
-impl Vault {
+impl SimulatedStore {
     pub(crate) fn new(
         storage: Storage,
         disk: Disk,
@@ -178,7 +178,7 @@ impl Vault {
     }
 }
 
-impl ReplicaStorage for Vault {
+impl ReplicaStorage for SimulatedStore {
     fn storage(&mut self) -> &mut Storage {
         &mut self.storage
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use trimtab_tests::simulated_caller::{ConnectionCommand, ConnectionState};
 
-use crate::callers::Doing;
+use crate::callers::CallerAction;
 use crate::fleet::Instance;
 use crate::packet::Node;
 use crate::planted::Planted;
@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: u64 = 1_000;
 
 /// A connection to an instance.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct Connection {
     pub(crate) state: ConnectionState,
     /// The process at the other end, if there is one.
     pub(crate) peer: usize,
@@ -37,10 +37,10 @@ impl World {
             ConnectionCommand::Open(address) => self.instance_at(service, address),
             _ => 0,
         };
-        let lines = &mut self.callers[number].lines[service];
+        let connections = &mut self.callers[number].connections[service];
         match wish {
             ConnectionCommand::Open(address) => {
-                let line = Line {
+                let connection = Connection {
                     state: ConnectionState::Connecting,
                     peer,
                     is_verified: true,
@@ -48,21 +48,21 @@ impl World {
                     has_waited: false,
                     retry_after: RETRY_FIRST,
                 };
-                lines.insert(Arc::clone(&address), line);
+                connections.insert(Arc::clone(&address), connection);
                 let id = format!("i{peer}");
                 self.callers[number].opened(service, &id);
                 let wait = self.chance.between(1, 8);
-                self.caller_at(number, wait, Doing::Connect(service, address, 0));
+                self.caller_at(number, wait, CallerAction::Connect(service, address, 0));
             }
             ConnectionCommand::Retry(address) => {
-                if let Some(line) = lines.get_mut(&address) {
-                    line.attempt += 1;
-                    let attempt = line.attempt;
-                    self.caller_at(number, 1, Doing::Connect(service, address, attempt));
+                if let Some(connection) = connections.get_mut(&address) {
+                    connection.attempt += 1;
+                    let attempt = connection.attempt;
+                    self.caller_at(number, 1, CallerAction::Connect(service, address, attempt));
                 }
             }
             ConnectionCommand::Close(address) => {
-                lines.remove(&address);
+                connections.remove(&address);
             }
         }
     }
@@ -77,28 +77,28 @@ impl World {
         let instance = self.listener(address);
         let reaches = self.reaches(number, instance);
         let is_dead = self.fleet[instance].is_dead();
-        let Some(line) = self.callers[number].lines[service].get_mut(address) else {
+        let Some(connection) = self.callers[number].connections[service].get_mut(address) else {
             return Ok(());
         };
-        if line.attempt != attempt || line.state == ConnectionState::Connected {
+        if connection.attempt != attempt || connection.state == ConnectionState::Connected {
             return Ok(());
         }
         if reaches {
-            line.retry_after = RETRY_FIRST;
-            line.peer = instance;
-            return self.went(number, service, address, ConnectionState::Connected);
+            connection.retry_after = RETRY_FIRST;
+            connection.peer = instance;
+            return self.set_connection_state(number, service, address, ConnectionState::Connected);
         }
-        if !is_dead && !line.has_waited {
-            line.has_waited = true;
-            let again = Doing::Connect(service, Arc::clone(address), attempt);
+        if !is_dead && !connection.has_waited {
+            connection.has_waited = true;
+            let again = CallerAction::Connect(service, Arc::clone(address), attempt);
             self.caller_at(number, CONNECT_TIMEOUT, again);
             return Ok(());
         }
-        self.went(number, service, address, ConnectionState::Disconnected)
+        self.set_connection_state(number, service, address, ConnectionState::Disconnected)
     }
 
-    /// A connection came up or went down.
-    pub(crate) fn went(
+    /// Records that a connection came up or went down, and tells the caller.
+    pub(crate) fn set_connection_state(
         &mut self,
         number: usize,
         service: usize,
@@ -107,18 +107,18 @@ impl World {
     ) -> Result<(), String> {
         let planted = self.setup.planted;
         let caller = &mut self.callers[number];
-        let Some(line) = caller.lines[service].get_mut(address) else {
+        let Some(connection) = caller.connections[service].get_mut(address) else {
             return Ok(());
         };
-        line.state = state;
-        line.attempt += 1;
+        connection.state = state;
+        connection.attempt += 1;
         if state == ConnectionState::Disconnected {
-            line.is_verified = false;
+            connection.is_verified = false;
             let wait = caller
                 .chance
-                .between(line.retry_after / 2, line.retry_after);
-            line.retry_after = (2 * line.retry_after).min(RETRY_MOST);
-            let again = Doing::Connect(service, Arc::clone(address), line.attempt);
+                .between(connection.retry_after / 2, connection.retry_after);
+            connection.retry_after = (2 * connection.retry_after).min(RETRY_MOST);
+            let again = CallerAction::Connect(service, Arc::clone(address), connection.attempt);
             self.caller_at(number, wait, again);
         }
         let caller = &mut self.callers[number];
@@ -135,23 +135,25 @@ impl World {
 
     /// The instance of a service that is, or was, registered at an address.
     fn instance_at(&self, service: usize, address: &str) -> usize {
-        let is_there =
-            |it: &Instance| it.service.as_str() == SERVICES[service] && it.address() == address;
+        let is_there = |instance: &Instance| {
+            instance.service.as_str() == SERVICES[service] && instance.address() == address
+        };
         self.fleet.iter().position(is_there).unwrap_or(0)
     }
 
     /// The process that listens at an address, or the last one that did.
     fn listener(&self, address: &str) -> usize {
-        let all = || (0..self.fleet.len()).filter(|it| self.fleet[*it].address() == address);
-        let living = all().find(|it| !self.fleet[*it].is_dead());
+        let all =
+            || (0..self.fleet.len()).filter(|number| self.fleet[*number].address() == address);
+        let living = all().find(|number| !self.fleet[*number].is_dead());
         living.or_else(|| all().next()).unwrap_or(0)
     }
 
     /// The process that a caller's calls to an instance reach.
     pub(crate) fn peer(&self, caller: usize, service: usize, instance: usize) -> usize {
         let address = self.fleet[instance].address();
-        let line = self.callers[caller].lines[service].get(&*address);
-        line.map_or(instance, |line| line.peer)
+        let connection = self.callers[caller].connections[service].get(&*address);
+        connection.map_or(instance, |connection| connection.peer)
     }
 
     /// Whether packets pass in both directions, and a process listens there.
@@ -169,9 +171,13 @@ impl World {
         for caller in 0..self.callers.len() {
             let there = (Node::Instance(instance), Node::Caller(caller));
             let is_cut = self.network.cut_until(self.now, there.0, there.1).is_some();
-            for service in self.callers[caller].has_lines_to(&address) {
+            for service in self.callers[caller].has_connections_to(&address) {
                 let wait = self.chance.between(1, if is_cut { 7_000 } else { 10 });
-                self.caller_at(caller, wait, Doing::Ping(service, Arc::clone(&address)));
+                self.caller_at(
+                    caller,
+                    wait,
+                    CallerAction::Ping(service, Arc::clone(&address)),
+                );
             }
         }
     }
@@ -181,9 +187,13 @@ impl World {
         let (here, there) = (Node::Caller(caller), Node::Instance(instance));
         self.network.cut(here, there, until);
         let address: Arc<str> = self.fleet[instance].address().into();
-        for service in self.callers[caller].has_lines_to(&address) {
+        for service in self.callers[caller].has_connections_to(&address) {
             let wait = self.chance.between(2_000, 7_000);
-            self.caller_at(caller, wait, Doing::Ping(service, Arc::clone(&address)));
+            self.caller_at(
+                caller,
+                wait,
+                CallerAction::Ping(service, Arc::clone(&address)),
+            );
         }
     }
 }
