@@ -105,17 +105,14 @@ fn wrong_imports(source: &Path, order: &[&[&str]]) -> Vec<String> {
     wrong
 }
 
-/// The path of the module in a file: `api::dns` for `api/dns.rs` and for `api/dns/mod.rs`. Empty for the root of the
-/// crate.
+/// The path of the module in a file: `api::dns` for `api/dns.rs`. Empty for the root of the crate.
 fn module_path(source: &Path, file: &Path) -> String {
     let relative: PathBuf = file
         .strip_prefix(source)
         .expect("a file below the source folder")
         .with_extension("");
     let parts = relative.iter().map(|part| part.to_string_lossy());
-    let parts: Vec<_> = parts
-        .filter(|part| part != "mod" && part != "lib")
-        .collect();
+    let parts: Vec<_> = parts.filter(|part| part != "lib").collect();
     parts.join("::")
 }
 
