@@ -1,9 +1,10 @@
 //! Requests in the background of a workload. Their latency shows whether the workload slows other clients.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -38,7 +39,7 @@ impl BackgroundLoad {
                 ticks.tick().await;
                 let sent = Instant::now();
                 request(number).await;
-                let mut latencies = latencies.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut latencies = latencies.lock();
                 let own = latencies.entry(name).or_insert_with(|| none.clone());
                 own.record(sent.elapsed());
             }
@@ -48,10 +49,7 @@ impl BackgroundLoad {
 
     /// Returns the p99 latency since the last call of this function, in milliseconds, by the name of the request.
     pub(crate) fn take_p99(&self) -> BTreeMap<&'static str, f64> {
-        let mut latencies = self
-            .latencies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut latencies = self.latencies.lock();
         let taken = std::mem::take(&mut *latencies).into_iter();
         taken
             .map(|(name, latencies)| (name, latencies.quantile(0.99)))

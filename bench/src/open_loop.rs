@@ -1,10 +1,11 @@
 //! An open loop: sends requests at a fixed rate. The latency of a request starts at the time at which it is due.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Code;
@@ -93,7 +94,7 @@ pub(crate) async fn open_loop(request: &Request, rate: f64, time: Duration) -> R
             requests.spawn(async move {
                 let late = |_| Err(Error::Timeout("a request".to_owned(), REQUEST_TIMEOUT));
                 let answer = timeout(REQUEST_TIMEOUT, call).await.unwrap_or_else(late);
-                let mut result = result.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut result = result.lock();
                 result.record(&answer, due.elapsed(), begun.elapsed() <= time);
                 in_flight.fetch_sub(1, Relaxed);
             });
@@ -101,7 +102,7 @@ pub(crate) async fn open_loop(request: &Request, rate: f64, time: Duration) -> R
     }
     let load_ended = Instant::now();
     while requests.join_next().await.is_some() {}
-    let result = result.lock().unwrap_or_else(PoisonError::into_inner);
+    let result = result.lock();
     Ok(OpenLoop {
         sent,
         unsent,

@@ -3,8 +3,9 @@
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_client_core::caller_info::CallerInfo;
 use trimtab_tls::Credentials;
@@ -116,7 +117,7 @@ impl ClientInner {
         protocol: Protocol,
         proof: Option<&Proof>,
     ) -> Result<Arc<ServiceChannel>, Error> {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         let service: Arc<str> = service.into();
         let key = (Arc::clone(&service), protocol, proof.cloned());
         if let Some(channel) = channels.get(&key).and_then(Weak::upgrade) {

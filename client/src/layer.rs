@@ -27,12 +27,13 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use http::uri::Scheme;
 use http::{Request, Response, StatusCode, Uri};
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use tower::{BoxError, Layer, Service};
 use trimtab_client_core::sticky::Affinity;
 
@@ -297,8 +298,8 @@ impl Names {
         Ok(pickers.entry(service.to_owned()).or_insert(picker).clone())
     }
 
-    fn pickers(&self) -> std::sync::MutexGuard<'_, HashMap<String, EndpointPicker>> {
-        self.pickers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pickers(&self) -> parking_lot::MutexGuard<'_, HashMap<String, EndpointPicker>> {
+        self.pickers.lock()
     }
 }
 

@@ -1,10 +1,11 @@
 //! One service, shared by its callers: its endpoints and the current picker.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -309,10 +310,7 @@ impl Shared {
             service: self.service.to_string(),
             known: endpoints.len(),
             without_free_stream: stats.filter(is_full).count(),
-            last_error: last_error
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone(),
+            last_error: last_error.lock().clone(),
         }
     }
 }
@@ -404,8 +402,7 @@ impl Worker {
 
     /// Returns the picker that was in use.
     fn swap_picker(&mut self) -> Arc<Picker<Arc<Endpoint>>> {
-        let connected = &self.shared.context.connected;
-        let connected = (connected.lock().unwrap_or_else(PoisonError::into_inner)).take();
+        let connected = self.shared.context.connected.lock().take();
         let picker = self.endpoint_set.picker(Instant::now(), &mut rand::rng());
         let replaced = self.shared.picker.swap(Arc::new(picker));
         // Before waiting calls are woken: they wait again while it exists.

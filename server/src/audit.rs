@@ -6,13 +6,14 @@
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 #[cfg(unix)]
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{OFlags, fcntl_setfl};
 use serde::Deserialize;
 use tokio::sync::oneshot;
@@ -403,5 +404,5 @@ fn newest_revision(path: &Path, cluster: u64) -> Option<Revision> {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }

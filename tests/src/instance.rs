@@ -1,9 +1,10 @@
 //! Instances of the demo service. A test chooses how they respond.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, transport};
@@ -117,7 +118,7 @@ impl Instance {
     /// The metadata of the newest call.
     pub fn metadata(&self) -> MetadataMap {
         let metadata = self.state.metadata.lock();
-        metadata.unwrap_or_else(PoisonError::into_inner).clone()
+        metadata.clone()
     }
 
     /// Changes how the instance responds to calls, including calls that hang.
@@ -149,8 +150,7 @@ impl Catalog for Service {
         request: Request<GetItemRequest>,
     ) -> Result<Response<GetItemResponse>, Status> {
         let state = &self.state;
-        let metadata = state.metadata.lock();
-        *metadata.unwrap_or_else(PoisonError::into_inner) = request.metadata().clone();
+        *state.metadata.lock() = request.metadata().clone();
         state.in_flight.fetch_add(1, Ordering::SeqCst);
         state.calls.fetch_add(1, Ordering::SeqCst);
         let mut behaviour = state.behaviour.subscribe();

@@ -6,9 +6,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 
+use parking_lot::Mutex;
 pub use rustix::process::Signal;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 
@@ -115,7 +115,7 @@ impl Process {
             .lines
             .as_ref()
             .expect("start_with_lines started the program");
-        let lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = lines.lock();
         let line = lines.recv_timeout(PATIENCE);
         line.unwrap_or_else(|error| panic!("no line of {}: {error}", self.name))
     }
@@ -151,11 +151,7 @@ impl Process {
 
     /// The next line of the program's stdout, if it is already available.
     pub fn next_line(&self) -> Option<String> {
-        let lines = self.lines.as_ref()?.lock();
-        lines
-            .unwrap_or_else(PoisonError::into_inner)
-            .try_recv()
-            .ok()
+        self.lines.as_ref()?.lock().try_recv().ok()
     }
 
     /// Stops the program gracefully (SIGTERM), and returns its exit code.

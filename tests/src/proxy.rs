@@ -1,8 +1,9 @@
 //! A TCP load balancer.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
@@ -50,14 +51,14 @@ impl Proxy {
 
     /// Replaces the targets of new connections. The next connection goes to the first of them.
     pub fn set_targets(&self, targets: &[&str]) {
-        let mut current = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.targets.lock();
         *current = targets.iter().map(ToString::to_string).collect();
     }
 }
 
 async fn accept(listener: TcpListener, targets: Arc<Mutex<Vec<String>>>) {
     while let Ok((mut client, _)) = listener.accept().await {
-        let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = targets.lock();
         let Some(target) = targets.first().cloned() else {
             continue;
         };

@@ -1,10 +1,11 @@
 //! Continuous calls to the demo service.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tonic::Status;
 use trimtab_client::Balancer;
@@ -64,7 +65,6 @@ impl Traffic {
     /// The number of calls that the instances of a group have answered.
     pub fn answered_by(&self, group: &str) -> u64 {
         let counts = self.counts.by_group.lock();
-        let counts = counts.unwrap_or_else(PoisonError::into_inner);
         counts.get(group).copied().unwrap_or_default()
     }
 
@@ -125,8 +125,7 @@ async fn call(catalog: Catalog, counts: Arc<Counts>) -> Vec<String> {
         let begun = Instant::now();
         match get(&catalog, counts.ended.load(Ordering::SeqCst)).await {
             Ok(answer) => {
-                let by_group = counts.by_group.lock();
-                let mut by_group = by_group.unwrap_or_else(PoisonError::into_inner);
+                let mut by_group = counts.by_group.lock();
                 *by_group.entry(answer.group).or_default() += 1;
             }
             Err(status) => {

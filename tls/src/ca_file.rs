@@ -2,9 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::version::TLS13;
@@ -60,7 +61,7 @@ impl CaFile {
     }
 
     fn current(&self) -> Arc<RootCertStore> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         let changed = read(&self.path).and_then(|contents| {
             if contents != loaded.0 {
                 let roots = Arc::new(roots(&self.path, &contents)?.0);

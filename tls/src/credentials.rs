@@ -8,9 +8,10 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -177,8 +178,7 @@ impl Credentials {
     }
 
     fn files(&self) -> MutexGuard<'_, Files> {
-        let files = self.inner.files.lock();
-        let mut files = files.unwrap_or_else(PoisonError::into_inner);
+        let mut files = self.inner.files.lock();
         files.refresh(&self.inner.settings);
         files
     }

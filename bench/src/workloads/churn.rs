@@ -1,7 +1,9 @@
 //! Instances deregister and register without pause. The memory of the server must not grow.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::Trial;
 use super::register::{CONNECTIONS, TTL, register_all};
@@ -25,7 +27,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let replace = move |worker: usize, number: usize| {
         let (client, leases) = (client.clone(), leases.clone());
         async move {
-            let leases = || leases.lock().unwrap_or_else(PoisonError::into_inner);
+            let leases = || leases.lock();
             let oldest = leases().pop_front();
             let Some(oldest) = oldest else {
                 return Ok(());

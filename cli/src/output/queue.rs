@@ -7,10 +7,11 @@
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use serde_json::json;
 
 /// The maximum size of the lines that wait for the thread.
@@ -96,7 +97,8 @@ impl Queue {
     fn flush(&self, deadline: Instant) {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let is_busy = |state: &mut State| state.is_writing || !state.batch.lines.is_empty();
-        drop((self.changed).wait_timeout_while(self.lock(), timeout, is_busy));
+        self.changed
+            .wait_while_for(&mut self.lock(), is_busy, timeout);
     }
 
     /// Runs until the process ends.
@@ -124,14 +126,14 @@ impl Queue {
         let mut state = self.lock();
         state.is_writing = false;
         self.changed.notify_all();
-        let waited = (self.changed).wait_while(state, |state| state.batch.lines.is_empty());
-        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        self.changed
+            .wait_while(&mut state, |state| state.batch.lines.is_empty());
         state.is_writing = true;
         mem::take(&mut state.batch)
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

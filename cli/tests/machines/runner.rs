@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use trimtab_tests::time_limit;
 
 use crate::checker_self_test;
@@ -85,26 +85,18 @@ fn play_all(chosen: VecDeque<&'static Scenario>) -> ExitCode {
     println!("\nrunning {} scenarios", chosen.len());
     let waiting = Mutex::new(chosen);
     let tally = Mutex::new(Tally::default());
-    let next = || {
-        waiting
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop_front()
-    };
+    let next = || waiting.lock().pop_front();
     std::thread::scope(|threads| {
         for _ in 0..AT_ONCE {
             threads.spawn(|| {
                 while let Some(scenario) = next() {
                     let ended = play(scenario);
-                    tally
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner)
-                        .add(scenario.name, ended);
+                    tally.lock().add(scenario.name, ended);
                 }
             });
         }
     });
-    let tally = tally.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let tally = tally.into_inner();
     let took = begun.elapsed();
     println!(
         "\nscenarios: {} passed, {} failed, {} skipped, in {took:.1?}",

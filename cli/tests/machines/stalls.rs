@@ -1,7 +1,8 @@
 //! Detects stalls of this machine: the virtual machine is paused, or the machine is too busy to run this process.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::clock::{self, micros};
 
@@ -21,7 +22,7 @@ pub(crate) fn watch() {
             std::thread::sleep(PULSE);
             let now = clock::now();
             if now - last > micros(LATE) {
-                let mut stalls = STALLS.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut stalls = STALLS.lock();
                 stalls.push((last, now));
             }
             last = now;
@@ -31,7 +32,7 @@ pub(crate) fn watch() {
 
 /// The total duration of the stalls between two times, in microseconds.
 pub(crate) fn within(from: u64, to: u64) -> u64 {
-    let stalls = STALLS.lock().unwrap_or_else(PoisonError::into_inner);
+    let stalls = STALLS.lock();
     let overlaps = stalls
         .iter()
         .map(|(begun, ended)| (*ended).min(to).saturating_sub((*begun).max(from)));

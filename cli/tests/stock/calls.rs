@@ -1,8 +1,9 @@
 //! The results of the calls of one kind of caller.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 
 /// A completed call, in the format that the caller programs print.
@@ -52,7 +53,7 @@ impl Calls {
     }
 
     fn all(&self) -> MutexGuard<'_, Vec<Call>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

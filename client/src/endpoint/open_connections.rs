@@ -1,9 +1,10 @@
 //! Counts the connections of this process to instances. Each needs a file descriptor, and the process has a limited number.
 
 use std::collections::VecDeque;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::open_files::FILES;
@@ -53,7 +54,7 @@ impl ClosedEndpoints {
 
     /// Adds an endpoint. The receiver returns when it must end its calls, because too many newer endpoints wait.
     pub(crate) fn add(&self) -> oneshot::Receiver<()> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if waiting.len() >= self.max.min(waiting.capacity()) {
             waiting.retain(|end| !end.is_closed());
         }

@@ -2,11 +2,12 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http::uri::{Authority, Scheme};
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, Semaphore};
@@ -267,19 +268,14 @@ impl Subchannel {
     fn set_state(&self, state: ConnectionState, context: &ConnectionContext) {
         self.stats.set_state(state);
         if state == ConnectionState::Connected {
-            let connected = context.connected.lock();
-            *connected.unwrap_or_else(PoisonError::into_inner) =
-                Some(Arc::clone(&context.connecting));
+            *context.connected.lock() = Some(Arc::clone(&context.connecting));
         }
         context.changed.notify_one();
     }
 
     fn went_down(&self, reason: &str, context: &ConnectionContext) {
         tracing::debug!(address = %self.address, reason, "instance not connected");
-        let mut last = context
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = context.last_error.lock();
         *last = Some(format!("{}: {reason}", self.address));
         drop(last);
         self.set_state(ConnectionState::Disconnected, context);

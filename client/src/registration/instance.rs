@@ -1,9 +1,10 @@
 //! Keeps one instance registered, and registers it again when its lease is lost.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -71,7 +72,7 @@ impl RegisteredInstance {
     }
 
     fn request(&self) -> MutexGuard<'_, wire::RegisterRequest> {
-        self.request.lock().unwrap_or_else(PoisonError::into_inner)
+        self.request.lock()
     }
 
     /// Registers the instance. Tries again while the registry is unavailable.

@@ -1,10 +1,11 @@
 //! The leases of a process, and the routes that it reports to a registry that lost its data.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use trimtab_proto::v1 as wire;
@@ -228,12 +229,11 @@ impl Leases {
     }
 
     fn known_routes(&self) -> MutexGuard<'_, BTreeMap<String, KnownRoute>> {
-        let routes = self.known_routes.lock();
-        routes.unwrap_or_else(PoisonError::into_inner)
+        self.known_routes.lock()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Arc<Lease>>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leases.lock()
     }
 
     /// The last error while no replica answers keepalives.
@@ -296,6 +296,6 @@ impl Lease {
     }
 
     pub(super) fn grant(&self) -> MutexGuard<'_, Grant> {
-        self.grant.lock().unwrap_or_else(PoisonError::into_inner)
+        self.grant.lock()
     }
 }

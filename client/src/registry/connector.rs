@@ -2,10 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::uri::Authority;
+use parking_lot::Mutex;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::time::timeout;
 use tokio_util::either::Either;
@@ -59,7 +59,7 @@ impl Connector {
     }
 
     async fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
-        let known = || self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = || self.known.lock();
         let before = known().clone();
         let lookup = lookup_host(self.authority.as_str());
         let found: Vec<SocketAddr> = if before.is_empty() {

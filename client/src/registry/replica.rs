@@ -1,11 +1,12 @@
 //! One configured endpoint of the registry, and its current connection.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
 use http::uri::Authority;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Endpoint;
 use trimtab_tls::Credentials;
 
@@ -91,7 +92,7 @@ impl Replica {
     }
 
     fn current(&self) -> MutexGuard<'_, (usize, ReplicaChannel)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        self.current.lock()
     }
 }
 

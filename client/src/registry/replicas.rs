@@ -1,9 +1,10 @@
 //! Sends requests to the replicas of the registry, with failover. Repeats only requests that are safe to repeat.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Response, Status};
 use trimtab_client_core::backoff::Backoff;
@@ -168,8 +169,7 @@ impl Replicas {
     }
 
     fn away_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        let since = self.inner.away_since.lock();
-        since.unwrap_or_else(PoisonError::into_inner)
+        self.inner.away_since.lock()
     }
 
     /// Connects over TLS. The replicas must prove their identity.

@@ -1,9 +1,10 @@
 //! The subscriptions of a client, shared by its tasks.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use trimtab_client_core::load_report::Loads;
 use trimtab_client_core::watch::protocol::{DisconnectReason, Event, WatchProtocol};
@@ -107,7 +108,7 @@ impl SharedSubscriptions {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -100,7 +100,7 @@ impl Registry {
         let changes =
             |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
         let identities: BTreeSet<&Identity> = identities.iter().filter(changes).collect();
-        let (replaced, removed) = if restore {
+        let (replaced, removed) = if *restore {
             (Vec::new(), Vec::new())
         } else {
             let removed = self.registered_by(&identities);

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -147,7 +148,7 @@ impl ClientConnection {
 
     /// Adds what uses the connection, such as `caller web-1`.
     pub fn add_use(&self, name: impl FnOnce() -> String) {
-        let mut uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut uses = self.uses.lock();
         if uses.len() < USES_MAX {
             uses.insert(name());
         }
@@ -173,7 +174,7 @@ impl ClientConnection {
 
     /// Callers and instances that use the connection, or else the first request. Empty before that.
     pub fn uses(&self) -> Vec<String> {
-        let uses = self.uses.lock().unwrap_or_else(PoisonError::into_inner);
+        let uses = self.uses.lock();
         if uses.is_empty() {
             self.first_use.get().cloned().into_iter().collect()
         } else {
@@ -253,14 +254,11 @@ impl ClientConnection {
 
     /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
     pub fn served_certificate(&self) -> Option<(String, u64)> {
-        self.served
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.served.lock().clone()
     }
 
     pub fn set_served_certificate(&self, served: Option<(String, u64)>) {
-        *self.served.lock().unwrap_or_else(PoisonError::into_inner) = served;
+        *self.served.lock() = served;
     }
 
     /// Whether its certificate ends soon, and the client has no new one.

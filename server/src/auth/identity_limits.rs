@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::PollSemaphore;
 use trimtab_tls::Identity;
@@ -58,7 +59,7 @@ impl IdentityLimits {
 
 impl LimitsByIdentity {
     pub(super) fn of(&self, identity: Option<&Identity>) -> Arc<IdentityLimits> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if all.len() == all.capacity() {
             all.retain(|_, limits| limits.strong_count() > 0);
         }

@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use trimtab_tls::{Identity, credentials};
 
@@ -228,11 +229,7 @@ impl OpenConnections {
     }
 
     fn refused(&self) -> MutexGuard<'_, HashMap<Option<Identity>, Instant>> {
-        let mut refused = self
-            .inner
-            .refused
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut refused = self.inner.refused.lock();
         refused.retain(|_, since| since.elapsed() < REFUSED_FOR);
         refused
     }
@@ -259,17 +256,11 @@ impl OpenConnections {
     }
 
     fn past(&self) -> MutexGuard<'_, HashMap<PastClient, u64>> {
-        self.inner
-            .past
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.past.lock()
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Open>> {
-        self.inner
-            .open
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.open.lock()
     }
 }
 

@@ -1,9 +1,10 @@
 //! The keepalive streams of this replica: their leases, and the instances that have to retire.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing::warn;
@@ -358,9 +359,7 @@ impl KeepaliveStreams {
     }
 
     fn streams(&self) -> MutexGuard<'_, Streams> {
-        self.streams
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        self.streams.lock()
     }
 }
 

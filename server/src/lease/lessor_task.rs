@@ -2,10 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::{debug, info, warn};
 use trimtab_registry::command::{Command, ExpireLeases};
@@ -47,7 +48,7 @@ impl LessorTask {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Lessor> {
-        self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lessor.lock()
     }
 
     /// The active mass-expiry protections at the last check, the largest first.
@@ -57,7 +58,7 @@ impl LessorTask {
 
     /// Whether a pause of this process has just ended.
     pub fn was_paused(&self) -> bool {
-        let mut pauses = self.pauses.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pauses = self.pauses.lock();
         pauses.was_paused(Instant::now())
     }
 

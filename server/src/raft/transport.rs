@@ -5,10 +5,11 @@
 //! delay heartbeats.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::runtime::Handle as Runtime;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
@@ -228,8 +229,7 @@ impl Peers {
     }
 
     pub fn address(&self, id: u64) -> Option<String> {
-        let known = self.read();
-        known
+        self.read()
             .members
             .get(&id)
             .map(|peer| peer.contact.address.clone())
@@ -341,8 +341,7 @@ impl Peers {
     }
 
     fn peer(&self, id: u64) -> Result<Peer, PeerError> {
-        let known = self.read();
-        known
+        self.read()
             .members
             .get(&id)
             .cloned()
@@ -364,17 +363,11 @@ impl Peers {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, AddressBook> {
-        self.inner
-            .known
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.known.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, AddressBook> {
-        self.inner
-            .known
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.known.write()
     }
 }
 

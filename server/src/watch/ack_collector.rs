@@ -1,10 +1,11 @@
 //! Asks all replicas for the acks of their watchers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use trimtab_proto::internal::v1::{
@@ -459,10 +460,10 @@ impl AckCollector {
     }
 
     fn contacts(&self) -> MutexGuard<'_, HashMap<u64, Contact>> {
-        (self.contacts.lock()).unwrap_or_else(PoisonError::into_inner)
+        self.contacts.lock()
     }
 
     fn lost(&self) -> MutexGuard<'_, LostCallers> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lost.lock()
     }
 }

@@ -1,10 +1,11 @@
 //! A published view: its bytes, its digest, and the deltas from earlier revisions.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::view::ServiceView;
 
@@ -165,7 +166,7 @@ impl PublishedView {
     /// sent.
     pub fn delta_since(&self, revision: u64) -> Option<Bytes> {
         let first = self.steps.iter().position(|step| step.from == revision)?;
-        let mut deltas = self.deltas.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deltas = self.deltas.lock();
         if let Some(known) = deltas.get(&revision) {
             return Some(known.clone());
         }
@@ -184,7 +185,7 @@ impl PublishedView {
     /// The view for callers that use the name `GROUP.SERVICE`. It is computed once: each client can ask for it at any
     /// rate, and a service can have thousands of instances.
     pub(crate) fn of_group(&self, group: &GroupName) -> Option<Arc<Published>> {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         if let Some(known) = groups.get(group) {
             return Some(Arc::clone(known));
         }
@@ -280,11 +281,7 @@ mod tests {
         }
         assert!(published.delta_since(first).is_some());
         let large = Bytes::from(vec![0; DELTAS_BYTES_MAX]);
-        published
-            .deltas
-            .lock()
-            .expect("a lock")
-            .insert(first + 1, large);
+        published.deltas.lock().insert(first + 1, large);
         assert!(published.delta_since(first).is_some());
         assert_eq!(published.delta_since(first + 2), None);
     }

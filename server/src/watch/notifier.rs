@@ -1,10 +1,10 @@
 //! Wakes the task of one watch stream, and queues which services changed.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 use trimtab_registry::name::ServiceName;
 
 /// Wakes the task of a watch stream and lists the services that changed. So the cost depends on the
@@ -50,6 +50,6 @@ impl Notifier {
     }
 
     fn due(&self) -> MutexGuard<'_, VecDeque<ServiceName>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+        self.due.lock()
     }
 }

@@ -1,11 +1,12 @@
 //! The latest view of each service, encoded once and shared by all readers and watchers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use dashmap::DashMap;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -121,7 +122,7 @@ impl Views {
     }
 
     fn to_wake(&self) -> MutexGuard<'_, VecDeque<(Arc<WatchedService>, u64)>> {
-        self.to_wake.lock().unwrap_or_else(PoisonError::into_inner)
+        self.to_wake.lock()
     }
 
     /// The log index up to which the views are current.
@@ -362,27 +363,25 @@ impl WatchedService {
     }
 
     fn latest(&self) -> Arc<Published> {
-        let latest = self.latest.read().unwrap_or_else(PoisonError::into_inner);
+        let latest = self.latest.read();
         Arc::clone(&latest)
     }
 
     fn replace(&self, published: Published) -> Arc<Published> {
-        let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.write();
         std::mem::replace(&mut *latest, Arc::new(published))
     }
 
     /// Replaces an older view of a group. The name may be that of a service by now.
     fn advance(&self, published: Published) {
-        let mut latest = self.latest.write().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.write();
         if latest.revision() < published.revision() && !latest.is_service() {
             *latest = Arc::new(published);
         }
     }
 
     fn listeners(&self) -> MutexGuard<'_, Listeners> {
-        self.listeners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.listeners.lock()
     }
 
     /// Wakes a batch of listeners, from this number on. Returns the number of the

@@ -1,9 +1,10 @@
 //! Updates the leases and the views after a replica applied entries, as the production publisher does.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use trimtab_registry::command::{Command, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::LeaseKey;
@@ -104,7 +105,7 @@ impl SimulatedLessor {
 
 impl Observer {
     pub(crate) fn lessor(&self) -> MutexGuard<'_, SimulatedLessor> {
-        self.lessor.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lessor.lock()
     }
 }
 

@@ -1,7 +1,8 @@
 //! A simulated connection.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
 
@@ -39,8 +40,7 @@ impl SimulatedConnection {
     }
 
     fn push(&self, command: fn(Arc<str>) -> ConnectionCommand) {
-        let commands = self.commands.lock();
-        let mut commands = commands.unwrap_or_else(PoisonError::into_inner);
+        let mut commands = self.commands.lock();
         commands.push(command(Arc::clone(&self.address)));
     }
 }
@@ -67,5 +67,5 @@ impl Connection for SimulatedConnection {
 }
 
 pub(super) fn take_commands(commands: &Mutex<Vec<ConnectionCommand>>) -> Vec<ConnectionCommand> {
-    std::mem::take(&mut commands.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut commands.lock())
 }

@@ -1,9 +1,10 @@
 //! Counts calls by the release that answered them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 
 /// The maximum number of lost calls whose reason is kept.
@@ -94,7 +95,7 @@ impl ClientCalls {
     }
 
     fn counted(&self) -> MutexGuard<'_, Counted> {
-        self.counted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counted.lock()
     }
 
     pub(super) fn add(&self, call: &EndedCall) {

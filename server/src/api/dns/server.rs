@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_server::proto::op::{
@@ -10,6 +10,7 @@ use hickory_server::proto::op::{
 };
 use hickory_server::proto::rr::{DNSClass, RecordType};
 use hickory_server::proto::serialize::binary::{BinDecodable, BinEncodable, BinEncoder};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpListener;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
@@ -146,7 +147,7 @@ impl Handler {
             last.filter(|last| last.revision == view.revision.0)
         };
         known().or_else(|| {
-            let _building = self.building.lock().unwrap_or_else(PoisonError::into_inner);
+            let _building = self.building.lock();
             known().or_else(|| {
                 let records = Arc::new(ServiceRecords::of(view));
                 self.resolvers().cached.update(service, &records);
@@ -192,9 +193,7 @@ impl Handler {
     }
 
     fn resolvers(&self) -> MutexGuard<'_, Resolvers> {
-        self.resolvers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.resolvers.lock()
     }
 
     fn respond(&self, request: &Message, recipient: Recipient) -> Response {

@@ -3,8 +3,7 @@
 //! Everything else works at any size: instances of known groups register, and operators shift, roll back, drain, tear
 //! down and forget.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use trimtab_registry::command::Register;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
@@ -75,7 +74,7 @@ impl Quota {
             .services()
             .map(|service| 1 + service.instances().len() + service.history().len());
         let records = records.sum::<usize>() as u64;
-        let mut baseline = self.baseline.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut baseline = self.baseline.lock();
         let known = baseline.filter(|(index, _)| *index == snapshot.index);
         let (_, before) = *baseline.insert(known.unwrap_or((snapshot.index, records)));
         snapshot.bytes / before.max(1) * records

@@ -2,8 +2,9 @@
 //! delay the changes of all others.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::lease_limit::{HELD_MAX, RENEWED_MAX};
@@ -82,7 +83,7 @@ impl RegistrationLimit {
     }
 
     pub(super) fn permits(&self, identity: &str) -> Permits {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if let Some(known) = all.get(identity) {
             return known.clone();
         }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::{Stream as _, stream};
+use parking_lot::Mutex;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -118,7 +119,7 @@ impl Session {
             loop {
                 sleep(REFRESH_INTERVAL).await;
                 if let Some(session) = weak.upgrade()
-                    && let Ok(mut session) = session.try_lock()
+                    && let Some(mut session) = session.try_lock()
                 {
                     session.refresh();
                 }
@@ -126,7 +127,7 @@ impl Session {
         }));
         stream::poll_fn(move |context| {
             let _keep = &refresh;
-            let mut session = session.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut session = session.lock();
             session.waker.clone_from(context.waker());
             session.poll_next(context)
         })

@@ -4,7 +4,8 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::private_files::{close_to_others, create_directory, create_file};
@@ -82,7 +83,7 @@ impl DataDir {
 
 impl Files for DataDir {
     fn lock(&self) -> io::Result<()> {
-        let mut held = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.lock.lock();
         // The old lock would prevent the new one.
         *held = None;
         let directory = File::open(&self.path)?;
