@@ -2,10 +2,10 @@
 FROM rust:1-slim AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --profile production --locked -p trimtab
+RUN cargo build --release --locked -p trimtab
 
 FROM debian:stable-slim
-COPY --from=build /src/target/production/trimtab /usr/bin/trimtab
+COPY --from=build /src/target/release/trimtab /usr/bin/trimtab
 # /certs is for compose.yaml: a new volume gets the owner of the directory.
 RUN useradd --system --uid 970 --create-home --home-dir /var/lib/trimtab trimtab && install -d -o trimtab -m 0700 /certs
 USER 970

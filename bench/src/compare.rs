@@ -29,10 +29,10 @@ registered. etcd (Debian: apt-get install etcd-server) and rnacos (cargo install
 be on PATH. A backend that is missing is left out, with a notice.
 
 Examples:
-  cargo run --profile production -p trimtab-bench -- compare
-  cargo run --profile production -p trimtab-bench -- compare --check
-  cargo run --profile production -p trimtab-bench -- compare --only register,lookup --backends trimtab,null
-  cargo run --profile production -p trimtab-bench -- compare --output run.json --picture run.svg";
+  cargo run --release -p trimtab-bench -- compare
+  cargo run --release -p trimtab-bench -- compare --check
+  cargo run --release -p trimtab-bench -- compare --only register,lookup --backends trimtab,null
+  cargo run --release -p trimtab-bench -- compare --output run.json --picture run.svg";
 
 /// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);

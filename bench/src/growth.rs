@@ -28,8 +28,8 @@ hold on a busy machine too; the time to the last ack does not. The exponent is t
 logarithmic axes, between the last two sizes: 0 is the same for any size, 1 is in proportion.
 
 Examples:
-  cargo run --profile production -p trimtab-bench -- growth --picture growth.svg
-  cargo run --profile production -p trimtab-bench -- growth --only services,watchers";
+  cargo run --release -p trimtab-bench -- growth --picture growth.svg
+  cargo run --release -p trimtab-bench -- growth --only services,watchers";
 
 const SIZE_TIMEOUT: Duration = Duration::from_secs(300);
 /// An exponent is bold if it exceeds its bound by more than this, and if the cost is more than twice the cost at the

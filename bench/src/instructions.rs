@@ -11,7 +11,7 @@ use clap::Args;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
-use crate::production_binary;
+use crate::release_binary;
 use crate::report::grouped;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -19,8 +19,8 @@ The code is in bench/instructions. It runs under valgrind (Debian: apt-get insta
 compiler, one C library and one kind of processor.
 
 Examples:
-  cargo run --profile production -p trimtab-bench -- instructions
-  cargo run --profile production -p trimtab-bench -- instructions --record";
+  cargo run --release -p trimtab-bench -- instructions
+  cargo run --release -p trimtab-bench -- instructions --record";
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.json");
 /// Pattern for the function `counted` in `bench/instructions/src/counted.rs`. callgrind counts the instructions in this
@@ -45,7 +45,7 @@ struct Record {
 }
 
 pub(crate) fn run(args: &InstructionsArgs) -> Result<()> {
-    let binary = production_binary::find("trimtab-instructions")?;
+    let binary = release_binary::find("trimtab-instructions")?;
     let now = Record {
         made_with: environment(),
         instructions: count(&binary)?,

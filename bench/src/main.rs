@@ -15,7 +15,7 @@ mod instructions;
 mod open_loop;
 mod picture;
 mod process;
-mod production_binary;
+mod release_binary;
 mod report;
 mod results;
 mod server_args;

@@ -7,11 +7,11 @@ use tempfile::TempDir;
 
 use crate::backends::trimtab::Trimtab;
 use crate::error::{Error, Result};
-use crate::production_binary;
+use crate::release_binary;
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
-    /// The trimtab to measure [default: a production build of this tree]
+    /// The trimtab to measure [default: a release build of this tree]
     #[arg(long, value_name = "BINARY")]
     trimtab: Option<PathBuf>,
     /// Where servers store their data, and so the disk that is measured [default: beside this program]
@@ -23,7 +23,7 @@ impl ServerArgs {
     pub(crate) fn trimtab(&self) -> Result<Trimtab> {
         let binary = match &self.trimtab {
             Some(given) => given.clone(),
-            None => production_binary::find("trimtab")?,
+            None => release_binary::find("trimtab")?,
         };
         Ok(Trimtab {
             binary,
