@@ -60,7 +60,7 @@ const PHASE: Duration = Duration::from_secs(6);
 const PHASE_FAST: Duration = Duration::from_secs(1);
 
 /// The number of calls a second for each kind of client.
-const RATE: u32 = 3_000;
+const RATE: u32 = 1_000;
 const RATE_FAST: u32 = 600;
 const RATE_EDGE: u32 = 300;
 /// Low, because the machine is also used for other work.
@@ -81,7 +81,7 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with_all = ["fast", "edge"])]
     stay: bool,
 
-    /// Calls per second of all callers [default: 3000, with --fast 600, with --stay 200; with --edge 300 for each
+    /// Calls per second of all callers [default: 1000, with --fast 600, with --stay 200; with --edge 300 for each
     /// kind]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=100_000))]
     calls_per_second: Option<u32>,
