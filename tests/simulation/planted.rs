@@ -90,7 +90,7 @@ impl Planted {
         (Planted::AckBeforeSwap, 20),
         (Planted::LossOfConnectionUnnoticed, 100),
         (Planted::TurnsSkipped, 20),
-        (Planted::DisksUnchecked, 500),
+        (Planted::DisksUnchecked, 2_000),
         (Planted::ForgetsTime, 50),
         (Planted::CallsTheEjected, 100),
         (Planted::DarkGroupsUnused, 50),
