@@ -16,8 +16,8 @@ use tokio::time::sleep;
 use trimtab_proto::internal::v1::IdentifyResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 
-use crate::api::connection_limit::ConnectionLimit;
 use crate::config::InitialCluster;
+use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::membership::cluster_id;
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::start;

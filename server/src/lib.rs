@@ -9,19 +9,24 @@
 #[cfg(test)]
 extern crate self as trimtab_server;
 
+mod admin;
+pub mod admission;
 pub mod api;
 pub mod audit;
 pub mod auth;
 pub mod backup;
 pub mod bootstrap;
-mod cluster_version;
+pub mod callers;
 pub mod config;
+mod controllers;
 pub mod convert;
-mod drain_expiry;
-pub mod event_dispatch;
 pub mod lease;
+pub mod load;
+mod long_work;
+pub mod net;
 pub mod node;
 pub mod raft;
+pub mod replica;
 mod sparse_map;
+pub mod views;
 mod wall_clock;
-pub mod watch;

@@ -20,8 +20,8 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 use trimtab_server::api::grpc::watch_stream::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
-use trimtab_server::watch::encode::encode_view;
-use trimtab_server::watch::views::Views;
+use trimtab_server::views::encode::encode_view;
+use trimtab_server::views::store::Views;
 
 /// A change of the service, or a read by the caller.
 #[derive(Clone, Debug)]

@@ -10,7 +10,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{AcksRequest, GroupLoad, LoadReports, Subscribe, ViewUpdate, WatchRequest};
-use trimtab_server::watch::acks::BACK_WITHIN;
+use trimtab_server::callers::acks::BACK_WITHIN;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;

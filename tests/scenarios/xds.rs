@@ -19,8 +19,8 @@ use trimtab_proto::xds::load_stats::v3::{
     ClusterStats, LoadStatsRequest, LoadStatsResponse, UpstreamLocalityStats,
 };
 use trimtab_proto::xds::v1::RouteConfiguration;
-use trimtab_server::api::grpc::context::NEW_FOR;
 use trimtab_server::api::xds::names::Type;
+use trimtab_server::replica::context::NEW_FOR;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 

@@ -17,6 +17,7 @@ use trimtab_registry::command::Command;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 use trimtab_server::api::grpc::watch_stream::WatchStream;
+use trimtab_server::callers::acks::Watchers;
 use trimtab_server::lease::LeaseSettings;
 use trimtab_server::raft::config::ReplicaConfig;
 use trimtab_server::raft::entry::encode_command;
@@ -33,8 +34,7 @@ use trimtab_server::raft::storage::records::Identity;
 use trimtab_server::raft::storage::store::Storage;
 use trimtab_server::raft::traits::ReplicaStorage as _;
 use trimtab_server::raft::transport::Report;
-use trimtab_server::watch::acks::Watchers;
-use trimtab_server::watch::views::Views;
+use trimtab_server::views::store::Views;
 
 use self::observer::{Observer, SimulatedLessor};
 pub(crate) use self::others::campaign_now;

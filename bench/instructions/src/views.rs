@@ -12,9 +12,9 @@ use rand::rngs::StdRng;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{ViewUpdate, WatchResponse, Welcome};
 use trimtab_registry::name::ServiceName;
-use trimtab_server::watch::encode::encode_view;
-use trimtab_server::watch::notifier::Notifier;
-use trimtab_server::watch::views::{Subscription, Views};
+use trimtab_server::views::encode::encode_view;
+use trimtab_server::views::notifier::Notifier;
+use trimtab_server::views::store::{Subscription, Views};
 use trimtab_tests::simulated_caller::Caller;
 
 use crate::Failure;

@@ -11,7 +11,7 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
-use trimtab_server::watch::encode::encode_view;
+use trimtab_server::views::encode::encode_view;
 
 use crate::Failure;
 

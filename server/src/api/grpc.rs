@@ -1,33 +1,12 @@
 //! The gRPC services, one file each.
 
-mod acks;
-mod address_conflicts;
-mod alarms;
-mod callers_behind;
-pub(crate) mod certificates;
-mod clients;
 pub mod cluster;
-pub mod context;
-mod describe;
-mod describe_all;
 pub mod discovery;
 pub(super) mod encoded_messages;
-mod error_rate_guard;
-pub mod errors;
 mod keepalive_stream;
 mod lease_cache;
-mod lease_limit;
-mod mass_expiry;
-mod members;
 pub mod peer;
-pub mod quota;
 pub mod registration;
-mod registration_limit;
-mod revocation;
 pub mod routing;
-mod save_snapshot;
-pub mod server_state;
-mod stored_state;
-mod teardown_guard;
 mod watch_session;
 pub mod watch_stream;

@@ -17,14 +17,14 @@ use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::credentials::{self, Loaded};
 use trimtab_tls::{Certificate, Credentials, Identity, Role};
 
+use crate::admission::client_memory::{ClientMemory, HeldMemory};
+use crate::admission::identity_limits::IdentityLimits;
 use crate::audit::{Audit, ClientRequest};
 use crate::auth::access::{Access, Subject, action, allows, issue_command};
-use crate::auth::client_memory::{ClientMemory, HeldMemory};
-use crate::auth::identity_limits::IdentityLimits;
 use crate::auth::tls_settings::TlsSettings;
 
 /// The use of connections between replicas.
-pub(super) const REPLICA: &str = "replica";
+pub(crate) const REPLICA: &str = "replica";
 
 /// Time in which the clients of a CA leave that is no longer trusted, in seconds. Not all clients at once.
 const LEAVE_WITHIN: u64 = 5;

@@ -11,12 +11,12 @@ use trimtab_tls::{Role, RoleMapping};
 
 use super::error::BackupError;
 use super::file::SnapshotFile;
+use crate::callers::callers_file;
 use crate::raft::initial_state::founded_with;
 use crate::raft::membership::{Member, cluster_id};
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::check_complete;
 use crate::raft::storage::store::Storage;
-use crate::watch::callers_file;
 
 /// Default for [`RestoreOptions::jump`]. The old cluster cannot have made as many changes since the snapshot: at
 /// 10,000 a second they take a day.

@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use tracing::warn;
 use trimtab_proto::internal::v1::IdentifyResponse;
 
-use crate::api::grpc::context::Context;
 use crate::raft::transport::{LocalReplica, identify_at};
+use crate::replica::context::Context;
 
 /// Time between two rounds of requests.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use crate::callers::callers_file;
 use crate::raft::storage::private_files::replace_file;
 use crate::raft::storage::recovery::files_in;
-use crate::watch::callers_file;
 
 /// Addresses of the members that a replica without data must return to. A later start without `--join` uses them, too.
 const REJOIN: &str = "rejoin";

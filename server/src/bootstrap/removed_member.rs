@@ -7,10 +7,10 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use trimtab_proto::internal::v1::IdentifyResponse;
 
-use crate::api::grpc::context::Context;
 use crate::raft::removal::{RemovalConfirmations, RemovalNotice};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::{Peers, identify_at};
+use crate::replica::context::Context;
 
 /// Intervals between two rounds of requests: without a leader, and after the replica learned of its removal. The
 /// other members learn of it with the next heartbeat.

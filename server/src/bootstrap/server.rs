@@ -20,8 +20,8 @@ use trimtab_proto::internal::v1::{
     ReplicaStatusResponse,
 };
 
-use crate::api::connection_limit::{ConnectionLimit, Port};
-use crate::api::listener;
+use crate::net::connection_limit::{ConnectionLimit, Port};
+use crate::net::listener;
 use crate::raft::other_clusters::OtherMember;
 
 /// How long open requests may delay the hand-over of the listener.

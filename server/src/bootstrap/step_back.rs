@@ -11,12 +11,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::decide::members_of;
-use crate::api::grpc::context::Context;
 use crate::bootstrap::marker_files::MarkerFiles;
 use crate::raft::error::ProposeError;
 use crate::raft::handle::Handle;
 use crate::raft::other_clusters::{self, OtherMember};
 use crate::raft::transport::{LocalReplica, identify_at};
+use crate::replica::context::Context;
 
 /// How long after its start a new registry may step back. Later, a wrong address in another cluster must not end
 /// a registry that is in use.

@@ -371,7 +371,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::watch::fallback::testing::Catalog;
+    use crate::views::fallback::testing::Catalog;
 
     #[tokio::test(start_paused = true)]
     async fn streams_that_broke_during_a_pause_are_not_reported() {

@@ -10,8 +10,8 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 
+use crate::callers::ack_collector::AckCollector;
 use crate::lease::keepalive::KeepaliveStreams;
-use crate::watch::ack_collector::AckCollector;
 
 /// Callers report their calls at this interval.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);

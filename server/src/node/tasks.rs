@@ -10,14 +10,14 @@ use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tracing::warn;
 use trimtab_tls::credentials;
 
-use crate::api::grpc::certificates;
+use crate::admin::alarms::certificates;
 use crate::api::grpc::cluster::own_status;
-use crate::api::grpc::context::Context;
+use crate::callers::ack_collector::{AckCollector, CONTACT_INTERVAL};
+use crate::callers::acks::callers::Callers;
+use crate::callers::callers_file::{self, KeptCallers};
+use crate::callers::lost_callers::Loss;
 use crate::raft::status::ConsensusStatus;
-use crate::watch::ack_collector::{AckCollector, CONTACT_INTERVAL};
-use crate::watch::acks::callers::Callers;
-use crate::watch::callers_file::{self, KeptCallers};
-use crate::watch::lost_callers::Loss;
+use crate::replica::context::Context;
 
 /// Longer than an election takes.
 const ELECTION_TIME: Duration = Duration::from_secs(2);

@@ -15,7 +15,7 @@ use trimtab_server::lease::lessor_task::CHECK_INTERVAL;
 use trimtab_server::lease::{LeaseSettings, LeaseTime, Lessor};
 use trimtab_server::raft::apply_listener::ApplyListener;
 use trimtab_server::raft::status::ConsensusStatus;
-use trimtab_server::watch::views::Views;
+use trimtab_server::views::store::Views;
 
 use crate::planted::Planted;
 

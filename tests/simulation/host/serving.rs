@@ -15,14 +15,14 @@ use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
-use trimtab_server::api::grpc::context::NEW_FOR;
 use trimtab_server::api::grpc::watch_stream::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
+use trimtab_server::callers::cluster_acks::{Acks, Observation};
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::error::{FatalError, ProposeError};
 use trimtab_server::raft::membership::{Record, cluster_id};
 use trimtab_server::raft::request::{Answer, Input};
-use trimtab_server::watch::cluster_acks::{Acks, Observation};
+use trimtab_server::replica::context::NEW_FOR;
 
 use super::Host;
 use crate::packet::{Call, Confirmed, Node, Observed, Packet, Reply, Request, RouteRead, Tally};

@@ -13,7 +13,7 @@ use trimtab_server::raft::storage::records::{LogPosition, SnapshotFile};
 use trimtab_server::raft::storage::recovery::Saved;
 use trimtab_server::raft::storage::store::{Round, Storage};
 use trimtab_server::raft::traits::ReplicaStorage;
-use trimtab_server::watch::views::Views;
+use trimtab_server::views::store::Views;
 
 use super::observer::publish;
 use crate::disk::Disk;

@@ -99,7 +99,7 @@ impl CachedResponses {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::fallback::testing::Catalog;
+    use crate::views::fallback::testing::Catalog;
 
     fn at(millis: u64) -> Duration {
         Duration::from_millis(millis)

@@ -21,8 +21,8 @@ use crate::api::dns::records::ServiceRecords;
 use crate::api::dns::response::{Response, Zone};
 use crate::api::dns::srv::Recipient;
 use crate::api::dns::{tcp, udp};
-use crate::api::grpc::context::Context;
-use crate::watch::acks::{ConnectionId, DNS};
+use crate::callers::acks::{ConnectionId, DNS};
+use crate::replica::context::Context;
 
 /// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A client that needs
 /// more records retries over TCP.

@@ -12,7 +12,7 @@ use hickory_server::server::TimeoutStream;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::api::connection_limit::ConnectionLimit;
+use crate::net::connection_limit::ConnectionLimit;
 
 /// Time after which an idle connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);

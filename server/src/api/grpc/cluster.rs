@@ -16,14 +16,17 @@ use trimtab_proto::v1::{
 };
 use trimtab_tls::credentials;
 
-use super::context::Context;
-use super::members::{self, Leader, run_on_leader};
-use super::quota;
-use super::save_snapshot::{self, SAVES_MAX, SnapshotStream};
-use crate::api::grpc::{certificates, clients, mass_expiry, revocation};
+use crate::admin::alarms::certificates;
+use crate::admin::alarms::mass_expiry;
+use crate::admin::clients;
+use crate::admin::members::{self, Leader, run_on_leader};
+use crate::admin::revocation;
+use crate::admin::save_snapshot::{self, SAVES_MAX, SnapshotStream};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::raft::status::{ConsensusStatus, Role};
+use crate::replica::context::Context;
+use crate::replica::quota;
 
 /// A replica that is more entries behind than this has an alarm.
 const LAG_ALARM_ENTRIES: u64 = 1_000;

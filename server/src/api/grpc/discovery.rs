@@ -24,12 +24,12 @@ use trimtab_proto::v1::{
 use trimtab_registry::instance::Status as InstanceStatus;
 use trimtab_registry::name::ServiceName;
 
-use super::context::Context;
-use super::errors::from_invalid;
-use super::watch_session::Session;
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
+use crate::api::grpc::watch_session::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 

@@ -12,15 +12,15 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use super::context::Context;
-use super::errors::from_invalid;
-use super::lease_limit::{LeaseLimit, RENEWED_MAX};
-use super::revocation::RevokedUpdates;
+use crate::admin::revocation::RevokedUpdates;
+use crate::admission::client_memory::HeldMemory;
+use crate::admission::lease_limit::{LeaseLimit, RENEWED_MAX};
 use crate::api::grpc::lease_cache::LeaseCache;
 use crate::auth::client_connection::ClientConnection;
-use crate::auth::client_memory::HeldMemory;
 use crate::convert;
 use crate::lease::keepalive::{NoLeader, StreamId};
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 const LEASES_PER_RENEWAL_MAX: usize = 10_000;
 

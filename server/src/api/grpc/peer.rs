@@ -18,11 +18,11 @@ use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use super::cluster::own_status;
-use super::context::Context;
-use super::discovery::SERVICES_PER_PAGE_MAX;
-use super::errors::from_invalid;
-use crate::api::grpc::{certificates, clients, mass_expiry};
+use crate::admin::alarms::certificates;
+use crate::admin::alarms::mass_expiry;
+use crate::admin::clients;
+use crate::api::grpc::cluster::own_status;
+use crate::api::grpc::discovery::SERVICES_PER_PAGE_MAX;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::raft::error::DeliverError;
@@ -30,6 +30,8 @@ use crate::raft::handle::sender::NamedSender;
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::storage::records::Identity;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 #[derive(Debug)]
 pub struct PeerService {

@@ -21,17 +21,17 @@ use trimtab_registry::name::{Address, InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
 
-use super::context::Context;
-use super::errors::{from_invalid, unexpected_outcome};
-use super::lease_limit::LeaseLimit;
-use super::quota::SnapshotSize;
-use super::registration_limit::{Permit, RegistrationLimit};
+use crate::admission::lease_limit::LeaseLimit;
+use crate::admission::registration_limit::{Permit, RegistrationLimit};
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::own_hosts::OwnHosts;
 use crate::convert;
 use crate::lease::keepalive::expired_instances::Registered;
 use crate::raft::request::COMMANDS_MAX;
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, unexpected_outcome};
+use crate::replica::quota::SnapshotSize;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay the messages of Raft.
 const PROPOSED_TOGETHER_MAX: usize = 100;

@@ -23,15 +23,17 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
-use super::context::Context;
-use super::describe::{ServiceDetails, describe};
-use super::errors::{from_invalid, not_ready, unexpected_outcome};
-use super::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
-use super::{describe_all, error_rate_guard, mass_expiry};
-use crate::api::grpc::acks;
-use crate::api::grpc::stored_state::StoredState;
+use crate::admin::acks;
+use crate::admin::alarms::mass_expiry;
+use crate::admin::describe::{ServiceDetails, describe};
+use crate::admin::describe_all;
+use crate::admin::error_rate_guard;
+use crate::admin::stored_state::StoredState;
+use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
 
 /// A stream of acks counts as this number of subscriptions. Each round of it is a request to all replicas.
 const ACKS_SUBSCRIPTIONS: usize = 512;

@@ -14,13 +14,13 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
-use super::context::Context;
-use super::revocation::RevokedUpdates;
+use crate::admin::revocation::RevokedUpdates;
 use crate::api::grpc::encoded_messages::{trailers, watch_requests};
-use crate::api::grpc::server_state::Subscription;
 use crate::api::grpc::watch_stream::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::server_state::Subscription;
 
 /// Number of callers that a replica can accept in a second without a delay for others.
 const WELCOMES_PER_SECOND: u64 = 5_000;

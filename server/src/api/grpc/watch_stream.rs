@@ -18,16 +18,16 @@ use trimtab_registry::printable::chosen_name;
 use trimtab_registry::rejection::Invalid;
 use trimtab_tls::Identity;
 
-use super::errors::from_invalid;
+use crate::admission::client_memory::HeldMemory;
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
-use crate::auth::client_memory::HeldMemory;
-use crate::watch::acks::in_flight::GROUP_BYTES;
-use crate::watch::acks::reports::{REPORT_INTERVAL, ReportLimit};
-use crate::watch::acks::{ConnectionId, Watchers};
-use crate::watch::encoded_view::PublishedView;
-use crate::watch::notifier::Notifier;
-use crate::watch::views::{Subscription, Views};
-use crate::{convert, sparse_map, watch};
+use crate::callers::acks::in_flight::GROUP_BYTES;
+use crate::callers::acks::{ConnectionId, Watchers};
+use crate::load::reports::{REPORT_INTERVAL, ReportLimit};
+use crate::replica::errors::from_invalid;
+use crate::views::encoded_view::PublishedView;
+use crate::views::notifier::Notifier;
+use crate::views::store::{Subscription, Views};
+use crate::{convert, load, sparse_map};
 
 pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 pub const LOADS_PER_REPORT_MAX: usize = 1_024;
@@ -284,7 +284,7 @@ impl WatchStream {
         let (mut loads, mut in_flight) = (Vec::new(), Vec::new());
         for reported in &reports.loads {
             let service = ServiceName::parse(&reported.service).map_err(from_invalid)?;
-            let called = watch::convert::called(reported).map_err(from_invalid)?;
+            let called = load::convert::called(reported).map_err(from_invalid)?;
             // Reports about unknown groups are not counted, so that a caller cannot fill the memory
             // with names.
             let latest = self.views.latest(&service);
@@ -301,7 +301,7 @@ impl WatchStream {
                 (Some(_), None) => continue,
             };
             if known {
-                let load = watch::convert::load(reported).map_err(from_invalid)?;
+                let load = load::convert::load(reported).map_err(from_invalid)?;
                 loads.push((service.clone(), called.clone(), load));
             }
             if let Some(group) = called {

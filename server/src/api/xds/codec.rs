@@ -13,7 +13,7 @@ use tonic::{Status, Streaming};
 use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_proto::xds::load_stats::v3::LoadStatsRequest;
 
-use crate::api::decoded_size::{CheckedDecoder, Shape};
+use crate::admission::decoded_size::{CheckedDecoder, Shape};
 use crate::api::grpc::encoded_messages::{response, trailers};
 use crate::auth::access::REQUEST_BYTES_MAX;
 use crate::convert;

@@ -18,11 +18,11 @@ use super::names;
 use super::session::SharedState;
 use crate::api::xds::node_info::ClientInfo;
 use crate::auth::client_connection::ClientConnection;
+use crate::callers::acks::ConnectionId;
+use crate::callers::acks::in_flight::CallsByGroup;
 use crate::convert;
-use crate::watch::acks::ConnectionId;
-use crate::watch::acks::in_flight::CallsByGroup;
-use crate::watch::acks::load::Load;
-use crate::watch::acks::reports::ReportLimit;
+use crate::load::group_load::Load;
+use crate::load::reports::ReportLimit;
 
 /// Interval of load reports, as in the client crate.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);

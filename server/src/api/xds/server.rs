@@ -29,11 +29,11 @@ use tracing::{info, warn};
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
-use crate::api::connection_limit::Port;
-use crate::api::grpc::context::Context;
-use crate::api::listener;
 use crate::api::xds::snapshot_cache::SnapshotCache;
 use crate::auth::client_connection::ClientConnection;
+use crate::net::connection_limit::Port;
+use crate::net::listener;
+use crate::replica::context::Context;
 
 /// Length of the accept queue. Many clients may connect at once.
 const BACKLOG: u32 = 1_024;

@@ -20,10 +20,10 @@ use super::stream::{Action, Stream};
 use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
+use crate::callers::acks::{ConnectionId, Watchers};
 use crate::sparse_map;
-use crate::watch::acks::{ConnectionId, Watchers};
-use crate::watch::notifier::Notifier;
-use crate::watch::views::{Subscription, Views};
+use crate::views::notifier::Notifier;
+use crate::views::store::{Subscription, Views};
 
 /// Maximum number of changed services that are read before other streams have a turn.
 const CHANGES_PER_TURN: usize = 64;

@@ -11,7 +11,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::names;
 use super::resources::{self, Member, Resource};
-use crate::watch::fallback::{Coverage, CoveredGroup, Level};
+use crate::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
 const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
@@ -225,7 +225,7 @@ mod tests {
     use trimtab_registry::instance::DeclaredStatus;
 
     use super::*;
-    use crate::watch::fallback::testing::Catalog;
+    use crate::views::fallback::testing::Catalog;
 
     fn numeric(view: &ServiceView) -> ServiceSnapshot {
         ServiceSnapshot::of(view, false, Address::numeric)

@@ -8,7 +8,7 @@ use trimtab_registry::name::ServiceName;
 
 use crate::api::xds::host_resolver::{HostResolver, Resolution};
 use crate::api::xds::snapshot::ServiceSnapshot;
-use crate::watch::encoded_view::Published;
+use crate::views::encoded_view::Published;
 
 /// Snapshots that are used by a stream.
 #[derive(Debug, Default)]

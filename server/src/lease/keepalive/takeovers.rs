@@ -68,7 +68,7 @@ impl Takeovers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watch::fallback::testing::Catalog;
+    use crate::views::fallback::testing::Catalog;
 
     #[test]
     fn id_registered_three_times_in_a_minute_is_contested() {

@@ -19,7 +19,7 @@ use crate::api::xds::names::Type;
 use crate::api::xds::resources;
 use crate::api::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
 use crate::api::xds::snapshot::ServiceSnapshot;
-use crate::watch::fallback::testing::Catalog;
+use crate::views::fallback::testing::Catalog;
 
 mod caller;
 

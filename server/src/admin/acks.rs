@@ -1,0 +1,154 @@
+//! Streams how many callers acknowledged a revision.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{FutureExt as _, Stream, stream};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use trimtab_proto::v1::{AcksResponse, Laggard};
+use trimtab_registry::name::ServiceName;
+
+use crate::auth::client_connection::{ClientConnection, Subscriptions};
+use crate::callers::cluster_acks::Acks;
+use crate::replica::context::Context;
+
+const LAGGARDS_MAX: usize = 100;
+/// Minimum time between two requests to the replicas.
+const ROUND_EVERY: Duration = Duration::from_millis(10);
+/// The time between two requests is at least the age of the stream divided by this. So a stream that never ends costs
+/// little.
+const AGE_PER_ROUND: u32 = 20;
+/// Minimum time between two requests when all connected callers have confirmed, and others may reconnect.
+const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
+/// Time after which an answer is sent although nothing changed.
+const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends an answer after each change and each second, until all callers have confirmed.
+pub(crate) fn follow(
+    context: Context,
+    services: Vec<ServiceName>,
+    revision: u64,
+    client: Arc<ClientConnection>,
+    subscriptions: Subscriptions,
+) -> impl Stream<Item = Result<AcksResponse, Status>> + Send {
+    let following = Following {
+        context,
+        services,
+        revision,
+        client,
+        opened: Instant::now(),
+        last: None,
+        ended: false,
+        _subscriptions: subscriptions,
+    };
+    // A task of its own, because a stream is not polled while its client reads nothing. Its requests to other replicas would
+    // then stay unread, and block the connections to them.
+    stream::unfold(following, |mut following| async move {
+        let next = tokio::spawn(async move { Some((following.next().await?, following)) });
+        AbortOnDropHandle::new(next).await.ok()?
+    })
+}
+
+struct Following {
+    context: Context,
+    services: Vec<ServiceName>,
+    revision: u64,
+    client: Arc<ClientConnection>,
+    opened: Instant,
+    last: Option<(AcksResponse, Instant)>,
+    ended: bool,
+    _subscriptions: Subscriptions,
+}
+
+impl Following {
+    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision, or after a short time.
+    async fn collect(&self) -> Acks {
+        let (context, services, revision) = (&self.context, &self.services, self.revision);
+        let permit = async || {
+            let limits = self.client.limits.as_ref()?;
+            limits.collect_acks(services.len()).await
+        };
+        let (_permit, waits_for) = match permit().now_or_never() {
+            Some(permit) => (permit, revision),
+            // Hundreds of instances of a service drain at once. They must not wait for slow callers one after another.
+            None => {
+                context.ack_collector.confirmed(services, revision).await;
+                (permit().await, 0)
+            }
+        };
+        // A replica that has applied the change knows all members.
+        let is_behind = context.handle.status().borrow().applied < revision;
+        let observation = context
+            .ack_collector
+            .collect_when(services, waits_for)
+            .await;
+        Acks {
+            is_behind,
+            ..observation.acks(services, revision)
+        }
+    }
+
+    async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
+        if self.ended {
+            return None;
+        }
+        loop {
+            // A replica that is cut off would never see the acks of callers that have left it.
+            if self.last.is_some() && self.context.server_state.has_no_leader() {
+                self.ended = true;
+                let words = "the replica has no leader; use another one";
+                return Some(Err(Status::unavailable(words)));
+            }
+            let began = Instant::now();
+            let acks = self.collect();
+            let Some(acks) = self.context.stop.run_until_cancelled(acks).await else {
+                self.ended = true;
+                let words = "the replica is stopping; use another one";
+                return Some(Err(Status::unavailable(words)));
+            };
+            let all_follow = acks.laggards.is_empty() && !acks.is_behind;
+            let pause = if all_follow {
+                ROUND_FOR_ABSENT_EVERY
+            } else {
+                ROUND_EVERY
+            };
+            let answer = message(acks);
+            let news = match &self.last {
+                None => true,
+                Some((last, at)) => *last != answer || at.elapsed() >= ANSWER_INTERVAL,
+            };
+            if news {
+                self.ended = answer.complete;
+                self.last = Some((answer.clone(), Instant::now()));
+                return Some(Ok(answer));
+            }
+            let pause = pause.max(self.opened.elapsed() / AGE_PER_ROUND);
+            sleep_until(began + pause).await;
+        }
+    }
+}
+
+/// Takes the acks by value: a waiting stream must not keep the list of all callers in memory.
+fn message(acks: Acks) -> AcksResponse {
+    let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
+    AcksResponse {
+        watchers: acks.watchers as u32,
+        confirmed: acks.confirmed() as u32,
+        laggards: laggards
+            .map(|watcher| Laggard {
+                watcher_id: watcher.watcher_id.clone(),
+                name: watcher.name.clone(),
+                replica_id: watcher.replica,
+                service: watcher.service.clone(),
+                revision: watcher.revision,
+                kind: watcher.kind.clone(),
+            })
+            .collect(),
+        unreachable_replicas: acks.unreachable.clone(),
+        complete: acks.complete(),
+        warnings: acks.warnings(),
+        absent: acks.absent.count(),
+    }
+}

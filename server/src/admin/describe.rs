@@ -1,0 +1,351 @@
+//! Builds the description of a service for operators: groups, shares, load, alarms.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::internal::v1::WatcherState;
+use trimtab_proto::v1::{DescribeResponse, GroupStatus, InstanceDetail, MassExpiry, StockCaller};
+use trimtab_registry::group::{GroupState, Tally};
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::printable::quoted;
+use trimtab_registry::route::WHOLE;
+use trimtab_registry::view::ServiceView;
+
+use crate::admin::alarms::{self, calls::Calls};
+use crate::admin::callers_behind;
+use crate::admin::stored_state::StoredState;
+use crate::callers::acks::min_acked_revision::CallerCount;
+use crate::callers::cluster_acks::Observation;
+use crate::convert;
+use crate::load::group_load::Load;
+use crate::replica::context::Context;
+
+const STOCK_CALLERS_MAX: usize = 100;
+
+/// Facts about a service that are neither in its view nor in its load.
+#[derive(Debug, Default)]
+pub(crate) struct ServiceDetails {
+    /// Period over which calls are counted.
+    pub(crate) window: Duration,
+    /// Time until the period has no call from before the last change of the route.
+    pub(crate) settles_within: Duration,
+    /// After a restore: the time left for instances to register.
+    pub(crate) registers_within: Option<Duration>,
+    /// Alarms about delayed removals, ids and addresses used by several processes, and groups that are too small.
+    pub(crate) alarms: Vec<String>,
+    /// A loss of instances in the only group with weight: its capacity before, and the time since the last instance
+    /// stopped sending keepalives.
+    pub(crate) loss: Option<(u64, Duration)>,
+    /// Whether this replica has no leader.
+    pub(crate) is_cut_off: bool,
+    /// As in [`StoredState`].
+    pub(crate) changes: Vec<(u64, Duration)>,
+    /// As in [`StoredState`].
+    pub(crate) gone: BTreeMap<GroupName, Duration>,
+    /// As in [`StoredState`].
+    pub(crate) retiring: Vec<GroupName>,
+}
+
+impl ServiceDetails {
+    pub(crate) fn new(
+        context: &Context,
+        service: &ServiceName,
+        stored: StoredState,
+        mass_expiries: &[MassExpiry],
+    ) -> ServiceDetails {
+        let now = context.started.elapsed();
+        let mut alarms: Vec<String> = mass_expiries
+            .iter()
+            .map(|mass_expiry| mass_expiry.reason.clone())
+            .collect();
+        alarms.extend(stored.alarms);
+        let contested = context.keepalives.contested(service);
+        alarms.extend(contested.iter().map(|(id, taken)| {
+            format!(
+                "instance id {id} was registered {taken} times within a minute: several processes use it, or a process restarts repeatedly. Give each process its own id"
+            )
+        }));
+        ServiceDetails {
+            window: context.ack_collector.window(),
+            settles_within: context.watchers.settles_within(now, service),
+            registers_within: context.registers_within(),
+            loss: (context.watchers.loss(now, service))
+                .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
+            is_cut_off: context.possibly_stale(),
+            alarms,
+            changes: stored.changes,
+            gone: stored.gone,
+            retiring: stored.retiring,
+        }
+    }
+}
+
+pub(crate) fn describe(
+    view: &ServiceView,
+    observation: &Observation,
+    details: &ServiceDetails,
+) -> DescribeResponse {
+    let service = std::slice::from_ref(&view.service);
+    let acks = observation.acks(service, view.route_revision.0);
+    let callers = CallerCount {
+        callers: acks.watchers,
+        confirmed: acks.confirmed(),
+    };
+    let mut described = overview(view, observation, details, callers);
+    for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
+        let in_flight = observation.in_flight(&view.service, group);
+        let calls = in_flight.iter().map(|(_, calls)| *calls);
+        status.in_flight = calls.fold(0, u64::saturating_add);
+    }
+    let none = BTreeMap::new();
+    let errors = observation.instance_errors.get(&view.service);
+    let errors = errors.unwrap_or(&none);
+    let stock = stock_callers(&view.service, observation);
+    let behind = callers_behind::list(&acks, &details.changes);
+    described.alarms.extend(refusals(&stock));
+    described.alarms.extend(callers_behind::alarm(&behind));
+    // Without a quorum one alarm about it is enough.
+    if !details.is_cut_off {
+        described.warnings = acks.warnings();
+    }
+    DescribeResponse {
+        instances: view
+            .instances
+            .iter()
+            .map(|instance| detail(instance, errors))
+            .collect(),
+        unreachable_replicas: acks.unreachable.clone(),
+        callers_behind: callers_behind::messages(&behind),
+        stock_callers_total: stock.len() as u32,
+        stock_callers: stock
+            .into_iter()
+            .take(STOCK_CALLERS_MAX)
+            .map(stock_caller)
+            .collect(),
+        ..described
+    }
+}
+
+/// Describes a service without its instances and callers.
+pub(crate) fn overview(
+    view: &ServiceView,
+    observation: &Observation,
+    details: &ServiceDetails,
+    callers: CallerCount,
+) -> DescribeResponse {
+    let none = BTreeMap::new();
+    let loads = observation.loads.get(&view.service).unwrap_or(&none);
+    let load_of = |group: &GroupName| {
+        let load = loads.get(&Some(group.clone()));
+        load.copied().unwrap_or_default()
+    };
+    let is_settled = details.settles_within.is_zero();
+    let groups = view.groups.iter();
+    let calls_in_all: u64 = groups.clone().map(|(group, _)| load_of(group).calls).sum();
+    let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
+    for instance in view.instances.iter() {
+        tallies.entry(instance.group()).or_default().count(instance);
+    }
+    let groups = groups.map(|(group, state)| {
+        let tally = tallies.get(group).copied().unwrap_or_default();
+        let state = if details.retiring.contains(group) {
+            GroupState::Retiring
+        } else {
+            *state
+        };
+        let status = group_status(view, group, state, tally, load_of(group), calls_in_all);
+        GroupStatus {
+            observed_basis_points: status.observed_basis_points.filter(|_| is_settled),
+            gone_for: details.gone.get(group).copied().map(convert::duration),
+            ..status
+        }
+    });
+    let groups: Vec<GroupStatus> = groups.collect();
+    let calls = Calls::of(view, loads);
+    // Without callers there are no failing calls.
+    let is_gone = view.instances.is_empty() && callers.callers == 0;
+    let mut alarms = if is_gone {
+        Vec::new()
+    } else {
+        alarms::of_route(view)
+    };
+    let follows_route = alarms.is_empty();
+    alarms.extend(Calls::failures(view, observation));
+    alarms.extend(details.alarms.iter().cloned());
+    if follows_route && !is_gone && is_settled {
+        alarms.extend(calls.shares());
+    }
+    alarms.extend(calls.slowness());
+    alarms.extend(groups.iter().filter_map(alarms::of_suspect));
+    alarms.extend(alarms::of_loss(&groups, details.loss));
+    DescribeResponse {
+        service: view.service.to_string(),
+        revision: view.revision.0,
+        route_revision: view.route_revision.0,
+        route: Some(convert::route(&view.route)),
+        fallback_route: view.fallback_route.as_deref().map(convert::route),
+        groups,
+        watchers: callers.callers as u32,
+        watchers_confirmed: callers.confirmed as u32,
+        window: Some(convert::duration(details.window)),
+        settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
+        registers_within: details.registers_within.map(convert::duration),
+        no_instance_calls: loads.get(&None).map_or(0, |load| load.calls),
+        alarms,
+        ..DescribeResponse::default()
+    }
+}
+
+/// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
+fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec<&'a WatcherState> {
+    let stock = |caller: &&WatcherState| !caller.kind.is_empty();
+    let mut callers: Vec<&WatcherState> = observation.watchers_of(service).filter(stock).collect();
+    let is_named = |caller: &WatcherState| !caller.watcher_id.is_empty();
+    callers.sort_by_key(|caller| {
+        (
+            !is_named(caller),
+            caller.refusal.is_empty(),
+            caller.revision,
+        )
+    });
+    callers
+}
+
+fn stock_caller(caller: &WatcherState) -> StockCaller {
+    StockCaller {
+        watcher_id: caller.watcher_id.clone(),
+        kind: caller.kind.clone(),
+        name: caller.name.clone(),
+        replica_id: caller.replica,
+        revision: caller.revision,
+        refusal: caller.refusal.clone(),
+    }
+}
+
+/// One alarm for all rejections: callers of one kind reject for the same reason.
+fn refusals(stock: &[&WatcherState]) -> Option<String> {
+    let refused = stock.iter().filter(|caller| !caller.refusal.is_empty());
+    let first = stock.first().filter(|caller| !caller.refusal.is_empty())?;
+    Some(format!(
+        "{} of the callers by xDS reject updates and keep their last configuration; {}: {:?}",
+        refused.count(),
+        quoted(&format!("{} ({})", first.name, first.kind)),
+        first.refusal
+    ))
+}
+
+fn group_status(
+    view: &ServiceView,
+    group: &GroupName,
+    state: GroupState,
+    tally: Tally,
+    load: Load,
+    calls_in_all: u64,
+) -> GroupStatus {
+    // u128, because a caller can report huge counts.
+    let share = u128::from(load.calls) * u128::from(WHOLE);
+    let observed = share.checked_div(u128::from(calls_in_all));
+    // Some callers do not report latencies.
+    let timed = match load.latencies.calls() {
+        0 if load.latency_total.is_zero() => 0,
+        0 => load.calls,
+        timed => timed,
+    };
+    let timed = u32::try_from(timed).unwrap_or(u32::MAX);
+    GroupStatus {
+        name: group.to_string(),
+        state: convert::kind_of_group(state).into(),
+        instances: tally.instances,
+        ready: tally.ready,
+        suspect: tally.suspect,
+        starting: tally.starting,
+        draining: tally.draining,
+        ready_capacity: tally.ready_capacity,
+        intended_basis_points: view.route.weights.get(group),
+        observed_basis_points: observed.and_then(|share| u32::try_from(share).ok()),
+        calls: load.calls,
+        errors: load.errors,
+        latency_mean: load.latency_total.checked_div(timed).map(convert::duration),
+        last_call_age: load.last_call_age.map(convert::duration),
+        latency_p50: load.latencies.quantile(0.5).map(convert::duration),
+        latency_p99: load.latencies.quantile(0.99).map(convert::duration),
+        in_flight: 0,
+        streams_end_within: None,
+        gone_for: None,
+    }
+}
+
+/// Describes an instance. `errors` has the failed calls by instance.
+fn detail(instance: &Instance, errors: &BTreeMap<String, u64>) -> InstanceDetail {
+    let errors = errors.get(&instance.id().to_string()).copied();
+    InstanceDetail {
+        errors: errors.unwrap_or_default(),
+        instance: Some(convert::instance(instance)),
+        lease: instance.lease.0,
+        ttl: Some(convert::duration(Duration::from_millis(
+            instance.ttl().as_millis(),
+        ))),
+        drained_by_operator: instance.force_drained,
+        capacity_override: instance
+            .capacity_override
+            .map_or(0, |capacity| capacity.get()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::views::fallback::testing::Catalog;
+
+    fn caller(id: &str, kind: &str, revision: u64, refusal: &str) -> WatcherState {
+        WatcherState {
+            watcher_id: id.to_owned(),
+            name: format!("web-{id}"),
+            replica: 1,
+            kind: kind.to_owned(),
+            revision,
+            refusal: refusal.to_owned(),
+            service: Catalog::name().to_string(),
+            secret: 0,
+        }
+    }
+
+    #[test]
+    fn stock_callers_with_rejections_come_first() {
+        let mut observation = Observation::default();
+        let grpc = "gRPC Go 1.80";
+        for caller in [
+            caller("a", "", 1, ""),
+            caller("b", grpc, 9, ""),
+            caller("c", grpc, 3, ""),
+            caller("d", grpc, 7, "no such policy"),
+        ] {
+            observation.add_ack(caller);
+        }
+        let view = Catalog::with(&[("v1", 1)]).view();
+        let described = describe(&view, &observation, &ServiceDetails::default());
+        let ids = described
+            .stock_callers
+            .iter()
+            .map(|caller| caller.watcher_id.as_str());
+        assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
+        assert_eq!((described.watchers, described.stock_callers_total), (4, 3));
+        let alarm = "1 of the callers by xDS reject updates and keep their last configuration; \
+                     \"web-d (gRPC Go 1.80)\": \"no such policy\"";
+        assert_eq!(described.alarms, [alarm]);
+    }
+
+    #[test]
+    fn number_of_stock_callers_is_limited() {
+        let mut observation = Observation::default();
+        for number in 0..150 {
+            let caller = caller(&number.to_string(), "envoy 1.40", 1, "");
+            observation.add_ack(caller);
+        }
+        let view = Catalog::with(&[("v1", 1)]).view();
+        let described = describe(&view, &observation, &ServiceDetails::default());
+        assert_eq!(described.stock_callers.len(), STOCK_CALLERS_MAX);
+        assert_eq!(described.stock_callers_total, 150);
+    }
+}

@@ -1,0 +1,313 @@
+//! Membership changes. Any replica accepts them and forwards them to the leader.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tonic::metadata::{Binary, MetadataValue};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+use trimtab_proto::v1::cluster_client::ClusterClient;
+use trimtab_proto::v1::{
+    AddReplicaRequest, AddReplicaResponse, Members, PromoteReplicaRequest, PromoteReplicaResponse,
+    RemoveReplicaRequest, RemoveReplicaResponse, TransferLeadershipRequest,
+    TransferLeadershipResponse,
+};
+use trimtab_registry::text::{Actor, Identity, Reason};
+
+use crate::auth::client_connection::ClientConnection;
+use crate::raft::conf_change::{Change, ChangeError};
+use crate::raft::error::ProposeError;
+use crate::raft::membership::{Member, Record};
+use crate::raft::transport::identify_at;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
+
+/// How long a request waits for a leader: one or two elections.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long the leader may take for one change.
+const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// How long to retry a refused change. It may be refused because another one is in progress, or because a new leader
+/// has not received an answer of all members yet.
+const RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Metadata key of forwarded requests, with the identity of the client. They are not forwarded again, so two replicas
+/// with different leaders cause no loop.
+const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
+
+pub(crate) type Leader = ClusterClient<Channel>;
+
+/// Runs `execute` if this replica leads. Otherwise sends the request to the leader with `forward`.
+pub(crate) async fn run_on_leader<Q: Clone, A, E, F>(
+    context: &Context,
+    request: Request<Q>,
+    execute: impl Fn(Context, Q, Identity) -> E,
+    forward: impl Fn(Leader, Request<Q>) -> F,
+) -> Result<Response<A>, Status>
+where
+    E: Future<Output = Result<A, Status>>,
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    let client = ClientConnection::of(request.extensions())?;
+    let forwarded_for = request.metadata().get_bin(FORWARDED_FOR);
+    let was_forwarded = forwarded_for.is_some();
+    // Only another replica may name a client.
+    let identity = match forwarded_for.filter(|_| client.is_replica()) {
+        Some(named) => forwarded_identity(named)?,
+        None => client.proven()?,
+    };
+    let request = request.into_inner();
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    loop {
+        let leader = context.handle.status().borrow().leader();
+        let refused = match leader {
+            Some(id) if id == context.id => {
+                match execute(context.clone(), request.clone(), identity.clone()).await {
+                    Ok(answer) => return Ok(Response::new(answer)),
+                    Err(status) => status,
+                }
+            }
+            Some(_) if was_forwarded => not_leading(context),
+            Some(id) => match forward_to(context, id, request.clone(), &identity, &forward).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) => status,
+            },
+            None => not_leading(context),
+        };
+        // UNAVAILABLE means that nothing was changed, so it is safe to retry.
+        if refused.code() != Code::Unavailable || was_forwarded || Instant::now() >= deadline {
+            return Err(refused);
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn forwarded_identity(named: &MetadataValue<Binary>) -> Result<Identity, Status> {
+    let named = named.to_bytes().unwrap_or_default();
+    Identity::parse(&String::from_utf8_lossy(&named)).map_err(from_invalid)
+}
+
+fn not_leading(context: &Context) -> Status {
+    Status::unavailable(format!(
+        "replica {} has no leader, and only a leader can make this change. To see which replicas \
+         are down: trimtab cluster status",
+        context.id
+    ))
+}
+
+async fn forward_to<Q, A, F>(
+    context: &Context,
+    leader: u64,
+    request: Q,
+    identity: &Identity,
+    forward: impl Fn(Leader, Request<Q>) -> F,
+) -> Result<Response<A>, Status>
+where
+    F: Future<Output = Result<Response<A>, Status>>,
+{
+    let channel = context.peers.channel(leader);
+    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut request = Request::new(request);
+    let named = MetadataValue::from_bytes(identity.as_str().as_bytes());
+    request.metadata_mut().insert_bin(FORWARDED_FOR, named);
+    let answer = forward(Leader::new(channel), request);
+    match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
+        Ok(Ok(answer)) => Ok(answer),
+        // An error without a source came from the leader. Otherwise the connection broke, and the leader may have
+        // made the change.
+        Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
+        Ok(Err(status)) => Err(Status::unknown(format!(
+            "replica {leader}, the leader, did not answer: {}. Repeat the command",
+            status.message()
+        ))),
+        Err(_) => Err(Status::unknown(format!(
+            "replica {leader}, the leader, did not answer within {} s. Repeat the command",
+            LEADER_RESPONSE_TIMEOUT.as_secs()
+        ))),
+    }
+}
+
+/// Makes a membership change. Returns false if it was made before.
+async fn change(
+    context: &Context,
+    change: Change,
+    actor: &str,
+    reason: &str,
+    identity: &Identity,
+) -> Result<bool, Status> {
+    let record = Record {
+        what: change.to_string(),
+        actor: Actor::parse(actor).map_err(from_invalid)?.to_string(),
+        reason: Reason::parse(reason).map_err(from_invalid)?.to_string(),
+        at_ms: context.now_ms(),
+        identity: identity.to_string(),
+    };
+    let started = Instant::now();
+    loop {
+        let changed = (context.handle).change_members(change.clone(), record.clone());
+        let error = match changed.await {
+            Ok(changed) => return Ok(changed),
+            Err(error) => error,
+        };
+        let may_pass = matches!(
+            error,
+            ProposeError::Members(
+                ChangeError::LosesQuorum { .. }
+                    | ChangeError::NoAnswer { .. }
+                    | ChangeError::InProgress
+            )
+        );
+        if !may_pass || started.elapsed() >= RETRY_TIMEOUT {
+            return Err(error.into());
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+fn members(context: &Context) -> Option<Members> {
+    let status = context.handle.status();
+    let roles = &status.borrow().members.roles;
+    Some(Members {
+        voters: roles.voters.clone(),
+        learners: roles.learners.clone(),
+    })
+}
+
+pub(crate) async fn add(
+    context: Context,
+    request: AddReplicaRequest,
+    identity: Identity,
+) -> Result<AddReplicaResponse, Status> {
+    let (id, member) = identify_new_replica(&context, &request.address).await?;
+    let address = member.address.clone();
+    let add = Change::Add { id, member };
+    let changed = change(&context, add, &request.actor, &request.reason, &identity).await?;
+    Ok(AddReplicaResponse {
+        id,
+        address,
+        changed,
+        members: members(&context),
+    })
+}
+
+/// Asks the replica at `address` for its id, and checks that it can join.
+async fn identify_new_replica(context: &Context, address: &str) -> Result<(u64, Member), Status> {
+    let own = context.peers.own();
+    let ask = |at: String| async move {
+        let asked = identify_at(&own.dialer, &at, 0, own.id, own.contact.disk_id).await;
+        asked.map_err(|error| {
+            Status::failed_precondition(format!(
+                "no replica answers at {at}: {error}; start it there with --join and an empty data directory"
+            ))
+        })
+    };
+    let found = ask(address.to_owned()).await?;
+    let id = found.replica_id;
+    if found.cluster_id != 0 && found.cluster_id != own.cluster_id {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} belongs to another cluster, {:016x}; start it with --join and an empty data directory",
+            found.cluster_id
+        )));
+    }
+    let cluster_version = context.handle.registry().cluster_version();
+    if found.cluster_version < cluster_version {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} supports cluster versions up to {}, and the cluster has version {cluster_version}; \
+             start it with the release that the other replicas run: `trimtab cluster status` shows it",
+            found.cluster_version
+        )));
+    }
+    if !found.founders.is_empty() {
+        return Err(Status::failed_precondition(format!(
+            "replica {id} at {address} waits to create its own cluster with replicas {:?}; start it with --join instead of --peers",
+            found.founders
+        )));
+    }
+    if found.address != address {
+        let there = ask(found.address.clone()).await;
+        if !there.is_ok_and(|answer| answer.disk_id == found.disk_id) {
+            return Err(Status::failed_precondition(format!(
+                "replica {id} at {address} advertises {}, where others cannot reach it; start it with --advertise and an address that all replicas and callers can reach",
+                found.address
+            )));
+        }
+    }
+    let (address, disk_id) = (found.address, found.disk_id);
+    Ok((id, Member { address, disk_id }))
+}
+
+pub(crate) async fn promote(
+    context: Context,
+    request: PromoteReplicaRequest,
+    identity: Identity,
+) -> Result<PromoteReplicaResponse, Status> {
+    // A leader cannot remove its own vote, so the next leader does it.
+    if request.replacing == context.id && request.replacing != 0 {
+        return Err(give_up_leadership(&context).await);
+    }
+    let promoted = Change::Promote {
+        id: request.id,
+        replacing: (request.replacing != 0).then_some(request.replacing),
+    };
+    let changed = change(
+        &context,
+        promoted,
+        &request.actor,
+        &request.reason,
+        &identity,
+    )
+    .await?;
+    Ok(PromoteReplicaResponse {
+        changed,
+        members: members(&context),
+    })
+}
+
+pub(crate) async fn remove(
+    context: Context,
+    request: RemoveReplicaRequest,
+    identity: Identity,
+) -> Result<RemoveReplicaResponse, Status> {
+    let is_last = context.handle.status().borrow().members.roles.voters == [request.id];
+    if request.id == context.id && !is_last {
+        return Err(give_up_leadership(&context).await);
+    }
+    let removed = Change::Remove {
+        id: request.id,
+        force: request.force,
+    };
+    let changed = change(
+        &context,
+        removed,
+        &request.actor,
+        &request.reason,
+        &identity,
+    )
+    .await?;
+    Ok(RemoveReplicaResponse {
+        changed,
+        members: members(&context),
+    })
+}
+
+/// Transfers leadership. The returned status makes the client retry with the next leader.
+async fn give_up_leadership(context: &Context) -> Status {
+    match context.handle.transfer_leadership(None).await {
+        Ok(leader) => {
+            Status::unavailable(format!("replica {leader} leads now; repeat the command"))
+        }
+        Err(error) => error.into(),
+    }
+}
+
+pub(crate) async fn transfer_leadership(
+    context: Context,
+    request: TransferLeadershipRequest,
+) -> Result<TransferLeadershipResponse, Status> {
+    let to = (request.to != 0).then_some(request.to);
+    let leader_id = context.handle.transfer_leadership(to).await?;
+    Ok(TransferLeadershipResponse { leader_id })
+}

@@ -1,0 +1,59 @@
+//! The parts of a service's replicated state that are not in its view (pure).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::v1::DrainedInstance;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rejection::TooFewReady;
+use trimtab_registry::state::Registry;
+
+use crate::admin::alarms::address_conflicts;
+use crate::convert;
+
+/// State of a service that only operators see.
+#[derive(Debug, Default)]
+pub(crate) struct StoredState {
+    /// Alarms about groups that are too small for their share, and about addresses used by several processes.
+    pub(crate) alarms: Vec<String>,
+    /// Revision and age of each change of the route, newest first.
+    pub(crate) changes: Vec<(u64, Duration)>,
+    /// Groups without instances, and the time since the last one left.
+    pub(crate) gone: BTreeMap<GroupName, Duration>,
+    /// Groups that are being torn down. A view does not show this for a group that was rolled back.
+    pub(crate) retiring: Vec<GroupName>,
+    /// Instances drained by operators.
+    pub(crate) drained: Vec<DrainedInstance>,
+}
+
+impl StoredState {
+    /// Reads the state of one service. `now_ms` is the wall clock.
+    pub(crate) fn of(registry: &Registry, name: &ServiceName, now_ms: u64) -> StoredState {
+        let Some(service) = registry.service(name) else {
+            return StoredState::default();
+        };
+        let small = service.too_small_groups();
+        let mut alarms: Vec<String> = small.iter().map(too_small).collect();
+        alarms.extend(address_conflicts::alarms(
+            &registry.address_conflicts(name),
+            &registry.unproven_claims(name),
+        ));
+        let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
+        let changes = service.history();
+        let changes = changes.map(|change| (change.revision.0, age(change.at_ms)));
+        let gone = service.groups().filter(|group| group.left_at_ms > 0);
+        let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
+        let retiring = service.groups().filter(|group| group.retiring);
+        StoredState {
+            alarms,
+            retiring: retiring.map(|group| group.name.clone()).collect(),
+            changes: changes.collect(),
+            gone: gone.collect(),
+            drained: convert::drained(service),
+        }
+    }
+}
+
+fn too_small(group: &TooFewReady) -> String {
+    format!("{group}. Start instances of {}", group.group)
+}

@@ -1,0 +1,185 @@
+//! Checks that no caller uses a group before its teardown (pure).
+
+use std::time::Duration;
+
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::printable::quoted;
+
+use crate::callers::cluster_acks::Observation;
+
+/// Default for `TeardownRequest.quiet`.
+pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);
+
+const NAMED_MAX: usize = 5;
+
+#[derive(Debug)]
+pub(crate) struct TeardownCheck<'a> {
+    pub(crate) service: &'a ServiceName,
+    pub(crate) group: &'a GroupName,
+    /// Revision of the route in which the group has no weight.
+    pub(crate) route_revision: u64,
+    /// Required time without calls to the group.
+    pub(crate) quiet: Duration,
+    /// How long instances may continue for calls in flight. Zero: no call may be in flight.
+    pub(crate) end_streams_after: Duration,
+}
+
+/// Why a group may still be in use, with the message for the operator.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum InUse {
+    /// The reason can end without an action of the operator.
+    ForNow(String),
+    /// Callers use the group by its name.
+    ByName(String),
+}
+
+impl TeardownCheck<'_> {
+    /// Returns warnings if the teardown is allowed.
+    pub(crate) fn check(&self, observation: &Observation) -> Result<Vec<String>, InUse> {
+        let (service, group) = (self.service, self.group);
+        let acks = observation.acks(std::slice::from_ref(self.service), self.route_revision);
+        if let Some(laggard) = acks.laggards.first() {
+            return Err(InUse::ForNow(format!(
+                "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them, or use --force",
+                acks.laggards.len(),
+                acks.watchers,
+                self.route_revision,
+                quoted(&laggard.name),
+                laggard.replica,
+                laggard.revision,
+            )));
+        }
+        if !acks.complete() {
+            return Err(InUse::ForNow(format!(
+                "callers of service {service} that are not connected now may still call group {group}: {}. Try again later, or use --force",
+                acks.warnings().join("; ")
+            )));
+        }
+        let by_name = service.of_group(group);
+        let by_name = by_name
+            .iter()
+            .flat_map(|name| observation.watchers_of(name));
+        let by_name: Vec<_> = by_name.collect();
+        if let Some(caller) = by_name.first() {
+            return Err(InUse::ByName(format!(
+                "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them, or use --force",
+                by_name.len(),
+                quoted(&caller.name),
+                caller.replica,
+            )));
+        }
+        let in_flight = calls_in_flight(&observation.in_flight(service, group));
+        if let Some(in_flight) = &in_flight
+            && self.end_streams_after.is_zero()
+        {
+            return Err(InUse::ForNow(format!(
+                "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
+            )));
+        }
+        let load = observation.loads.get(service);
+        let load = load.and_then(|loads| loads.get(&Some(group.clone())));
+        if let Some(age) = load.and_then(|load| load.last_call_age)
+            && age < self.quiet
+        {
+            return Err(InUse::ForNow(format!(
+                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Use --wait, --quiet or --force",
+                age.as_secs_f64(),
+                self.quiet.as_secs_f64(),
+            )));
+        }
+        let warning = in_flight.map(|in_flight| {
+            format!(
+                "group {group} has {in_flight}. Its instances stop when these calls have ended, after {} s at the latest, also if you interrupt this command",
+                self.end_streams_after.as_secs()
+            )
+        });
+        Ok(warning.into_iter().collect())
+    }
+}
+
+/// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without calls in flight. The
+/// callers with the most calls come first.
+fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
+    let (first, others) = callers.split_first()?;
+    let total = callers
+        .iter()
+        .fold(0, |sum: u64, (_, calls)| sum.saturating_add(*calls));
+    let plural = |number: u64| if number == 1 { "" } else { "s" };
+    let named = std::iter::once(first).chain(others).take(NAMED_MAX);
+    let named: Vec<String> = named
+        .map(|(name, calls)| format!("{} ({calls})", quoted(name)))
+        .collect();
+    let more = match callers.len().saturating_sub(NAMED_MAX) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    Some(format!(
+        "{total} call{} in flight from {} caller{}: {}{more}",
+        plural(total),
+        callers.len(),
+        plural(callers.len() as u64),
+        named.join(", "),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::internal::v1::CallsInFlight;
+
+    use super::*;
+
+    fn check(end_streams_after: u64, callers: &[(&str, u64)]) -> Result<Vec<String>, String> {
+        let service = ServiceName::parse("catalog").expect("valid");
+        let group = GroupName::parse("v1").expect("valid");
+        let mut observation = Observation::default();
+        for (name, calls) in callers {
+            let in_flight = CallsInFlight {
+                watcher_id: format!("id-of-{name}"),
+                name: (*name).to_owned(),
+                service: service.to_string(),
+                group: group.to_string(),
+                calls: *calls,
+            };
+            observation.add_in_flight(in_flight);
+        }
+        let guard = TeardownCheck {
+            service: &service,
+            group: &group,
+            route_revision: 7,
+            quiet: QUIET_DEFAULT,
+            end_streams_after: Duration::from_secs(end_streams_after),
+        };
+        guard.check(&observation).map_err(|in_use| match in_use {
+            InUse::ForNow(reason) => reason,
+            InUse::ByName(reason) => panic!("{reason}"),
+        })
+    }
+
+    #[test]
+    fn calls_in_flight_refuse_teardown_and_name_the_busiest_callers() {
+        assert_eq!(check(0, &[]), Ok(Vec::new()));
+        let refused = check(0, &[("web-1", 1)]).expect_err("a call in flight");
+        let warning =
+            "group v1 of service catalog has 1 call in flight from 1 caller: \"web-1\" (1). Wait";
+        assert!(refused.starts_with(warning), "{refused}");
+
+        let callers = [("a", 1), ("b", 2), ("c", 9), ("d", 4), ("e", 5), ("f", 6)];
+        let refused = check(0, &callers).expect_err("calls in flight");
+        let warning = r#"27 calls in flight from 6 callers: "c" (9), "f" (6), "e" (5), "d" (4), "b" (2) and 1 more."#;
+        assert!(refused.contains(warning), "{refused}");
+    }
+
+    #[test]
+    fn calls_in_flight_are_a_warning_with_end_streams_after() {
+        let warning = check(600, &[("web-1", 3)]).expect("allowed");
+        assert!(
+            warning[0].contains("3 calls in flight from 1 caller: \"web-1\" (3)"),
+            "{warning:?}"
+        );
+        assert!(
+            warning[0].contains("after 600 s at the latest"),
+            "{warning:?}"
+        );
+        assert_eq!(check(600, &[]), Ok(Vec::new()));
+    }
+}

@@ -1,0 +1,299 @@
+//! Serves the replica's metrics to Prometheus.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::ConnectInfo;
+use axum::extract::connect_info::Connected;
+use axum::http::header::{CONNECTION, CONTENT_TYPE};
+use axum::http::{HeaderName, StatusCode};
+use axum::middleware::map_response;
+use axum::response::Response;
+use axum::routing::get;
+use axum::serve::IncomingStream;
+use prometheus_client::encoding::text;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use tracing::{info, warn};
+use trimtab_proto::v1::{ReplicaRole, ReplicaStatus};
+
+use crate::api::grpc::cluster::own_status;
+use crate::auth::access::Access;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::acks::WatcherCounts;
+use crate::net::connection_limit::{LimitedListener, Port};
+use crate::replica::context::{Context, ResponseCounts};
+
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+
+const CONNECTIONS_MAX: usize = 32;
+
+/// A stopping replica waits for open requests at most this time.
+const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+type Label = [(&'static str, &'static str); 1];
+
+/// Serves `/metrics` until the replica stops.
+pub async fn serve(
+    listener: TcpListener,
+    address: SocketAddr,
+    context: Context,
+    dropped_log_lines: Arc<AtomicU64>,
+) {
+    let stop = context.stop.clone();
+    let limit = context.connection_limit.separate(CONNECTIONS_MAX);
+    let handler = get(move |ConnectInfo(Client(client))| async move {
+        client.require(Access::Read, "metrics").map_err(|status| {
+            let message = format!("{}\n", status.message());
+            (StatusCode::FORBIDDEN, message)
+        })?;
+        let dropped_log_lines = dropped_log_lines.load(Ordering::Relaxed);
+        Ok::<_, (StatusCode, String)>(respond(context.clone(), dropped_log_lines).await)
+    });
+    info!(%address, "serving metrics");
+    let listener = limit.limit(listener, Port::Metrics);
+    // Idle connections would use up the limit.
+    let close = map_response(async |response: Response| ([(CONNECTION, "close")], response));
+    let service = Router::new().route("/metrics", handler).layer(close);
+    let service = service.into_make_service_with_connect_info::<Client>();
+    let served =
+        axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let has_stopped = async {
+        stop.cancelled().await;
+        sleep(STOP_WITHIN).await;
+    };
+    tokio::select! {
+        result = served => {
+            if let Err(error) = result {
+                warn!(%error, "the metrics listener has failed");
+            }
+        }
+        () = has_stopped => {}
+    }
+}
+
+/// The client that reads metrics.
+#[derive(Clone)]
+struct Client(Arc<ClientConnection>);
+
+impl Connected<IncomingStream<'_, LimitedListener>> for Client {
+    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Client {
+        Client(stream.io().client())
+    }
+}
+
+async fn respond(
+    context: Context,
+    dropped_log_lines: u64,
+) -> ([(HeaderName, &'static str); 1], String) {
+    let status = own_status(&context).await;
+    let watcher_counts = context.watchers.watcher_counts();
+    let dropped_lines = [
+        ("log", dropped_log_lines),
+        ("audit", context.connection_limit.audit().dropped_lines()),
+    ];
+    let encoded = exposition(
+        &status,
+        &watcher_counts,
+        &context.dns_responses,
+        &dropped_lines,
+    );
+    ([(CONTENT_TYPE, OPEN_METRICS)], encoded)
+}
+
+/// Encodes the state of a replica as OpenMetrics text.
+fn exposition(
+    status: &ReplicaStatus,
+    watcher_counts: &WatcherCounts,
+    dns_responses: &ResponseCounts,
+    dropped_lines: &[(&'static str, u64)],
+) -> String {
+    let mut registry = Registry::with_prefix("trimtab");
+    let leads = status.role() == ReplicaRole::Leader;
+    let free = status.disk_free_bytes;
+    let held = status
+        .mass_expiries
+        .iter()
+        .map(|mass_expiry| u64::from(mass_expiry.delayed));
+    for (name, help, value) in [
+        ("leads", "1 on the leader", u64::from(leads)),
+        (
+            "caught_up",
+            "1 after the replica has caught up since its start",
+            status.caught_up.into(),
+        ),
+        (
+            "halted",
+            "1 while its disk fails or is full, and it takes no part in Raft",
+            (!status.halted.is_empty()).into(),
+        ),
+        (
+            "term",
+            "Raft term, which increases with each election",
+            status.term,
+        ),
+        (
+            "commit_index",
+            "Last committed log position",
+            status.commit_index,
+        ),
+        (
+            "applied_index",
+            "Last applied log position: the newest revision that it serves",
+            status.applied_index,
+        ),
+        ("services", "Services registered", status.services.into()),
+        ("instances", "Instances registered", status.instances.into()),
+        (
+            "suspect_instances",
+            "Instances that stopped their keepalives and are not removed yet",
+            status.suspect,
+        ),
+        (
+            "delayed_removals",
+            "Removals delayed by mass-expiry protection",
+            held.sum(),
+        ),
+        (
+            "keepalive_streams",
+            "Processes that send keepalives to this replica",
+            status.keepalive_streams.into(),
+        ),
+        (
+            "connections",
+            "Open connections of callers, instances and other replicas",
+            status.connections,
+        ),
+        (
+            "connections_max",
+            "Maximum number of connections",
+            status.connections_max,
+        ),
+        (
+            "data_bytes",
+            "Size of the log and snapshot files",
+            status.data_bytes,
+        ),
+        (
+            "plain_text",
+            "1 if other machines can connect without TLS, and then have all rights",
+            status.accepts_plain_text.into(),
+        ),
+        (
+            "refusing_callers",
+            "xDS callers that rejected the last response and use an older one",
+            watcher_counts.refusing,
+        ),
+    ] {
+        registry.register(name, help, gauge(value));
+    }
+    if let Some(free) = free {
+        let help = "Free space on the disk with the data";
+        registry.register("disk_free_bytes", help, gauge(free));
+    }
+    if let Some(certificates) = &status.certificates {
+        let ends = Family::<Label, Gauge>::default();
+        for (of, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
+            ends.get_or_create(&[("of", of)]).set(signed(at));
+        }
+        let help = "When the certificate of the replica and its CA end, in seconds since 1970";
+        registry.register("certificate_ends_seconds", help, ends);
+        let clients = certificates.clients.iter();
+        let connections = clients.map(|client| u64::from(client.connections)).sum();
+        let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
+        registry.register("ending_certificates", help, gauge(connections));
+    }
+    let callers = Family::<Label, Gauge>::default();
+    for (protocol, count) in [
+        ("trimtab", watcher_counts.clients),
+        ("xds", watcher_counts.xds),
+        ("dns", watcher_counts.dns),
+    ] {
+        let gauge = callers.get_or_create(&[("protocol", protocol)]);
+        gauge.set(signed(count));
+    }
+    let help = "Connected callers by protocol; all DNS resolvers count as one";
+    registry.register("callers", help, callers);
+    let help = "Responses that xDS callers rejected";
+    registry.register("refusals", help, ConstCounter::new(watcher_counts.refusals));
+    registry.register("dns_answers", "Answers by DNS", dns_responses.clone());
+    let dropped = Family::<Label, Counter>::default();
+    for &(output, count) in dropped_lines {
+        dropped.get_or_create(&[("output", output)]).inc_by(count);
+    }
+    let help = "Lines that were not written to the log or the audit file";
+    registry.register("dropped_lines", help, dropped);
+    let mut encoded = String::new();
+    // Writing to a string does not fail.
+    let _ = text::encode(&mut encoded, &registry);
+    encoded
+}
+
+fn gauge(value: u64) -> Gauge {
+    let gauge = Gauge::default();
+    gauge.set(signed(value));
+    gauge
+}
+
+fn signed(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::v1::CertificateStatus;
+
+    use super::*;
+
+    #[test]
+    fn metrics_for_alarms_are_exported() {
+        let status = ReplicaStatus {
+            role: ReplicaRole::Leader.into(),
+            halted: "no room".to_owned(),
+            certificates: Some(CertificateStatus {
+                ends: 1_798_074_000,
+                ..CertificateStatus::default()
+            }),
+            applied_index: 8_812,
+            ..ReplicaStatus::default()
+        };
+        let watcher_counts = WatcherCounts {
+            clients: 3,
+            xds: 2,
+            dns: 1,
+            refusing: 1,
+            refusals: 5,
+        };
+        let answers = ResponseCounts::default();
+        answers.get_or_create(&[("outcome", "answered")]).inc();
+        let encoded = exposition(&status, &watcher_counts, &answers, &[("log", 7)]);
+        for line in [
+            "trimtab_leads 1",
+            "trimtab_caught_up 0",
+            "trimtab_halted 1",
+            "trimtab_applied_index 8812",
+            "trimtab_plain_text 0",
+            "trimtab_certificate_ends_seconds{of=\"replica\"} 1798074000",
+            "trimtab_ending_certificates 0",
+            "trimtab_refusing_callers 1",
+            "trimtab_refusals_total 5",
+            "trimtab_dropped_lines_total{output=\"log\"} 7",
+            "trimtab_callers{protocol=\"xds\"} 2",
+            "trimtab_dns_answers_total{outcome=\"answered\"} 1",
+        ] {
+            assert!(
+                encoded.lines().any(|encoded_line| encoded_line == line),
+                "no {line} in\n{encoded}"
+            );
+        }
+        assert!(!encoded.contains("disk_free"), "not known here");
+        assert!(encoded.ends_with("# EOF\n"));
+    }
+}

@@ -1,0 +1,166 @@
+//! Calls in flight, as callers report them.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use trimtab_proto::internal::v1::CallsInFlight;
+use trimtab_registry::name::{GroupName, ServiceName};
+
+use crate::callers::acks::{ConnectionId, NAMED_MAX, Watcher, Watchers};
+use crate::sparse_map;
+
+/// The calls in flight of one caller, by group. Groups without calls in flight are left out.
+pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
+
+/// Memory of an entry of [`CallsByGroup`], in bytes.
+pub const GROUP_BYTES: usize = 256;
+
+impl Watchers {
+    /// An xDS client opened a stream of load reports. It does not count as a watcher: its other
+    /// stream does.
+    pub fn connect_reporter(&self, watcher_id: String, name: String, kind: String) -> ConnectionId {
+        let mut table = self.lock();
+        let connection = table.next_connection();
+        let reporter = Watcher::new(watcher_id, 0, name, kind);
+        table.reporters.insert(connection, reporter);
+        connection
+    }
+
+    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its number is 0. Returns
+    /// the number of groups to which the caller has calls in flight.
+    pub fn set_in_flight(
+        &self,
+        connection: ConnectionId,
+        calls: Vec<((ServiceName, GroupName), u64)>,
+    ) -> usize {
+        let table = &mut *self.lock();
+        let Some(watcher) = table.watchers.get_mut(&connection) else {
+            return 0;
+        };
+        for (group, calls) in calls {
+            let caller = (group.0.clone(), connection);
+            if calls > 0 {
+                watcher.in_flight.insert(group, calls);
+                table.calling.insert(caller);
+            } else if watcher.in_flight.remove(&group).is_some()
+                && !watcher.in_flight.keys().any(|(of, _)| *of == caller.0)
+            {
+                table.calling.remove(&caller);
+            }
+        }
+        sparse_map::shrink(&mut watcher.in_flight);
+        watcher.in_flight.len()
+    }
+
+    /// Replaces the calls in flight of an xDS client.
+    pub fn replace_in_flight(&self, connection: ConnectionId, calls: CallsByGroup) {
+        let table = &mut *self.lock();
+        if let Some(reporter) = table.reporters.get_mut(&connection) {
+            let caller = |(service, _): &(ServiceName, GroupName)| (service.clone(), connection);
+            for before in reporter.in_flight.keys().map(caller) {
+                table.calling.remove(&before);
+            }
+            table.calling.extend(calls.keys().map(caller));
+            reporter.in_flight = calls;
+        }
+    }
+
+    /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
+    /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond `NAMED_MAX`
+    /// entries, each group has one entry without an id for all other callers.
+    pub fn in_flight(&self, now: Duration, service: &ServiceName) -> Vec<CallsInFlight> {
+        let mut table = self.lock();
+        table.forget_broken(now);
+        let first = (service.clone(), ConnectionId::default());
+        let callers = table.calling.range(first..);
+        let callers = callers.take_while(|(called, _)| called == service);
+        let mut named = Vec::new();
+        let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
+        let entry = |id: &str, name: &str, group: &GroupName, calls| CallsInFlight {
+            watcher_id: id.to_owned(),
+            name: name.to_owned(),
+            service: service.to_string(),
+            group: group.to_string(),
+            calls,
+        };
+        for watcher in callers.filter_map(|(_, connection)| table.watcher(*connection)) {
+            let groups = watcher.in_flight.iter();
+            for ((_, group), calls) in groups.filter(|((of, _), _)| of == service) {
+                if named.len() < NAMED_MAX {
+                    named.push(entry(&watcher.id, &watcher.name, group, *calls));
+                } else {
+                    let sum = others.entry(group).or_default();
+                    *sum = sum.saturating_add(*calls);
+                }
+            }
+        }
+        let others = others.into_iter();
+        named.extend(others.map(|(group, calls)| entry("", "other callers", group, calls)));
+        named
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::callers::acks::BACK_WITHIN;
+
+    #[test]
+    fn calls_in_flight_of_broken_stream_count_until_caller_must_be_back() {
+        let watchers = Watchers::default();
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        let v1 = GroupName::parse("v1").expect("valid");
+        let calls = |now| -> Vec<(String, u64)> {
+            let in_flight = watchers.in_flight(now, &catalog).into_iter();
+            in_flight
+                .map(|caller| (caller.watcher_id, caller.calls))
+                .collect()
+        };
+        let text = |text: &str| text.to_owned();
+        let client = watchers.connect(text("w1"), text("web"), String::new());
+        let group = (catalog.clone(), v1.clone());
+        watchers.set_in_flight(client, vec![(group.clone(), 3)]);
+        let stock = watchers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
+        let by_group = CallsByGroup::from([(group, 2)]);
+        watchers.replace_in_flight(stock, by_group);
+        assert_eq!(watchers.count(), 1, "the reports are no watch of their own");
+        let both = [(text("w1"), 3), (text("edge#1"), 2)];
+        assert_eq!(calls(Duration::ZERO), both);
+        watchers.replace_in_flight(stock, CallsByGroup::new());
+        assert_eq!(calls(Duration::ZERO), [(text("w1"), 3)]);
+
+        let broke = Duration::from_secs(10);
+        watchers.broke(broke, client, None);
+        assert_eq!(calls(broke), [(text("w1"), 3)]);
+        assert_eq!(calls(broke + BACK_WITHIN), []);
+    }
+
+    #[test]
+    fn group_without_calls_in_flight_is_not_listed() {
+        let watchers = Watchers::default();
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        let group = |name| (catalog.clone(), GroupName::parse(name).expect("valid"));
+        let client = watchers.connect("w1".to_owned(), "web".to_owned(), String::new());
+        watchers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
+        watchers.set_in_flight(client, vec![(group("v1"), 0)]);
+        let in_flight = watchers.in_flight(Duration::ZERO, &catalog).into_iter();
+        let in_flight: Vec<_> = in_flight.map(|load| (load.group, load.calls)).collect();
+        assert_eq!(in_flight, [("v2".to_owned(), 2)]);
+        watchers.set_in_flight(client, vec![(group("v2"), 0)]);
+        assert_eq!(watchers.in_flight(Duration::ZERO, &catalog), []);
+    }
+
+    #[test]
+    fn calls_of_very_many_callers_are_added_up() {
+        let watchers = Watchers::default();
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));
+        for number in 0..3 * NAMED_MAX {
+            let client = watchers.connect(format!("w{number}"), String::new(), String::new());
+            watchers.set_in_flight(client, vec![(group.clone(), 1)]);
+        }
+        let in_flight = watchers.in_flight(Duration::ZERO, &catalog);
+        let calls: u64 = in_flight.iter().map(|load| load.calls).sum();
+        assert_eq!((in_flight.len(), calls), (NAMED_MAX + 1, 3_000));
+    }
+}

@@ -1,0 +1,103 @@
+//! The acknowledged revisions of each service, kept up to date with each ack.
+
+use std::collections::{BTreeSet, HashMap};
+
+use trimtab_registry::name::ServiceName;
+
+use crate::callers::acks::ConnectionId;
+
+/// The callers of one service.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct CallerCount {
+    pub callers: usize,
+    pub confirmed: usize,
+}
+
+/// The watchers of each service by their acknowledged revision, the lowest first.
+#[derive(Debug, Default)]
+pub(crate) struct AckedRevisions(HashMap<ServiceName, BTreeSet<(u64, ConnectionId)>>);
+
+impl AckedRevisions {
+    /// The lowest acknowledged revision of a service; `None` without watchers.
+    pub(crate) fn lowest(&self, service: &ServiceName) -> Option<u64> {
+        lowest(self.0.get(service)?)
+    }
+
+    /// The watchers of a service with their revisions, the lowest first.
+    pub(crate) fn of(&self, service: &ServiceName) -> impl Iterator<Item = (u64, ConnectionId)> {
+        self.0.get(service).into_iter().flatten().copied()
+    }
+
+    /// Number of watchers, and of those that confirmed `revision`.
+    pub(crate) fn count(&self, service: &ServiceName, revision: u64) -> CallerCount {
+        let callers = self.0.get(service).map_or(0, BTreeSet::len);
+        let behind = self.of(service).take_while(|(acked, _)| *acked < revision);
+        CallerCount {
+            callers,
+            confirmed: callers - behind.count(),
+        }
+    }
+
+    pub(crate) fn add(&mut self, service: &ServiceName, watcher: ConnectionId, revision: u64) {
+        let acks = match self.0.get_mut(service) {
+            Some(acks) => acks,
+            None => self.0.entry(service.clone()).or_default(),
+        };
+        acks.insert((revision, watcher));
+    }
+
+    pub(crate) fn remove(&mut self, service: &ServiceName, watcher: ConnectionId, revision: u64) {
+        if let Some(acks) = self.0.get_mut(service) {
+            acks.remove(&(revision, watcher));
+            if acks.is_empty() {
+                self.0.remove(service);
+            }
+        }
+    }
+
+    /// Moves a watcher to a higher revision. Returns whether the lowest one changed.
+    pub(crate) fn advance(
+        &mut self,
+        service: &ServiceName,
+        watcher: ConnectionId,
+        from: u64,
+        to: u64,
+    ) -> bool {
+        let Some(acks) = self.0.get_mut(service) else {
+            return false;
+        };
+        let before = lowest(acks);
+        acks.remove(&(from, watcher));
+        acks.insert((to, watcher));
+        lowest(acks) != before
+    }
+}
+
+fn lowest(acks: &BTreeSet<(u64, ConnectionId)>) -> Option<u64> {
+    acks.first().map(|(revision, _)| *revision)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_revision_follows_the_slowest_watcher() {
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        let [one, two] = [1, 2].map(ConnectionId);
+        let mut acked = AckedRevisions::default();
+        assert_eq!(acked.lowest(&catalog), None);
+        acked.add(&catalog, one, 0);
+        acked.add(&catalog, two, 0);
+        assert!(!acked.advance(&catalog, one, 0, 7));
+        assert_eq!(acked.lowest(&catalog), Some(0));
+        assert!(acked.advance(&catalog, two, 0, 9));
+        assert_eq!(acked.lowest(&catalog), Some(7));
+        let count = acked.count(&catalog, 8);
+        assert_eq!((count.callers, count.confirmed), (2, 1));
+        acked.remove(&catalog, one, 7);
+        assert_eq!(acked.of(&catalog).collect::<Vec<_>>(), [(9, two)]);
+        acked.remove(&catalog, two, 9);
+        assert!(acked.0.is_empty());
+    }
+}

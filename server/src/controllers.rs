@@ -1,0 +1,4 @@
+//! Loops that act only on the leader. They change the registry by proposals.
+
+pub(crate) mod cluster_version;
+pub(crate) mod drain_expiry;

@@ -1,0 +1,242 @@
+//! The bytes of a connection up to its first request (pure).
+//!
+//! gRPC's C core (C++, Python, Ruby, PHP) can be configured with `ipv4:10.0.0.1:7080,10.0.0.2:7080`, and then sends
+//! this whole list as `:authority`. The HTTP/2 library refuses a request with more than one port there. The authority
+//! is not used, so everything after the first address is overwritten. These clients write it as plain text in the first
+//! header block of a connection, and later blocks refer to it. The length does not change.
+
+use tokio::io::ReadBuf;
+
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEAD_BYTES: usize = 9;
+
+/// The type of an HTTP/2 frame that begins a request.
+const HEADERS: u8 = 1;
+
+/// Default maximum size of an HTTP/2 frame. The head of an HTTP/1.1 request is not read further either.
+const FRAME_BYTES_MAX: usize = 16 * 1024;
+
+/// First byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 0x16;
+
+/// End of the head of an HTTP/1.1 request.
+const EMPTY_LINE: &[u8] = b"\r\n\r\n";
+
+/// The header name in HPACK: a literal with its length.
+const NAME: &[u8] = b"\x0a:authority";
+
+/// Bytes that were received and not passed to the server yet.
+#[derive(Debug, Default)]
+pub(crate) struct Opening {
+    bytes: Vec<u8>,
+    /// Number of `bytes` that may be passed on.
+    ready: usize,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) enum Progress {
+    /// Neither the HTTP/2 preface nor the head of an HTTP/1.1 request has arrived.
+    #[default]
+    Connected,
+    /// HTTP/2 without a request. The next frame begins at this offset of `bytes`.
+    Http2(usize),
+    /// A request has arrived.
+    Request,
+}
+
+impl Opening {
+    pub(crate) fn progress(&self) -> Progress {
+        self.progress
+    }
+
+    /// Whether [`Opening::read`] has to be called again.
+    pub(crate) fn has_more(&self) -> bool {
+        self.progress != Progress::Request || !self.bytes.is_empty()
+    }
+
+    /// Adds received bytes. If there are none, the client sends nothing more.
+    pub(crate) fn receive(&mut self, received: &[u8]) {
+        let searched = self.bytes.len().saturating_sub(EMPTY_LINE.len());
+        self.bytes.extend_from_slice(received);
+        if self.progress == Progress::Connected {
+            if self.bytes.starts_with(PREFACE) {
+                self.progress = Progress::Http2(PREFACE.len());
+            } else if self.bytes.first() == Some(&TLS_HANDSHAKE) {
+                // The server answers at once with something else, so that the client knows that there is no TLS here.
+                self.progress = Progress::Request;
+            } else if !PREFACE.starts_with(&self.bytes) {
+                // Empty lines before a request are no request.
+                let first = self.bytes.iter().position(|byte| !b"\r\n".contains(byte));
+                let searched = searched.max(first.unwrap_or(self.bytes.len()));
+                let mut rest = self.bytes[searched..].windows(EMPTY_LINE.len());
+                let has_head = rest.any(|window| window == EMPTY_LINE);
+                if has_head || self.bytes.len() > FRAME_BYTES_MAX {
+                    self.progress = Progress::Request;
+                }
+            }
+        }
+        if let Progress::Http2(next) = self.progress {
+            self.progress = self.read_frames(next);
+        }
+        if received.is_empty() {
+            self.progress = Progress::Request;
+        }
+        match self.progress {
+            Progress::Connected => {}
+            Progress::Http2(next) => self.ready = next.min(self.bytes.len()),
+            Progress::Request => self.ready = self.bytes.len(),
+        }
+    }
+
+    /// Skips complete frames up to the first header block.
+    fn read_frames(&mut self, mut next: usize) -> Progress {
+        while let Some(head) = self.bytes.get(next..next + FRAME_HEAD_BYTES) {
+            let length = u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize;
+            let end = next + FRAME_HEAD_BYTES + length;
+            if length > FRAME_BYTES_MAX {
+                return Progress::Request;
+            }
+            if head[3] == HEADERS {
+                let Some(block) = self.bytes.get_mut(next..end) else {
+                    break;
+                };
+                shorten_authority(block);
+                return Progress::Request;
+            }
+            next = end;
+        }
+        Progress::Http2(next)
+    }
+
+    /// Passes bytes to the server. Returns whether there were any.
+    pub(crate) fn read(&mut self, into: &mut ReadBuf<'_>) -> bool {
+        let count = self.ready.min(into.remaining());
+        into.put_slice(&self.bytes[..count]);
+        self.bytes.drain(..count);
+        self.ready -= count;
+        if let Progress::Http2(next) = &mut self.progress {
+            *next -= count;
+        }
+        count > 0
+    }
+}
+
+/// Keeps only the first address in the authority of a header block.
+fn shorten_authority(block: &mut [u8]) {
+    let Some(name) = block.windows(NAME.len()).position(|window| window == NAME) else {
+        return;
+    };
+    let Some((length, value)) = block[name + NAME.len()..].split_first_mut() else {
+        return;
+    };
+    // HPACK string length. Lengths from 127 continue in the next bytes; the highest bit marks compression.
+    let (length, skipped) = match (*length, &*value) {
+        (127, [more @ 0..=127, ..]) => (127 + usize::from(*more), 1),
+        (127, [low, high @ 0..=127, ..]) => {
+            (127 + usize::from(low & 127) + (usize::from(*high) << 7), 2)
+        }
+        (length @ 0..127, _) => (usize::from(length), 0),
+        _ => return,
+    };
+    let Some(value) = value.get_mut(skipped..skipped + length) else {
+        return;
+    };
+    let others = value.iter().position(|byte| *byte == b',');
+    for byte in others.map(|at| &mut value[at..]).into_iter().flatten() {
+        if !byte.is_ascii_alphanumeric() {
+            *byte = b'.';
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const SETTINGS: &[u8] = b"\0\0\x06\x04\0\0\0\0\0\0\x03\0\0\0\x01";
+    const PING: &[u8] = b"\0\0\x08\x06\0\0\0\0\0\x01\x01\x01\x01\x01\x01\x01\x01";
+
+    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+        let head = [length[1], length[2], length[3], kind, 4, 0, 0, 0, 1];
+        [&head, payload].concat()
+    }
+
+    /// The first bytes of a connection from gRPC's C core.
+    fn connection(authority: &str) -> Vec<u8> {
+        let length = u8::try_from(authority.len()).expect("short");
+        let length = match length {
+            0..127 => vec![length],
+            _ => vec![127, length - 127],
+        };
+        let block = [
+            b"@\x05:path\x02/a@\x0a:authority",
+            &*length,
+            authority.as_bytes(),
+            b"\x83",
+        ];
+        let data = frame(0, b"\x0a:authority\x03a,b");
+        [PREFACE, SETTINGS, &frame(HEADERS, &block.concat()), &data].concat()
+    }
+
+    /// The bytes that are passed on if `sent` arrives in pieces of this length, and the state after them.
+    fn read(sent: &[u8], piece: usize) -> (Vec<u8>, Opening) {
+        let mut opening = Opening::default();
+        let mut all = Vec::new();
+        for bytes in sent.chunks(piece) {
+            opening.receive(bytes);
+            let mut into = vec![0; 1 << 16];
+            let mut into = ReadBuf::new(&mut into);
+            opening.read(&mut into);
+            all.extend_from_slice(into.filled());
+        }
+        (all, opening)
+    }
+
+    #[test]
+    fn first_of_several_authorities_is_kept() {
+        let many = ["10.0.0.1:7080"; 10].join(",");
+        let one = format!("10.0.0.1:7080{}", ".10.0.0.1.7080".repeat(9));
+        for (sent, expected) in [
+            ("10.0.0.1:1,10.0.0.2:2", "10.0.0.1:1.10.0.0.2.2"),
+            ("[::1]:1,[::1]:2", "[::1]:1....1..2"),
+            ("trimtab:7080", "trimtab:7080"),
+            (&many, &one),
+        ] {
+            for piece in [1, 7, 1_000] {
+                let (read, _) = read(&connection(sent), piece);
+                assert_eq!(read, connection(expected), "{piece}");
+            }
+        }
+    }
+
+    #[test]
+    fn first_request_is_detected_in_any_split_of_its_bytes() {
+        let after = |sent: &[&[u8]], piece| read(&sent.concat(), piece).1.progress();
+        let get = b"GET /metrics HTTP/1.1\r\nhost: a\r\n";
+        for piece in [1, 5, 1_000] {
+            let frames = [PREFACE, SETTINGS, PING];
+            assert!(matches!(after(&frames, piece), Progress::Http2(_)));
+            let request = [&frames[..], &[b"\0\0\0\x01\0\0\0\0\x01"]].concat();
+            assert_eq!(after(&request, piece), Progress::Request);
+            assert_eq!(after(&[&PREFACE[..20]], piece), Progress::Connected);
+            assert_eq!(after(&[get], piece), Progress::Connected);
+            assert_eq!(after(&[get, b"\r\n"], piece), Progress::Request);
+            let empty_lines = [b"\r\n\r\n", &get[..]];
+            assert_eq!(after(&empty_lines, piece), Progress::Connected);
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn other_bytes_pass_unchanged(bytes: Vec<u8>, has_preface: bool, piece in 1..50_usize) {
+            let preface = if has_preface { PREFACE } else { &[] };
+            let sent = [preface, &bytes].concat();
+            let (read, _) = read(&sent, piece);
+            prop_assert!(sent.starts_with(&read));
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Handles to the parts of a replica that the API uses.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use trimtab_registry::name::ServiceName;
+
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::ack_collector::AckCollector;
+use crate::callers::acks::Watchers;
+use crate::config::Listeners;
+use crate::lease::keepalive::KeepaliveStreams;
+use crate::lease::lessor_task::LessorTask;
+use crate::net::connection_limit::ConnectionLimit;
+use crate::raft::handle::Handle;
+use crate::raft::other_clusters::OtherClusters;
+use crate::raft::storage::disk_usage::DiskUsageMeter;
+use crate::raft::transport::Peers;
+use crate::replica::errors::from_rejection;
+use crate::replica::quota::{self, Quota};
+use crate::replica::server_state::ServerState;
+use crate::views::store::Views;
+use crate::wall_clock;
+
+/// How long a registry that was created without data counts as new. Instances of a lost registry need a few
+/// seconds to register again.
+pub const NEW_FOR: Duration = Duration::from_secs(10);
+
+/// Responses, counted by outcome. Clones share the counters.
+pub type ResponseCounts = Family<[(&'static str, &'static str); 1], Counter>;
+
+/// Handles to the parts of a replica. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Context {
+    pub id: u64,
+    pub started: Instant,
+    /// The end of [`NEW_FOR`], if this process created the registry.
+    pub new_until: Option<Instant>,
+    /// Proposes commands and reads the registry.
+    pub handle: Handle,
+    /// Measures disk usage.
+    pub gauge: DiskUsageMeter,
+    /// Connections to the other replicas.
+    pub peers: Peers,
+    /// Detects other clusters that know this replica.
+    pub other_clusters: Arc<OtherClusters>,
+    /// Refuses new services when the registry is too large.
+    pub quota: Arc<Quota>,
+    pub views: Arc<Views>,
+    /// Connected callers, their acks and their load.
+    pub watchers: Arc<Watchers>,
+    pub keepalives: Arc<KeepaliveStreams>,
+    /// Expires leases while this replica leads.
+    pub lessor: Arc<LessorTask>,
+    /// Collects acks and load from all replicas.
+    pub ack_collector: Arc<AckCollector>,
+    /// True while there has been no leader for longer than an election takes.
+    pub no_leader: watch::Receiver<bool>,
+    /// The values of `no_leader` and `stop` for watch streams.
+    pub server_state: Arc<ServerState>,
+    /// After a restore: the time from which views are served.
+    pub settles_at: Option<Instant>,
+    pub listeners: Listeners,
+    /// DNS responses by outcome.
+    pub dns_responses: ResponseCounts,
+    /// Limit of open connections.
+    pub connection_limit: ConnectionLimit,
+    /// Whether other machines can connect without TLS, and then have all rights.
+    pub accepts_plain_text: bool,
+    /// Cancelled when the replica stops. Ends all streams.
+    pub stop: CancellationToken,
+}
+
+impl Context {
+    /// The wall clock, for the history. No decision depends on it.
+    pub(crate) fn now_ms(&self) -> u64 {
+        wall_clock::now_ms()
+    }
+
+    /// How long the registry still counts as new. `None` if it does not, or was restored.
+    pub(crate) fn new_for(&self) -> Option<Duration> {
+        let left = self.new_until?.saturating_duration_since(Instant::now());
+        (!left.is_zero()).then_some(left)
+    }
+
+    /// The cluster whose snapshot this one was restored from. 0: none.
+    pub(crate) fn restored_from(&self) -> u64 {
+        let status = self.handle.status();
+        let members = &status.borrow().members;
+        members.membership.restored_from()
+    }
+
+    /// Checks that the request of an instance is meant for this registry. `wanted` is its cluster id; 0 matches any.
+    ///
+    /// # Errors
+    /// UNAVAILABLE if it names another cluster.
+    pub(crate) fn require_registry(
+        &self,
+        client: &ClientConnection,
+        wanted: u64,
+    ) -> Result<(), Status> {
+        let own = self.handle.cluster_id();
+        if [0, own].contains(&wanted) {
+            return Ok(());
+        }
+        // Instances of a lost registry send its id until they use this one. A replica with other members was not
+        // created by mistake.
+        let is_lost = self.new_for().is_some() || wanted == self.restored_from();
+        if !is_lost && self.peers.ids().is_empty() {
+            self.other_clusters
+                .instance_sent(wanted, client.name_and_address());
+        }
+        Err(Status::unavailable(format!(
+            "replica {} belongs to cluster {own:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
+            self.id
+        )))
+    }
+
+    /// Whether data read from now on may be stale. Call it before the read.
+    pub(crate) fn possibly_stale(&self) -> bool {
+        self.handle.may_be_stale()
+    }
+
+    /// The error for a service that this replica does not have. Only a replica with a leader knows that it does not exist.
+    pub(crate) fn unknown_service(&self, service: &ServiceName) -> Status {
+        if self.possibly_stale() {
+            return Status::unavailable(format!(
+                "replica {} does not know service {service}, but it has no leader and may be behind; use another replica",
+                self.id
+            ));
+        }
+        from_rejection(self.handle.registry().missing_route(service).into())
+    }
+
+    /// The alarm about another cluster that knows this replica, or that has one of its configured peers.
+    pub(crate) fn other_cluster_alarm(&self) -> Option<String> {
+        let others = &self.other_clusters;
+        let registry = || self.handle.registry();
+        let alarm = others.member_alarm(self.id);
+        let alarm = alarm.or_else(|| others.peer_alarm.borrow().clone());
+        alarm.or_else(|| others.instance_alarm(self.id, registry))
+    }
+
+    /// Alarms about this replica, for answers about services.
+    pub(crate) fn alarms(&self, possibly_stale: bool) -> Vec<String> {
+        let stale = possibly_stale.then(|| {
+            format!(
+                "replica {} has no leader: no changes are possible, and this may be old. Calls continue. To see which replicas are down: trimtab cluster status",
+                self.id
+            )
+        });
+        let other = self.other_cluster_alarm();
+        let quota = quota::alarm(self.handle.status().borrow().snapshot_bytes);
+        let divergence = self.handle.status().borrow().divergence_alarm();
+        let alarms = [stale, divergence, other, quota];
+        alarms.into_iter().flatten().collect()
+    }
+
+    /// After a restore: the time left for instances that are not in the snapshot to register. `None` afterwards.
+    pub(crate) fn registers_within(&self) -> Option<Duration> {
+        let left = self.settles_at?.saturating_duration_since(Instant::now());
+        (!left.is_zero()).then_some(left)
+    }
+
+    /// # Errors
+    /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to register. Meanwhile
+    /// callers keep their last views.
+    pub(crate) fn require_settled(&self) -> Result<(), Status> {
+        let Some(left) = self.registers_within() else {
+            return Ok(());
+        };
+        Err(Status::unavailable(format!(
+            "replica {} was restored from a snapshot. It answers callers in {} s, when instances have registered again",
+            self.id,
+            left.as_secs() + 1
+        )))
+    }
+
+    /// # Errors
+    /// UNAVAILABLE until this replica has caught up after its start. Its data may be old.
+    pub(crate) fn require_caught_up(&self) -> Result<(), Status> {
+        if self.handle.status().borrow().caught_up {
+            return Ok(());
+        }
+        Err(Status::unavailable(format!(
+            "replica {} has started and has not caught up yet; use another replica, or try again \
+             in a moment",
+            self.id
+        )))
+    }
+}

@@ -1,0 +1,150 @@
+//! Passes applied events to watches and leases.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use trimtab_registry::event::Event;
+use trimtab_registry::instance::{Instance, LeaseKey, Status};
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::audit::Audit;
+use crate::callers::acks::Watchers;
+use crate::lease::keepalive::KeepaliveStreams;
+use crate::lease::lessor_task::LessorTask;
+use crate::net::connection_limit::ConnectionLimit;
+use crate::raft::apply_listener::ApplyListener;
+use crate::raft::status::ConsensusStatus;
+use crate::views::store::Views;
+
+/// Receives the events of the log in order.
+#[derive(Debug)]
+pub struct EventDispatcher {
+    pub audit: Audit,
+    pub views: Arc<Views>,
+    /// The acks and load reports of watchers.
+    pub watchers: Arc<Watchers>,
+    pub keepalives: Arc<KeepaliveStreams>,
+    pub lessor: Arc<LessorTask>,
+    /// Refuses revoked identities.
+    pub connection_limit: ConnectionLimit,
+    /// The start of this replica. `watchers` counts time from then.
+    pub started: Instant,
+    pub published: Revision,
+}
+
+impl EventDispatcher {
+    fn refuse_revoked(&self, registry: &Registry) {
+        let revoked = registry.revoked().keys();
+        self.connection_limit.revoke(revoked.map(Identity::as_str));
+    }
+
+    /// Removes load reports of groups that ended, and notes a change of the route.
+    fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
+        let service = registry.service(name);
+        self.watchers.retain_groups(name, |called| {
+            service.is_some_and(|service| match called {
+                Some(group) => service.group(group).is_some(),
+                None => true,
+            })
+        });
+        let now = self.started.elapsed();
+        let is_rerouted =
+            |service: &Service| service.history().len() > 1 && service.route_revision() > before;
+        if service.is_some_and(is_rerouted) {
+            self.watchers.rerouted(now, name);
+        }
+        self.watchers
+            .served(now, name, service.is_none_or(is_served));
+    }
+
+    /// Remembers the capacity of a service whose only group with weight has new SUSPECT
+    /// instances.
+    fn record_losses(&self, registry: &Registry, events: &[Event]) {
+        let has_weight = |key: &LeaseKey| {
+            let service = registry.service(&key.service)?;
+            let instance = service.instance(&key.instance)?;
+            Some(service.weight(instance.group()) > 0)
+        };
+        let suspected = events.iter().filter_map(|event| match event {
+            Event::LeaseSuspected { key, .. } if has_weight(key) == Some(true) => {
+                Some(&key.service)
+            }
+            _ => None,
+        });
+        for name in suspected.collect::<BTreeSet<_>>() {
+            let service = registry.service(name);
+            let only = service.and_then(|service| service.route()?.weights.only());
+            if let (Some(service), Some(only)) = (service, only) {
+                let carries = |instance: &&Arc<Instance>| {
+                    instance.group() == only
+                        && matches!(instance.status(), Status::Ready | Status::Suspect)
+                };
+                let capacity = service.instances().filter(carries);
+                let capacity = capacity
+                    .map(|instance| u64::from(instance.capacity()))
+                    .sum();
+                self.watchers.lost(self.started.elapsed(), name, capacity);
+            }
+        }
+    }
+}
+
+/// Whether each group with weight has a ready instance.
+fn is_served(service: &Service) -> bool {
+    let Some(route) = service.route() else {
+        return true;
+    };
+    // One pass: this runs on the Raft thread, and a service can have 100 groups and 20,000 instances.
+    let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
+    let mut ready = service
+        .instances()
+        .filter(|instance| instance.status() == Status::Ready);
+    ready.any(|instance| unserved.remove(instance.group()) && unserved.is_empty())
+}
+
+impl ApplyListener for EventDispatcher {
+    fn applied(&mut self, registry: &Registry, events: &[Event]) {
+        let is_of_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
+        if events.iter().any(is_of_cluster) {
+            self.refuse_revoked(registry);
+        }
+        self.lessor.lock().applied(events);
+        self.keepalives.applied(registry, events);
+        // Publish a service once, also when several commands changed it.
+        let mut changed: Vec<&ServiceName> = events
+            .iter()
+            .filter_map(|event| match event {
+                Event::ServiceChanged(service) | Event::ServiceEnded(service, _) => Some(service),
+                _ => None,
+            })
+            .collect();
+        changed.sort_unstable();
+        changed.dedup();
+        self.views.publish(registry, changed.iter().copied());
+        self.audit.applied(registry, events);
+        self.keepalives.published(registry, &changed);
+        let before = std::mem::replace(&mut self.published, registry.applied().revision());
+        for service in changed {
+            self.update_reports(registry, service, before);
+        }
+        self.record_losses(registry, events);
+    }
+
+    fn restored(&mut self, registry: &Registry) {
+        self.refuse_revoked(registry);
+        self.audit.restored(registry);
+        self.lessor.lock().restored(registry);
+        self.keepalives.restored(registry);
+        self.views.replace(registry);
+    }
+
+    fn role_changed(&mut self, status: &ConsensusStatus) {
+        self.lessor.role_changed(status);
+        self.keepalives.role_changed();
+    }
+}

@@ -1,0 +1,156 @@
+//! The quota of the registry's size: near it there is an alarm, and above it new services and groups are refused.
+//!
+//! Everything else works at any size: instances of known groups register, and operators shift, roll back, drain, tear
+//! down and forget.
+
+use parking_lot::Mutex;
+use trimtab_registry::command::Register;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+/// The latest snapshot of the registry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SnapshotSize {
+    pub(crate) index: u64,
+    pub(crate) bytes: u64,
+}
+
+/// New services and groups are refused when a snapshot is larger.
+const QUOTA_BYTES: u64 = 1 << 30;
+
+/// Part of the quota, in percent, above which there is an alarm.
+const ALARM_PERCENT: u64 = 80;
+
+/// Maximum number of services that a message names.
+const NAMED_MAX: usize = 3;
+
+/// An alarm if a snapshot of this size is near the quota.
+pub(crate) fn alarm(snapshot_bytes: u64) -> Option<String> {
+    let percent = snapshot_bytes * 100 / QUOTA_BYTES;
+    (percent >= ALARM_PERCENT).then(|| {
+        format!(
+            "the registry uses {percent}% of its quota of {} MiB; from 100% on it refuses new services and groups: \
+             remove unused services with `trimtab forget --unused 30d`",
+            QUOTA_BYTES >> 20
+        )
+    })
+}
+
+/// Estimates the size since the latest snapshot, so that deleted services count at once.
+#[derive(Debug, Default)]
+pub struct Quota {
+    /// The index of a snapshot, and the number of records in the registry when the snapshot was first seen.
+    baseline: Mutex<Option<(u64, u64)>>,
+}
+
+impl Quota {
+    /// Refuses a registration if the registry is too large for a new service or group. Returns the reason.
+    pub(crate) fn refusal(
+        &self,
+        snapshot: SnapshotSize,
+        registry: impl FnOnce() -> Registry,
+        register: &Register,
+    ) -> Option<String> {
+        if snapshot.bytes < QUOTA_BYTES {
+            return None;
+        }
+        let registry = registry();
+        let service = registry.service(&register.service);
+        let is_known =
+            service.is_some_and(|service| service.group(&register.instance.group).is_some());
+        if is_known || self.estimate(snapshot, &registry) < QUOTA_BYTES {
+            return None;
+        }
+        Some(format!(
+            "the registry has reached its quota of {} MiB and refuses new services and groups: {}",
+            QUOTA_BYTES >> 20,
+            to_delete(&registry)
+        ))
+    }
+
+    /// The size of the latest snapshot, scaled to the current number of records.
+    fn estimate(&self, snapshot: SnapshotSize, registry: &Registry) -> u64 {
+        let records = registry
+            .services()
+            .map(|service| 1 + service.instances().len() + service.history().len());
+        let records = records.sum::<usize>() as u64;
+        let mut baseline = self.baseline.lock();
+        let known = baseline.filter(|(index, _)| *index == snapshot.index);
+        let (_, before) = *baseline.insert(known.unwrap_or((snapshot.index, records)));
+        snapshot.bytes / before.max(1) * records
+    }
+}
+
+/// Names services without instances, or else the largest ones.
+fn to_delete(registry: &Registry) -> String {
+    let name = |service: &Service| service.name().to_string();
+    let unused = registry
+        .services()
+        .filter(|service| service.instances().len() == 0)
+        .take(NAMED_MAX);
+    let unused: Vec<String> = unused.map(name).collect();
+    if !unused.is_empty() {
+        let unused = unused.join(" ");
+        return format!(
+            "remove services that have no instances, such as `trimtab forget {unused}`"
+        );
+    }
+    let mut services: Vec<&Service> = registry.services().collect();
+    services.sort_by_key(|service| std::cmp::Reverse(service.instances().len()));
+    let largest: Vec<String> = services.into_iter().take(NAMED_MAX).map(name).collect();
+    format!(
+        "tear down groups that are not used any more; the largest services are {}",
+        largest.join(", ")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::command::Command;
+    use trimtab_registry::revision::Position;
+
+    use super::*;
+    use crate::raft::testing::register;
+
+    fn registration(service: &str) -> Register {
+        match register(service, "i1") {
+            Command::Register(register) => register,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn full_registry_refuses_new_services_until_others_are_deleted() {
+        let registry_of = |services: &[&str]| {
+            let mut registry = Registry::new();
+            for (service, index) in services.iter().zip(2..) {
+                let at = Position { index, term: 1 };
+                let registered = registry.apply(at, &register(service, "i1"));
+                assert!(registered.outcome.is_ok());
+            }
+            registry
+        };
+        let quota = Quota::default();
+        let refusal = |bytes, registry: &Registry, service| {
+            let snapshot = SnapshotSize { index: 9, bytes };
+            quota.refusal(snapshot, || registry.clone(), &registration(service))
+        };
+        let full = registry_of(&["catalog", "mail"]);
+        assert_eq!(refusal(QUOTA_BYTES - 1, &full, "cart"), None);
+        assert_eq!(refusal(QUOTA_BYTES + 9, &full, "catalog"), None);
+        let refused = refusal(QUOTA_BYTES + 9, &full, "cart").expect("is refused");
+        assert!(
+            refused.ends_with("the largest services are catalog, mail"),
+            "{refused}"
+        );
+        let smaller = registry_of(&["catalog"]);
+        assert_eq!(refusal(QUOTA_BYTES + 9, &smaller, "cart"), None);
+    }
+
+    #[test]
+    fn alarm_comes_at_80_percent() {
+        assert_eq!(alarm(QUOTA_BYTES / 100 * 79), None);
+        let told = alarm(QUOTA_BYTES / 100 * 81).expect("an alarm");
+        assert!(told.contains("trimtab forget --unused"), "{told}");
+    }
+}

@@ -1,0 +1,8 @@
+//! The latest view of each service, its deltas, and their encoding.
+
+pub mod delta;
+pub mod encode;
+pub mod encoded_view;
+pub mod fallback;
+pub mod notifier;
+pub mod store;
