@@ -1,4 +1,5 @@
-//! The compared registries. Each backend starts its servers, and sends the requests of the workloads.
+//! The compared registries. Each backend starts its servers, and sends the requests of the
+//! workloads.
 
 mod cluster;
 pub(crate) mod etcd;
@@ -38,7 +39,8 @@ pub(crate) trait Backend: Send + Sync {
     fn starts_one_by_one(&self) -> bool {
         false
     }
-    /// The command that starts a server. `data` is its data directory. `addresses` has the addresses of all servers.
+    /// The command that starts a server. `data` is its data directory. `addresses` has the
+    /// addresses of all servers.
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command>;
     /// Whether the server can respond to requests that need a working cluster.
     async fn is_ready(&self, address: SocketAddr) -> bool;
@@ -97,8 +99,8 @@ pub(crate) trait Client: Send + Sync {
         Err(Error::Unsupported)
     }
 
-    /// Sets the weight of a service's first group in basis points. The second group gets the remaining calls. Returns
-    /// the revision of the change.
+    /// Sets the weight of a service's first group in basis points. The second group gets the
+    /// remaining calls. Returns the revision of the change.
     async fn shift(&self, _service: &str, _weight: u32) -> Result<u64> {
         Err(Error::Unsupported)
     }
@@ -140,7 +142,8 @@ pub(crate) struct Lease {
     pub(crate) id: u64,
 }
 
-/// The response to a lookup. Only [`Found::count`] decodes a view, to save CPU time in the load generator.
+/// The response to a lookup. Only [`Found::count`] decodes a view, to save CPU time in the load
+/// generator.
 #[derive(Clone, Debug)]
 pub(crate) enum Found {
     EncodedView(Bytes),

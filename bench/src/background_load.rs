@@ -1,4 +1,5 @@
-//! Requests in the background of a workload. Their latency shows whether the workload slows other clients.
+//! Requests in the background of a workload. Their latency shows whether the workload slows other
+//! clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,8 +20,8 @@ pub(crate) struct BackgroundLoad {
 }
 
 impl BackgroundLoad {
-    /// Repeats a request at the interval `every`, without concurrent requests. Records the latency under `name`. Failed
-    /// requests count, too.
+    /// Repeats a request at the interval `every`, without concurrent requests. Records the latency
+    /// under `name`. Failed requests count, too.
     pub(crate) fn repeat<R>(
         &mut self,
         name: &'static str,
@@ -47,7 +48,8 @@ impl BackgroundLoad {
         Ok(())
     }
 
-    /// Returns the p99 latency since the last call of this function, in milliseconds, by the name of the request.
+    /// Returns the p99 latency since the last call of this function, in milliseconds, by the name
+    /// of the request.
     pub(crate) fn take_p99(&self) -> BTreeMap<&'static str, f64> {
         let mut latencies = self.latencies.lock();
         let taken = std::mem::take(&mut *latencies).into_iter();

@@ -1,4 +1,5 @@
-//! The performance that Trimtab must have. Most bounds are ratios to other backends in the same run.
+//! The performance that Trimtab must have. Most bounds are ratios to other backends in the same
+//! run.
 
 use std::fmt::Write;
 
@@ -87,7 +88,8 @@ const BOUNDS: &[Bound] = &[
     bound(KEEPALIVE_3, Above(Times(5.0, "etcd"))),
     bound(KEEPALIVE_LOG, Below(Fixed(1.0))),
     bound(["lookup", lookup::CASE, RATE], Above(Times(0.85, "null"))),
-    // Trimtab must be as fast as etcd. The tolerance is 10 %, because runs of the same binary differ by 10 %.
+    // Trimtab must be as fast as etcd. The tolerance is 10 %, because runs of the same binary
+    // differ by 10 %.
     bound(
         ["watch", WATCHERS, watch::LAST_WATCHER],
         Below(Times(1.1, "etcd")),
@@ -103,8 +105,8 @@ const BOUNDS: &[Bound] = &[
         Below(Times(0.334, "etcd")),
     ),
     bound(["expiry", EXPIRY, expiry::REMOVED], Below(Fixed(1.0))),
-    // The expiry must not slow other requests. The tolerance is large, because a p99 over a few seconds differs by 50 %
-    // between runs.
+    // The expiry must not slow other requests. The tolerance is large, because a p99 over a few
+    // seconds differs by 50 % between runs.
     bound(
         ["expiry", EXPIRY, expiry::LOOKUP_DURING],
         Below(TimesRow(
@@ -137,7 +139,8 @@ const BOUNDS: &[Bound] = &[
         ["pick", "1000 endpoints", pick::TIME],
         Below(TimesRow(1.5, [TRIMTAB, "pick", "10 endpoints", pick::TIME])),
     ),
-    // A call through the balancer may use at most 10 % more CPU time than a call over a tonic channel.
+    // A call through the balancer may use at most 10 % more CPU time than a call over a tonic
+    // channel.
     bound(
         [PICK, CALL_1, pick::BALANCER],
         Below(TimesRow(1.1, [TRIMTAB, PICK, CALL_1, pick::CHANNEL])),
@@ -210,8 +213,8 @@ pub(crate) fn judge(results: &Results) -> Verdicts {
 }
 
 impl Value {
-    /// Returns the limit in this run, and a text that explains its origin. The limit is `None` if the other row was not
-    /// measured.
+    /// Returns the limit in this run, and a text that explains its origin. The limit is `None` if
+    /// the other row was not measured.
     fn resolve(&self, results: &Results, key: [&str; 3]) -> (Option<f64>, String) {
         match self {
             Fixed(value) => (Some(*value), String::new()),

@@ -1,4 +1,5 @@
-//! A closed loop: a fixed number of workers. Each worker sends its next request after the response to the last request.
+//! A closed loop: a fixed number of workers. Each worker sends its next request after the response
+//! to the last request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -54,8 +55,8 @@ impl ClosedLoop {
     }
 }
 
-/// Runs `in_flight` workers for `time`. `request` gets the number of the worker and the number of the request. Stops at
-/// the first error.
+/// Runs `in_flight` workers for `time`. `request` gets the number of the worker and the number of
+/// the request. Stops at the first error.
 pub(crate) async fn closed_loop<F, R>(
     cluster: &Cluster<'_>,
     in_flight: usize,

@@ -36,7 +36,8 @@ Examples:
 
 /// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
-/// The command fails if a run with one of these backends fails. For other backends, it only prints a notice.
+/// The command fails if a run with one of these backends fails. For other backends, it only prints
+/// a notice.
 const OWN_BACKENDS: [&str; 3] = ["null", "trimtab", "trimtab-tls"];
 
 #[derive(Debug, Args)]
@@ -241,7 +242,8 @@ async fn run_all(
     Ok(failed)
 }
 
-/// Returns all runs in their order. Each round starts with a different backend, so that the order favors no backend.
+/// Returns all runs in their order. Each round starts with a different backend, so that the order
+/// favors no backend.
 fn plan<'a>(
     workloads: &[&'static Workload],
     backends: &'a [Box<dyn Backend>],

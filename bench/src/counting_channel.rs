@@ -21,7 +21,8 @@ use trimtab_tls::{Credentials, Expected, RoleMapping};
 use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of connections that are opened at the same time. It is below the length of a listener's accept queue.
+/// Maximum number of connections that are opened at the same time. It is below the length of a
+/// listener's accept queue.
 const CONNECTING_MAX: usize = 64;
 /// Maximum size of a response. It is larger than all responses in the workloads.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 256 << 20;
@@ -32,8 +33,8 @@ pub(crate) struct ConnectionOptions {
     /// The addresses of the servers. Connections are distributed over them in round-robin order.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) connections: usize,
-    /// The HTTP/2 windows in bytes. They limit the data that a server can send to a client that does not read. `None`
-    /// is the default of tonic.
+    /// The HTTP/2 windows in bytes. They limit the data that a server can send to a client that
+    /// does not read. `None` is the default of tonic.
     pub(crate) window: Option<u32>,
     /// Number of bytes received on all these connections, without the overhead of TLS, TCP and IP.
     pub(crate) received: Arc<AtomicU64>,

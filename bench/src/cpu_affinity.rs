@@ -1,4 +1,5 @@
-//! Assigns different cores to the servers and to the load generator, so that they do not compete for CPU time.
+//! Assigns different cores to the servers and to the load generator, so that they do not compete
+//! for CPU time.
 
 use std::fs;
 use std::io;
@@ -11,13 +12,15 @@ use rustix::time::{ClockId, clock_gettime};
 use crate::backends::Cluster;
 use crate::error::{Error, Result};
 
-/// Separate cores for the servers and for this process. On drop, this process can use all its cores again.
+/// Separate cores for the servers and for this process. On drop, this process can use all its cores
+/// again.
 #[derive(Debug)]
 pub(crate) struct Separated {
     cores: CpuSet,
 }
 
-/// Moves the servers to one core, and this process to the other cores. Returns `None` if there is only one core.
+/// Moves the servers to one core, and this process to the other cores. Returns `None` if there is
+/// only one core.
 pub(crate) fn separate(cluster: &Cluster<'_>) -> Result<Option<Separated>> {
     let all = sched_getaffinity(None).map_err(refused)?;
     let mut cores = (0..CpuSet::MAX_CPU).filter(|&core| all.is_set(core));
@@ -63,7 +66,8 @@ fn refused(error: rustix::io::Errno) -> Error {
     Error::io("choosing cores")(io::Error::from(error))
 }
 
-/// Measures the CPU usage of this process. If the usage is near 100 %, the load generator limits the result.
+/// Measures the CPU usage of this process. If the usage is near 100 %, the load generator limits
+/// the result.
 #[derive(Debug)]
 pub(crate) struct CpuUsage {
     used: Duration,

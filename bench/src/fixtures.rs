@@ -15,8 +15,8 @@ const METADATA: [(&str, &str); 5] = [
 ];
 const FIRST_PORT: u16 = 8_080;
 
-/// An instance. Its address is in 127.0.0.0/8, because some registries connect to registered addresses. No server
-/// listens there.
+/// An instance. Its address is in 127.0.0.0/8, because some registries connect to registered
+/// addresses. No server listens there.
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) service: String,
@@ -35,7 +35,8 @@ impl Instance {
     pub(crate) fn of_service(service: &str, number: usize) -> Self {
         // The first address is 127.1.0.0, because the servers listen on 127.0.0.1.
         let host = u32::try_from(number % 0xf0_0000).unwrap_or(0) + 0x7f01_0000;
-        // Each workload has different ports. If two instances had the same address, Trimtab would end the older lease.
+        // Each workload has different ports. If two instances had the same address, Trimtab would
+        // end the older lease.
         let port = FIRST_PORT + service.bytes().map(u16::from).sum::<u16>();
         Self {
             service: service.to_owned(),

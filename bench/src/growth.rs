@@ -32,8 +32,8 @@ Examples:
   cargo run --release -p trimtab-bench -- growth --only services,watchers";
 
 const SIZE_TIMEOUT: Duration = Duration::from_secs(300);
-/// An exponent is bold if it exceeds its bound by more than this, and if the cost is more than twice the cost at the
-/// smallest size.
+/// An exponent is bold if it exceeds its bound by more than this, and if the cost is more than
+/// twice the cost at the smallest size.
 const TOLERANCE: f64 = 0.25;
 const MEASURED: &str = "measured";
 const OTHER: &str = "other";
@@ -65,7 +65,8 @@ pub(crate) struct GrowthArgs {
 struct Size {
     /// Number of additional services, which get no requests.
     services: usize,
-    /// Number of instances in the measured service. `groups` and `watchers` also belong to this service.
+    /// Number of instances in the measured service. `groups` and `watchers` also belong to this
+    /// service.
     instances: usize,
     groups: usize,
     watchers: usize,
@@ -125,7 +126,8 @@ const AXES: [Axis; 5] = [
     },
 ];
 
-/// A cost. It may grow in proportion to the axes in `grows_with`. It must not depend on the other axes.
+/// A cost. It may grow in proportion to the axes in `grows_with`. It must not depend on the other
+/// axes.
 struct Metric {
     name: &'static str,
     grows_with: &'static [&'static str],
@@ -310,8 +312,8 @@ struct Meter<'a> {
 }
 
 impl Meter<'_> {
-    /// Repeats an operation, without concurrent operations. Returns two averages for an operation: the CPU time of the
-    /// servers in microseconds, and the elapsed time in milliseconds.
+    /// Repeats an operation, without concurrent operations. Returns two averages for an operation:
+    /// the CPU time of the servers in microseconds, and the elapsed time in milliseconds.
     async fn repeat<R>(&self, operation: impl Fn(u32) -> R) -> Result<(f64, f64)>
     where
         R: Future<Output = Result<()>>,

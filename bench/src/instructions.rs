@@ -1,4 +1,5 @@
-//! Counts the instructions of code without I/O. Other work on the machine does not change the counts.
+//! Counts the instructions of code without I/O. Other work on the machine does not change the
+//! counts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -23,9 +24,9 @@ Examples:
   cargo run --release -p trimtab-bench -- instructions --record";
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/instructions.json");
-/// Pattern for the function `counted` in `bench/instructions/src/counted.rs`. callgrind counts the instructions in this
-/// function. [`DUMP_AFTER`] matches the same function. The patterns differ, because callgrind accepts only one action
-/// for each pattern.
+/// Pattern for the function `counted` in `bench/instructions/src/counted.rs`. callgrind counts the
+/// instructions in this function. [`DUMP_AFTER`] matches the same function. The patterns differ,
+/// because callgrind accepts only one action for each pattern.
 const COLLECT_IN: &str = "*instructions::counted::counted*";
 const DUMP_AFTER: &str = "*trimtab_instructions::counted::counted*";
 
@@ -110,8 +111,8 @@ fn count(binary: &Path) -> Result<BTreeMap<String, u64>> {
     lines.lines().map(count).collect()
 }
 
-/// Returns the name of a code path, and the instructions of one run. `line` is a line that the program printed. It has
-/// the number of the dump, the number of runs, and the name.
+/// Returns the name of a code path, and the instructions of one run. `line` is a line that the
+/// program printed. It has the number of the dump, the number of runs, and the name.
 fn per_run(line: &str, dump: impl FnOnce(&str) -> Option<String>) -> Option<(String, u64)> {
     let [number, runs, name] = line.split('\t').collect::<Vec<_>>().try_into().ok()?;
     let dump = dump(number)?;

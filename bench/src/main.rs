@@ -42,7 +42,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run workloads with Trimtab, etcd, r-nacos and a server that does nothing, and judge the bounds
+    /// Run workloads with Trimtab, etcd, r-nacos and a server that does nothing, and judge the
+    /// bounds
     #[command(after_help = compare::EXAMPLES)]
     Compare(CompareArgs),
     /// Measure how costs grow with services, instances, watchers, groups and replicas

@@ -1,4 +1,5 @@
-//! An open loop: sends requests at a fixed rate. The latency of a request starts at the time at which it is due.
+//! An open loop: sends requests at a fixed rate. The latency of a request starts at the time at
+//! which it is due.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -17,7 +18,8 @@ const TICK: Duration = Duration::from_millis(1);
 /// Maximum number of requests in flight. At this number, requests that are due are not sent.
 const IN_FLIGHT_MAX: usize = 20_000;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The header with the delay before a retry. An overloaded server sends it when it refuses a request.
+/// The header with the delay before a retry. An overloaded server sends it when it refuses a
+/// request.
 const RETRY_AFTER: &str = "grpc-retry-pushback-ms";
 
 /// Sends the request with the given number.

@@ -29,7 +29,8 @@ pub(crate) struct Panel {
     pub(crate) curves: Vec<Curve>,
 }
 
-/// The name and the points of a curve. All coordinates are above 0, because the axes are logarithmic.
+/// The name and the points of a curve. All coordinates are above 0, because the axes are
+/// logarithmic.
 pub(crate) type Curve = (String, Vec<(f64, f64)>);
 
 type Drawn = std::result::Result<(), Box<dyn StdError>>;

@@ -55,8 +55,8 @@ impl Process {
         self.child.id()
     }
 
-    /// The CPU time of all running threads. The kernel reports the time of a thread with a precision of 1 ns, and the
-    /// time of a process with a precision of only 10 ms.
+    /// The CPU time of all running threads. The kernel reports the time of a thread with a
+    /// precision of 1 ns, and the time of a process with a precision of only 10 ms.
     pub(crate) fn cpu(&self) -> Duration {
         let threads = fs::read_dir(format!("/proc/{}/task", self.child.id()));
         let used = |thread: fs::DirEntry| -> Option<u64> {
@@ -125,8 +125,8 @@ impl Drop for Process {
     }
 }
 
-/// Returns free loopback addresses. If another program takes an address before the server starts, the server fails with
-/// an error.
+/// Returns free loopback addresses. If another program takes an address before the server starts,
+/// the server fails with an error.
 pub(crate) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     let listeners: io::Result<Vec<TcpListener>> = (0..count)
         .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
@@ -136,7 +136,8 @@ pub(crate) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
     addresses.map_err(Error::io("looking for free ports"))
 }
 
-/// Raises the limit of open files to the hard limit. Processes that this process starts inherit the limit.
+/// Raises the limit of open files to the hard limit. Processes that this process starts inherit the
+/// limit.
 pub(crate) fn raise_file_limit() {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = maximum;

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::error::{Error, Result};
 
-/// Returns the path of the release build of `program`, which is also the name of its package. Builds it first if
-/// cargo started this process.
+/// Returns the path of the release build of `program`, which is also the name of its package.
+/// Builds it first if cargo started this process.
 pub(crate) fn find(program: &str) -> Result<PathBuf> {
     let own = std::env::current_exe().map_err(Error::io("finding this program"))?;
     let target = own.parent().and_then(Path::parent);

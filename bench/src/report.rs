@@ -31,7 +31,8 @@ pub(crate) struct BackendInfo {
 }
 
 impl Report {
-    /// Returns the host, the versions, and a table for each workload. The tables have medians, minimums and maximums.
+    /// Returns the host, the versions, and a table for each workload. The tables have medians,
+    /// minimums and maximums.
     pub(crate) fn markdown(&self) -> String {
         let mut text = String::new();
         // Writing to a string does not fail.
@@ -86,7 +87,8 @@ fn cell(row: &Row, backend: &str) -> String {
     }
 }
 
-/// Formats a value: with up to three digits, or from 1,000 as an integer with commas between thousands.
+/// Formats a value: with up to three digits, or from 1,000 as an integer with commas between
+/// thousands.
 pub(crate) fn number(value: f64) -> String {
     match value.abs() {
         1_000.0.. => grouped(value.round() as u64),

@@ -14,7 +14,8 @@ pub(crate) struct ServerArgs {
     /// The trimtab to measure [default: a release build of this tree]
     #[arg(long, value_name = "BINARY")]
     trimtab: Option<PathBuf>,
-    /// Where servers store their data, and so the disk that is measured [default: beside this program]
+    /// Where servers store their data, and so the disk that is measured [default: beside this
+    /// program]
     #[arg(long, value_name = "DIR")]
     directory: Option<PathBuf>,
 }

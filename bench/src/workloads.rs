@@ -207,7 +207,8 @@ pub(crate) struct Profile {
     pub(crate) failovers: usize,
     pub(crate) overload: Duration,
     pub(crate) churn: Duration,
-    /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic channel.
+    /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic
+    /// channel.
     pub(crate) call_rounds: usize,
 }
 

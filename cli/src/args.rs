@@ -39,7 +39,8 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) endpoints: String,
 
-    /// Use TLS, with the certificate in this directory: tls.crt, tls.key and ca.crt. `trimtab cert` makes them
+    /// Use TLS, with the certificate in this directory: tls.crt, tls.key and ca.crt. `trimtab cert`
+    /// makes them
     #[arg(
         long,
         global = true,
@@ -75,8 +76,8 @@ pub(crate) struct GlobalArgs {
     )]
     pub(crate) color: Color,
 
-    /// How long to try, for example 10s. With --wait, this includes the wait for callers [default: 5s, and 30s for
-    /// changes]
+    /// How long to try, for example 10s. With --wait, this includes the wait for callers [default:
+    /// 5s, and 30s for changes]
     #[arg(
         long,
         global = true,
@@ -170,13 +171,13 @@ pub(crate) struct ChangeArgs {
     #[command(flatten)]
     record: RecordArgs,
 
-    /// Refuse the change if the route is no longer at this revision. For several services: SERVICE=REVISION, once for
-    /// each
+    /// Refuse the change if the route is no longer at this revision. For several services:
+    /// SERVICE=REVISION, once for each
     #[arg(long, value_name = "REVISION")]
     expect_revision: Vec<ExpectedRevision>,
 
-    /// Return when every caller uses the change, including callers that must reconnect first [default: when stderr is
-    /// a terminal]
+    /// Return when every caller uses the change, including callers that must reconnect first
+    /// [default: when stderr is a terminal]
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
 
@@ -188,8 +189,8 @@ pub(crate) struct ChangeArgs {
     #[arg(long)]
     force: bool,
 
-    /// Id of the change. A command that is repeated with the same id makes the change only once. Each change needs
-    /// its own id [default: random]
+    /// Id of the change. A command that is repeated with the same id makes the change only once.
+    /// Each change needs its own id [default: random]
     #[arg(long, value_name = "ID")]
     request_id: Option<String>,
 }
@@ -231,8 +232,8 @@ impl ChangeArgs {
         !self.record.dry_run && (self.wait || (attended && !self.no_wait))
     }
 
-    /// Whether another change may have replaced this change before its answer arrived. This is possible because a
-    /// repeated request gets its first answer.
+    /// Whether another change may have replaced this change before its answer arrived. This is
+    /// possible because a repeated request gets its first answer.
     pub(crate) fn may_be_replaced(&self) -> bool {
         !self.record.dry_run && self.request_id.is_some()
     }

@@ -54,7 +54,8 @@ pub(crate) struct Made<T> {
     pub(crate) waits: bool,
 }
 
-/// Sends a change and prints the result. It prints before the wait, because the wait may fail or be interrupted.
+/// Sends a change and prints the result. It prints before the wait, because the wait may fail or be
+/// interrupted.
 pub(crate) async fn make<T: Outcome>(
     context: &Context,
     args: &ChangeArgs,
@@ -79,8 +80,8 @@ pub(crate) async fn make<T: Outcome>(
 }
 
 impl<T: Outcome> Made<T> {
-    /// Waits until the callers of `services` use the change, if the command has to wait. `check` fails if another
-    /// change has replaced this change.
+    /// Waits until the callers of `services` use the change, if the command has to wait. `check`
+    /// fails if another change has replaced this change.
     pub(crate) async fn follow(
         &self,
         context: &Context,

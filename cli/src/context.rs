@@ -68,8 +68,8 @@ impl Context {
         self.wait_left_beyond(Duration::ZERO)
     }
 
-    /// Like [`Context::wait_left`], for a change that may take `extra` longer than others. If `--timeout` was given,
-    /// `extra` has no effect.
+    /// Like [`Context::wait_left`], for a change that may take `extra` longer than others. If
+    /// `--timeout` was given, `extra` has no effect.
     pub(crate) fn wait_left_beyond(&self, extra: Duration) -> Duration {
         let total = self.timeout.unwrap_or(WAIT_DEFAULT.saturating_add(extra));
         total.saturating_sub(self.started.elapsed())

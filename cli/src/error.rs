@@ -164,7 +164,8 @@ impl CliError {
     }
 }
 
-/// Returns the error of a replica without a quorum. The other replicas were not reached, so it is the whole cause.
+/// Returns the error of a replica without a quorum. The other replicas were not reached, so it is
+/// the whole cause.
 pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;

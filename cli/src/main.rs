@@ -133,7 +133,8 @@ enum Command {
 }
 
 impl Command {
-    /// Whether the command reads or changes the registry as an operator. An instance must start in any case.
+    /// Whether the command reads or changes the registry as an operator. An instance must start in
+    /// any case.
     fn needs_one_cluster(&self) -> bool {
         match self {
             Self::Serve(_)
@@ -183,9 +184,11 @@ fn conclude(
     }
 }
 
-/// Runs the command. The exit code is 0, or the exit code of the program that `trimtab run` started.
+/// Runs the command. The exit code is 0, or the exit code of the program that `trimtab run`
+/// started.
 async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliError> {
-    // Only for commands that send requests to the registry. For the other commands, the endpoints may be invalid.
+    // Only for commands that send requests to the registry. For the other commands, the endpoints
+    // may be invalid.
     let context = || Context::new(&cli.global, output);
     if cli.command.needs_one_cluster() {
         one_cluster::check(&cli.global).await?;

@@ -1,4 +1,5 @@
-//! Refuses endpoints that belong to different clusters. A command would read or change only one of them.
+//! Refuses endpoints that belong to different clusters. A command would read or change only one of
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,10 +16,12 @@ use trimtab_proto::v1::{GetReplicaIdRequest, GetReplicaIdResponse};
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
 
-/// How long a name or a replica may take to answer. A replica that hangs delays each command by this time.
+/// How long a name or a replica may take to answer. A replica that hangs delays each command by
+/// this time.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// Asks all addresses of the endpoints for their cluster. Those that do not answer in time are left out.
+/// Asks all addresses of the endpoints for their cluster. Those that do not answer in time are left
+/// out.
 pub(crate) async fn check(global: &GlobalArgs) -> Result<(), CliError> {
     let addresses = resolve(&global.replicas()?).await;
     if addresses.len() < 2 {

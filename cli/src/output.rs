@@ -22,8 +22,8 @@ use crate::output::table::{BAD, FAINT, NOTICE};
 pub(crate) enum Format {
     // For people.
     Table,
-    // For scripts: one document, or one document in each line if there are many. These are not doc comments, because
-    // they would double the length of the help.
+    // For scripts: one document, or one document in each line if there are many. These are not doc
+    // comments, because they would double the length of the help.
     Json,
 }
 
@@ -103,7 +103,8 @@ impl Output {
         to_stdout(text)
     }
 
-    /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, it prints the text below.
+    /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, it
+    /// prints the text below.
     pub(crate) fn redraw(self, live: &mut Live, text: &str) -> Result<(), CliError> {
         let size = terminal_size::terminal_size_of(io::stdout());
         let Some((_, terminal_size::Height(height))) = size else {
@@ -125,8 +126,8 @@ impl Output {
         to_stderr(&format!("{FAINT}{text}{FAINT:#}\n"));
     }
 
-    /// Prints how a wait for the result ended. This goes to stderr, because the result must be the only document on
-    /// stdout.
+    /// Prints how a wait for the result ended. This goes to stderr, because the result must be the
+    /// only document on stdout.
     pub(crate) fn ended<T: Serialize>(self, name: &str, report: &T, text: &str) {
         match self.format {
             Format::Table => self.note(text),

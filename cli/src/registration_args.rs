@@ -10,8 +10,8 @@ use crate::args::duration;
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RegistrationArgs {
-    /// Unique within the service. A drain by an operator belongs to the id, also after a restart in the same group
-    /// [default: the address]
+    /// Unique within the service. A drain by an operator belongs to the id, also after a restart in
+    /// the same group [default: the address]
     #[arg(long)]
     pub(crate) id: Option<String>,
 

@@ -22,7 +22,8 @@ pub(crate) async fn check_routes(
 ) -> Result<(), CliError> {
     let admin = context.admin.clone().with_deadline(ASK_WITHIN);
     for service in services {
-        // A deleted service has no route. If no replica answers, it is not known whether the change was replaced.
+        // A deleted service has no route. If no replica answers, it is not known whether the change
+        // was replaced.
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
@@ -45,8 +46,9 @@ pub(crate) async fn check_routes(
     Ok(())
 }
 
-/// Returns the change that replaced the settings of the change of `revision`: its weights, or its policy if only the
-/// policy changed. Returns `None` while these settings are in effect. The history begins with the newest change.
+/// Returns the change that replaced the settings of the change of `revision`: its weights, or its
+/// policy if only the policy changed. Returns `None` while these settings are in effect. The
+/// history begins with the newest change.
 fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let position = history
         .iter()
@@ -74,7 +76,8 @@ mod tests {
 
     use trimtab_admin::change::{ChangeKind, Route};
 
-    /// Creates a history. Each entry has a revision, the group that gets all calls, and the size of subsets.
+    /// Creates a history. Each entry has a revision, the group that gets all calls, and the size of
+    /// subsets.
     fn history(routes: &[(u64, &str, u32)]) -> Vec<RouteChange> {
         let route = |(_, group, subset): &(u64, &str, u32)| {
             let mut route = Route::default();

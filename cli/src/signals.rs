@@ -14,8 +14,8 @@ const LINES_QUEUED_MAX: usize = 16;
 /// The exit code after a second signal, as shells report Ctrl-C.
 const INTERRUPTED: i32 = 130;
 
-/// Resolves on Ctrl-C or SIGTERM, or when the terminal closes (SIGHUP). After that, a second Ctrl-C or SIGTERM ends the
-/// process at once, because an orderly shutdown can hang.
+/// Resolves on Ctrl-C or SIGTERM, or when the terminal closes (SIGHUP). After that, a second Ctrl-C
+/// or SIGTERM ends the process at once, because an orderly shutdown can hang.
 ///
 /// # Errors
 /// The process cannot listen for signals.
@@ -23,8 +23,8 @@ pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = ()>> {
     stop_on(terminal_closed()?)
 }
 
-/// As [`asked_to_stop`], for a replica. It logs SIGHUP and continues, because logrotate and service managers send this
-/// signal to reload a server.
+/// As [`asked_to_stop`], for a replica. It logs SIGHUP and continues, because logrotate and service
+/// managers send this signal to reload a server.
 ///
 /// # Errors
 /// The process cannot listen for signals.
@@ -85,8 +85,8 @@ fn stop_on(other: impl Future<Output = ()>) -> io::Result<impl Future<Output = (
     })
 }
 
-/// Returns the lines of stdin. The channel closes when stdin ends. A thread reads the lines, so that they do not delay
-/// the end of the process.
+/// Returns the lines of stdin. The channel closes when stdin ends. A thread reads the lines, so
+/// that they do not delay the end of the process.
 pub(crate) fn stdin_lines() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(LINES_QUEUED_MAX);
     thread::spawn(move || {

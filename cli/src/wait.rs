@@ -34,16 +34,17 @@ pub(crate) struct AckReport {
     pub(crate) progress: AckProgress,
     /// The time from sending the change to the end of the wait.
     pub(crate) elapsed_ms: f64,
-    /// The time from sending the change until all connected callers used it. `None` while some of them do not use it.
+    /// The time from sending the change until all connected callers used it. `None` while some of
+    /// them do not use it.
     pub(crate) followed_ms: Option<f64>,
     /// The last error, if the registry did not answer at the end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) last_error: Option<String>,
 }
 
-/// Waits until all callers of `services` use `revision`, at most for the time limit of the command. Then it reports how
-/// the wait ended. `sent` is the time when the change was sent. `check` fails if another change has replaced this
-/// change, which ends the wait.
+/// Waits until all callers of `services` use `revision`, at most for the time limit of the command.
+/// Then it reports how the wait ended. `sent` is the time when the change was sent. `check` fails
+/// if another change has replaced this change, which ends the wait.
 pub(crate) async fn for_acks(
     context: &Context,
     services: &[String],
@@ -81,7 +82,8 @@ pub(crate) async fn for_acks(
     report?.conclude(context)
 }
 
-/// Requests the progress until all callers use the revision or the time is over. Calls `step` for each answer.
+/// Requests the progress until all callers use the revision or the time is over. Calls `step` for
+/// each answer.
 ///
 /// # Errors
 /// No replica has answered.
@@ -160,13 +162,14 @@ impl AckReport {
         of_milliseconds(self.elapsed_ms)
     }
 
-    /// The time until the connected callers followed. If some of them do not follow, this is the time until now.
+    /// The time until the connected callers followed. If some of them do not follow, this is the
+    /// time until now.
     fn followed(&self) -> Duration {
         of_milliseconds(self.followed_ms.unwrap_or(self.elapsed_ms))
     }
 
-    /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that do not follow, and
-    /// returns an error.
+    /// Reports how the wait ended. On success, this is a note. Otherwise it prints the callers that
+    /// do not follow, and returns an error.
     fn conclude(self, context: &Context) -> Result<(), CliError> {
         let output = context.output;
         output.warnings(&self.progress.warnings);
@@ -182,8 +185,8 @@ impl AckReport {
             .report("acks", &self))
     }
 
-    /// Describes how many callers use the revision, and what the command waits for: "revision 8812 in effect on 3 of 4
-    /// callers after 14 ms".
+    /// Describes how many callers use the revision, and what the command waits for: "revision 8812
+    /// in effect on 3 of 4 callers after 14 ms".
     pub(crate) fn sentence(&self) -> String {
         if self.progress.watchers == 0 && self.progress.complete {
             return format!("revision {} in effect; there are no callers", self.revision);
@@ -191,7 +194,8 @@ impl AckReport {
         format!("revision {} {}", self.revision, self.state())
     }
 
-    /// Like [`AckReport::sentence`], for a wait that ended too early. It must not read like success.
+    /// Like [`AckReport::sentence`], for a wait that ended too early. It must not read like
+    /// success.
     fn failure(&self) -> String {
         let last_error = self.last_error.as_ref();
         let last_error = last_error.map(|why| format!("; then {why}"));

@@ -1,4 +1,5 @@
-//! Serves the demo service, each call taking its time, and stops in order on SIGTERM or Ctrl-C: no call fails for it.
+//! Serves the demo service, each call taking its time, and stops in order on SIGTERM or Ctrl-C: no
+//! call fails for it.
 //!
 //! `cargo run -p trimtab-client --example graceful_shutdown GROUP [ENDPOINTS]`
 //!

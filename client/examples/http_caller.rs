@@ -1,4 +1,5 @@
-//! Calls a service over HTTP/1 with hyper's client: each call asks for an instance, and says how it went.
+//! Calls a service over HTTP/1 with hyper's client: each call asks for an instance, and says how it
+//! went.
 //!
 //! `cargo run -p trimtab-client --example http_caller SERVICE [ENDPOINTS]`
 //!

@@ -1,4 +1,5 @@
-//! Serves the demo service as one instance of a group, until SIGTERM, Ctrl-C, or until its group is torn down.
+//! Serves the demo service as one instance of a group, until SIGTERM, Ctrl-C, or until its group is
+//! torn down.
 //!
 //! `cargo run -p trimtab-client --example instance GROUP [ENDPOINTS]`
 

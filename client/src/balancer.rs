@@ -27,14 +27,16 @@ use crate::service::ServiceChannel;
 /// A warning is logged when the registry has not answered for this time.
 const SLOW_START: Duration = Duration::from_secs(5);
 
-/// Calls one service. Cheap to clone. Give it to a client that tonic generated, in place of a `Channel`.
+/// Calls one service. Cheap to clone. Give it to a client that tonic generated, in place of a
+/// `Channel`.
 ///
-/// Each call goes to a connected endpoint. The weights of the route choose the group, the route's policy chooses the
-/// endpoint within it. When no endpoint of a group with weight is connected, its calls go to the other groups with
-/// weight, then to groups in standby, then to dark groups.
+/// Each call goes to a connected endpoint. The weights of the route choose the group, the route's
+/// policy chooses the endpoint within it. When no endpoint of a group with weight is connected, its
+/// calls go to the other groups with weight, then to groups in standby, then to dark groups.
 ///
-/// All balancers of a service that one [`Client`](crate::Client) created share their connections. `poll_ready` is
-/// always ready. [`BalancerBuilder::wait_for_ready`] sets what happens when no endpoint is connected.
+/// All balancers of a service that one [`Client`](crate::Client) created share their connections.
+/// `poll_ready` is always ready. [`BalancerBuilder::wait_for_ready`] sets what happens when no
+/// endpoint is connected.
 #[derive(Clone)]
 pub struct Balancer {
     channel: Arc<ServiceChannel>,
@@ -47,12 +49,13 @@ pub struct Balancer {
 pub enum ViewSource {
     /// The registry.
     Registry,
-    /// The cache of an earlier process. The registry has not answered since this process started. See
-    /// [`ClientBuilder::cache_dir`](crate::ClientBuilder::cache_dir).
+    /// The cache of an earlier process. The registry has not answered since this process started.
+    /// See [`ClientBuilder::cache_dir`](crate::ClientBuilder::cache_dir).
     Disk,
 }
 
-/// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service). Await it to get the balancer.
+/// Settings of a [`Balancer`]. Created by [`Client::service`](crate::Client::service). Await it to
+/// get the balancer.
 #[derive(Clone)]
 #[must_use = "await it to get the balancer"]
 pub struct BalancerBuilder {
@@ -87,7 +90,8 @@ impl Balancer {
         }
     }
 
-    /// Reports for each instance whether it takes calls now, and why not. Print the result as a table.
+    /// Reports for each instance whether it takes calls now, and why not. Print the result as a
+    /// table.
     pub fn explain(&self) -> Explanation {
         self.channel.explain()
     }
@@ -135,20 +139,20 @@ impl BalancerBuilder {
         }
     }
 
-    /// Lets calls wait until an endpoint is connected, as gRPC's wait-for-ready does. Such calls should have a
-    /// deadline.
+    /// Lets calls wait until an endpoint is connected, as gRPC's wait-for-ready does. Such calls
+    /// should have a deadline.
     ///
-    /// By default a call fails at once with `UNAVAILABLE` when no endpoint can be reached. It only waits while
-    /// connections are being opened, or while all endpoints have as many calls as they allow. At most 10,000 calls
-    /// wait.
+    /// By default a call fails at once with `UNAVAILABLE` when no endpoint can be reached. It only
+    /// waits while connections are being opened, or while all endpoints have as many calls as they
+    /// allow. At most 10,000 calls wait.
     pub fn wait_for_ready(mut self, wait: bool) -> Self {
         self.options.wait_for_ready = wait;
         self
     }
 
-    /// Marks all calls as idempotent: to process a call twice has the same effect as once. Idempotent calls are retried
-    /// by the default [`RetryPolicy`], or by the policy of [`retry`](Self::retry). [`Idempotent`](crate::Idempotent)
-    /// marks one request.
+    /// Marks all calls as idempotent: to process a call twice has the same effect as once.
+    /// Idempotent calls are retried by the default [`RetryPolicy`], or by the policy of
+    /// [`retry`](Self::retry). [`Idempotent`](crate::Idempotent) marks one request.
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.options.idempotent = idempotent;
         self
@@ -160,27 +164,29 @@ impl BalancerBuilder {
         self
     }
 
-    /// Hedges idempotent calls. If there is no response after this time, the call is also sent to another endpoint.
-    /// This is repeated after the same time. The first response is used. The [`RetryPolicy`] limits the attempts.
-    /// Default: off.
+    /// Hedges idempotent calls. If there is no response after this time, the call is also sent to
+    /// another endpoint. This is repeated after the same time. The first response is used. The
+    /// [`RetryPolicy`] limits the attempts. Default: off.
     pub fn hedge_after(mut self, delay: Duration) -> Self {
         self.options.hedge_after = Some(delay);
         self
     }
 
-    /// The time limit of each call, for the whole response. An earlier deadline of the call itself applies instead.
-    /// Default: no limit. The instance receives the remaining time as `grpc-timeout`.
+    /// The time limit of each call, for the whole response. An earlier deadline of the call itself
+    /// applies instead. Default: no limit. The instance receives the remaining time as
+    /// `grpc-timeout`.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = Some(timeout);
         self
     }
 
-    /// Sends an HTTP/2 ping on each connection at this interval. A connection without an answer for 20 seconds is
-    /// closed. Default: no pings.
+    /// Sends an HTTP/2 ping on each connection at this interval. A connection without an answer for
+    /// 20 seconds is closed. Default: no pings.
     ///
-    /// gRPC servers in C++, Python, Go and Java close a connection with `too_many_pings` when pings come more often
-    /// than every 5 minutes, unless they are configured otherwise. Lost machines and stuck processes are noticed
-    /// without pings. Use pings where a proxy closes idle connections.
+    /// gRPC servers in C++, Python, Go and Java close a connection with `too_many_pings` when pings
+    /// come more often than every 5 minutes, unless they are configured otherwise. Lost machines
+    /// and stuck processes are noticed without pings. Use pings where a proxy closes idle
+    /// connections.
     pub fn keepalive_time(mut self, interval: Duration) -> Self {
         self.protocol = Protocol::Http2 {
             keepalive: Some(interval),
@@ -188,11 +194,12 @@ impl BalancerBuilder {
         self
     }
 
-    /// Uses TLS for all instances of the service, whose certificates this CA has signed. `file` has one or more CAs in
-    /// PEM format. It may change. The certificates must be valid for `server_name`. This process sends no certificate.
+    /// Uses TLS for all instances of the service, whose certificates this CA has signed. `file` has
+    /// one or more CAs in PEM format. It may change. The certificates must be valid for
+    /// `server_name`. This process sends no certificate.
     ///
-    /// Not needed for instances that registered with [`tls`](crate::RegistrationBuilder::tls). They prove the identity
-    /// that registered them.
+    /// Not needed for instances that registered with [`tls`](crate::RegistrationBuilder::tls). They
+    /// prove the identity that registered them.
     pub fn tls_ca(mut self, file: impl Into<PathBuf>, server_name: impl Into<String>) -> Self {
         self.proof = Some(Proof::OwnCa {
             file: file.into(),
@@ -201,32 +208,37 @@ impl BalancerBuilder {
         self
     }
 
-    /// Sends calls only to instances that prove this identity over TLS, such as `spiffe://trimtab/service/catalog`. By
-    /// default, the registry decides: an instance without TLS gets calls without TLS, and operators can register one.
+    /// Sends calls only to instances that prove this identity over TLS, such as
+    /// `spiffe://trimtab/service/catalog`. By default, the registry decides: an instance without
+    /// TLS gets calls without TLS, and operators can register one.
     pub fn identity(mut self, identity: &str) -> Self {
         self.proof = Some(Proof::Identity(identity.into()));
         self
     }
 
-    /// Fails with [`Error::Deadline`] if neither the registry nor the cache has the service within this time. Default:
-    /// no limit. A process that starts while the registry is unavailable then waits for the registry.
+    /// Fails with [`Error::Deadline`] if neither the registry nor the cache has the service within
+    /// this time. Default: no limit. A process that starts while the registry is unavailable then
+    /// waits for the registry.
     pub fn startup_timeout(mut self, limit: Duration) -> Self {
         self.startup_timeout = Some(limit);
         self
     }
 
-    /// Accepts a service that has no registered instance yet. By default, this is [`Error::NotFound`].
+    /// Accepts a service that has no registered instance yet. By default, this is
+    /// [`Error::NotFound`].
     pub fn allow_missing(mut self) -> Self {
         self.allow_missing = true;
         self
     }
 
-    /// Waits until the routes of the service are known, then returns the balancer. Awaiting the builder does the same.
+    /// Waits until the routes of the service are known, then returns the balancer. Awaiting the
+    /// builder does the same.
     ///
     /// # Errors
     /// [`Error::NotFound`]: the service is not registered. [`Error::Deadline`]: see
-    /// [`startup_timeout`](Self::startup_timeout). [`Error::Invalid`]: the name is not valid, or this client watches
-    /// 1,024 services already. [`Error::Unauthenticated`]: only one side uses TLS, or a certificate is refused.
+    /// [`startup_timeout`](Self::startup_timeout). [`Error::Invalid`]: the name is not valid, or
+    /// this client watches 1,024 services already. [`Error::Unauthenticated`]: only one side uses
+    /// TLS, or a certificate is refused.
     pub async fn build(self) -> Result<Balancer, Error> {
         let channel = self.ready_channel().await?;
         Ok(Balancer {
@@ -247,8 +259,8 @@ impl BalancerBuilder {
         })
     }
 
-    /// For protocols other than HTTP/2. Returns a picker that selects an endpoint for each call. Your program makes the
-    /// calls.
+    /// For protocols other than HTTP/2. Returns a picker that selects an endpoint for each call.
+    /// Your program makes the calls.
     ///
     /// An endpoint counts as connected when a TCP connection to it could be opened.
     ///

@@ -36,9 +36,9 @@ pub(crate) mod retry;
 mod send;
 pub(crate) mod status_details;
 
-/// Marks one request as idempotent: to process it twice has the same effect as once. Put it into the extensions of the
-/// request. The balancer's [`RetryPolicy`] and [`hedge_after`](crate::BalancerBuilder::hedge_after) then apply to the
-/// call.
+/// Marks one request as idempotent: to process it twice has the same effect as once. Put it into
+/// the extensions of the request. The balancer's [`RetryPolicy`] and
+/// [`hedge_after`](crate::BalancerBuilder::hedge_after) then apply to the call.
 ///
 /// ```
 /// # let mut request = tonic::Request::new(());
@@ -47,7 +47,8 @@ pub(crate) mod status_details;
 #[derive(Debug, Clone, Copy)]
 pub struct Idempotent;
 
-/// Identifies the instance that answered a call, and the view that was used. Every response has it in its extensions.
+/// Identifies the instance that answered a call, and the view that was used. Every response has it
+/// in its extensions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PickInfo {
     /// The group of the instance: the release that it runs.
@@ -58,11 +59,13 @@ pub struct PickInfo {
     pub revision: u64,
 }
 
-/// The maximum number of attempts at endpoints that did not process the request. They do not count as retries.
+/// The maximum number of attempts at endpoints that did not process the request. They do not count
+/// as retries.
 const NOT_SENT_MAX: usize = 16;
 
-/// The delay before the second retry and later retries, in milliseconds. The first retry has no delay, because it goes
-/// to another endpoint. A failure at two endpoints may be common to all endpoints.
+/// The delay before the second retry and later retries, in milliseconds. The first retry has no
+/// delay, because it goes to another endpoint. A failure at two endpoints may be common to all
+/// endpoints.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
 
 const AGENT: HeaderValue =
@@ -305,7 +308,8 @@ impl Call {
         Some(in_flight)
     }
 
-    /// Whether the retry budget allows another attempt. After an attempt that was not sent, no budget is needed.
+    /// Whether the retry budget allows another attempt. After an attempt that was not sent, no
+    /// budget is needed.
     fn is_allowed(&self, is_hedge: bool) -> bool {
         let metrics = self.channel.metrics();
         let is_allowed = self.is_transparent || self.options.retry.withdraw();

@@ -17,13 +17,14 @@ use crate::incoming::Incoming;
 use crate::registration::RegistrationBuilder;
 use crate::registry::replicas::Replicas;
 
-/// The maximum length of a program name. Longer names are not used, because the registry limits the names of processes.
+/// The maximum length of a program name. Longer names are not used, because the registry limits the
+/// names of processes.
 const PROGRAM_NAME_BYTES_MAX: usize = 64;
 
 /// Connects a process to the registry. Cheap to clone. Create one client for each process.
 ///
-/// All balancers share one watch stream, and all registrations share one keepalive stream. The streams end when the
-/// client, its balancers and its registrations are dropped.
+/// All balancers share one watch stream, and all registrations share one keepalive stream. The
+/// streams end when the client, its balancers and its registrations are dropped.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,
@@ -44,7 +45,8 @@ pub struct ClientBuilder {
 // === impl Client ===
 
 impl Client {
-    /// Creates a client of the registry whose replicas are at `endpoints`: `host:port`, separated by commas.
+    /// Creates a client of the registry whose replicas are at `endpoints`: `host:port`, separated
+    /// by commas.
     ///
     /// Returns at once and connects in the background. The registry may be unavailable.
     ///
@@ -62,16 +64,18 @@ impl Client {
         ClientBuilder::default()
     }
 
-    /// Starts to watch `service`. Await the result to get a [`Balancer`](crate::Balancer). Case is ignored, as in a
-    /// host name.
+    /// Starts to watch `service`. Await the result to get a [`Balancer`](crate::Balancer). Case is
+    /// ignored, as in a host name.
     pub fn service(&self, service: impl Into<String>) -> BalancerBuilder {
         let service = service.into().to_ascii_lowercase();
         BalancerBuilder::new(Arc::clone(&self.inner), service)
     }
 
-    /// Registers an instance of `service`. Call [`start`](RegistrationBuilder::start) when the server listens.
+    /// Registers an instance of `service`. Call [`start`](RegistrationBuilder::start) when the
+    /// server listens.
     ///
-    /// `group` is the release that the instance runs. `address` is the `host:port` that callers connect to.
+    /// `group` is the release that the instance runs. `address` is the `host:port` that callers
+    /// connect to.
     pub fn register(
         &self,
         service: impl Into<String>,
@@ -82,24 +86,26 @@ impl Client {
         RegistrationBuilder::new(inner, service.into(), group.into(), address.into())
     }
 
-    /// Reports that the instances of this client serve a certificate that is due for renewal, and when it ends. The
-    /// registry raises an alarm until you report `None`.
+    /// Reports that the instances of this client serve a certificate that is due for renewal, and
+    /// when it ends. The registry raises an alarm until you report `None`.
     ///
-    /// This is for servers that do not read their certificate files again. [`Client::incoming`] does not need it.
+    /// This is for servers that do not read their certificate files again. [`Client::incoming`]
+    /// does not need it.
     pub fn report_ending_certificate(&self, ends: Option<SystemTime>) {
         let since_1970 = ends.and_then(|ends| ends.duration_since(SystemTime::UNIX_EPOCH).ok());
         let seconds = since_1970.unwrap_or_default().as_secs();
         self.inner.leases().set_served_certificate_ends(seconds);
     }
 
-    /// Accepts calls for the server of an instance. `incoming` is its listener, such as tonic's `TcpIncoming`. Pass the
-    /// result to `Server::serve_with_incoming`.
+    /// Accepts calls for the server of an instance. `incoming` is its listener, such as tonic's
+    /// `TcpIncoming`. Pass the result to `Server::serve_with_incoming`.
     ///
-    /// If this client has a certificate ([`ClientBuilder::tls_dir`]), connections use TLS, and callers need a
-    /// certificate too. Instances that are registered later are registered with [`tls`](RegistrationBuilder::tls).
-    /// Without a certificate, connections have no TLS.
+    /// If this client has a certificate ([`ClientBuilder::tls_dir`]), connections use TLS, and
+    /// callers need a certificate too. Instances that are registered later are registered with
+    /// [`tls`](RegistrationBuilder::tls). Without a certificate, connections have no TLS.
     ///
-    /// While the replicas run with `--allow-plain-text`, callers without a certificate are accepted too.
+    /// While the replicas run with `--allow-plain-text`, callers without a certificate are accepted
+    /// too.
     pub fn incoming<I>(&self, incoming: I) -> Incoming<I> {
         let allow_plain_text = Arc::clone(&self.inner.leases().allow_plain_text);
         Incoming::new(
@@ -132,8 +138,8 @@ impl fmt::Debug for Client {
 // === impl ClientBuilder ===
 
 impl ClientBuilder {
-    /// The name of this process in `trimtab status` and in lists of callers, at most 128 bytes. Default: the name of
-    /// the program and its process id.
+    /// The name of this process in `trimtab status` and in lists of callers, at most 128 bytes.
+    /// Default: the name of the program and its process id.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
@@ -145,34 +151,38 @@ impl ClientBuilder {
         self
     }
 
-    /// An id that is unique among all processes: 1 to 253 characters of `[A-Za-z0-9._-]`. Default: a random number.
+    /// An id that is unique among all processes: 1 to 253 characters of `[A-Za-z0-9._-]`. Default:
+    /// a random number.
     pub fn watcher_id(mut self, id: impl Into<String>) -> Self {
         self.watcher_id = Some(id.into());
         self
     }
 
-    /// Also counts calls for each instance. Default: off, because metrics of removed instances stay in the recorder.
+    /// Also counts calls for each instance. Default: off, because metrics of removed instances stay
+    /// in the recorder.
     pub fn instance_metrics(mut self, enabled: bool) -> Self {
         self.instance_metrics = enabled;
         self
     }
 
-    /// Keeps the last view of each service in this directory. A process that starts while the registry is unavailable
-    /// uses it. Default: no cache.
+    /// Keeps the last view of each service in this directory. A process that starts while the
+    /// registry is unavailable uses it. Default: no cache.
     ///
-    /// The cached view is used when the registry has not answered for half a second, until it answers. A damaged file
-    /// or a full disk causes a warning, not an error. Several processes may share the directory.
+    /// The cached view is used when the registry has not answered for half a second, until it
+    /// answers. A damaged file or a full disk causes a warning, not an error. Several processes may
+    /// share the directory.
     ///
-    /// The cache can contain an address that belongs to another process by now. Keep the directory on the machine or in
-    /// the container, so that it does not outlive the network that the addresses belong to.
+    /// The cache can contain an address that belongs to another process by now. Keep the directory
+    /// on the machine or in the container, so that it does not outlive the network that the
+    /// addresses belong to.
     pub fn cache_dir(mut self, path: impl Into<PathBuf>) -> Self {
         self.cache_dir = Some(path.into());
         self
     }
 
-    /// Uses TLS for the registry, and for instances that serve TLS, with `tls.crt`, `tls.key` and `ca.crt` of this
-    /// directory. Default: the directory that the environment
-    /// variable `TRIMTAB_TLS` names. If it is not set, connections have no TLS.
+    /// Uses TLS for the registry, and for instances that serve TLS, with `tls.crt`, `tls.key` and
+    /// `ca.crt` of this directory. Default: the directory that the environment variable
+    /// `TRIMTAB_TLS` names. If it is not set, connections have no TLS.
     ///
     /// The files may change. New connections use the new files.
     pub fn tls_dir(mut self, path: impl Into<PathBuf>) -> Self {

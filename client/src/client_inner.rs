@@ -21,8 +21,8 @@ use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_task;
 use crate::service::ServiceChannel;
 
-/// The streams to the registry and the channels to services. The streams end when this value and all its channels are
-/// dropped.
+/// The streams to the registry and the channels to services. The streams end when this value and
+/// all its channels are dropped.
 pub(crate) struct ClientInner {
     replicas: Replicas,
     caller: Arc<CallerInfo>,

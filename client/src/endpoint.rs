@@ -68,7 +68,8 @@ impl InFlight {
         &self.context
     }
 
-    /// Call it when the headers of a response arrived, and the response is not a failure of the endpoint.
+    /// Call it when the headers of a response arrived, and the response is not a failure of the
+    /// endpoint.
     pub(crate) fn response_started(&mut self) {
         self.endpoint
             .response_started(self.context.started, Instant::now());

@@ -15,7 +15,8 @@ use crate::endpoint::{InFlight, Outcome};
 use crate::error::Error;
 use crate::service::ServiceChannel;
 
-/// Picks an endpoint for each call, by the same rules as a [`Balancer`](crate::Balancer). Cheap to clone.
+/// Picks an endpoint for each call, by the same rules as a [`Balancer`](crate::Balancer). Cheap to
+/// clone.
 ///
 /// Make the call yourself, then report how it ended:
 ///
@@ -40,13 +41,13 @@ pub struct EndpointPicker {
 
 /// An endpoint that was picked for one call, or for one connection of a pool.
 ///
-/// The call is in flight while this value exists, and a teardown of the group waits for it. So keep it until the last
-/// byte of the call, or until the connection is closed. Then report the result with [`success`](Self::success),
-/// [`failure`](Self::failure) or [`unreachable`](Self::unreachable). If it is dropped instead, the call ends without a
-/// result.
+/// The call is in flight while this value exists, and a teardown of the group waits for it. So keep
+/// it until the last byte of the call, or until the connection is closed. Then report the result
+/// with [`success`](Self::success), [`failure`](Self::failure) or
+/// [`unreachable`](Self::unreachable). If it is dropped instead, the call ends without a result.
 ///
-/// A pool stores it with the connection, calls [`established`](Self::established), and closes the connection when the
-/// endpoint is [`withdrawn`](Self::withdrawn).
+/// A pool stores it with the connection, calls [`established`](Self::established), and closes the
+/// connection when the endpoint is [`withdrawn`](Self::withdrawn).
 #[must_use = "the call counts as in flight until this is dropped"]
 pub struct PickedEndpoint {
     in_flight: InFlight,
@@ -65,8 +66,10 @@ impl EndpointPicker {
         }
     }
 
-    /// Picks the endpoint of the next call. [`wait_for_ready`](crate::BalancerBuilder::wait_for_ready) and
-    /// [`timeout`](crate::BalancerBuilder::timeout) set whether and how long it waits for an endpoint.
+    /// Picks the endpoint of the next call.
+    /// [`wait_for_ready`](crate::BalancerBuilder::wait_for_ready) and
+    /// [`timeout`](crate::BalancerBuilder::timeout) set whether and how long it waits for an
+    /// endpoint.
     ///
     /// # Errors
     /// [`Error::NoInstance`]: no endpoint was connected within that time.
@@ -74,8 +77,8 @@ impl EndpointPicker {
         self.pick_with(&Affinity::default()).await
     }
 
-    /// Like [`pick`](Self::pick), for a call with a session key. See [`crate::sticky`]. Send [`PickedEndpoint::bucket`]
-    /// with the call, so that the instance can use it for its own calls.
+    /// Like [`pick`](Self::pick), for a call with a session key. See [`crate::sticky`]. Send
+    /// [`PickedEndpoint::bucket`] with the call, so that the instance can use it for its own calls.
     ///
     /// # Errors
     /// As [`pick`](Self::pick).
@@ -87,7 +90,8 @@ impl EndpointPicker {
         self.pick_with(&affinity).await
     }
 
-    /// Like [`pick_for_key`](Self::pick_for_key), with the bucket of the request that this process handles.
+    /// Like [`pick_for_key`](Self::pick_for_key), with the bucket of the request that this process
+    /// handles.
     ///
     /// # Errors
     /// As [`pick`](Self::pick).
@@ -112,7 +116,8 @@ impl EndpointPicker {
         })
     }
 
-    /// Reports for each instance whether it takes calls now, and why not. Print the result as a table.
+    /// Reports for each instance whether it takes calls now, and why not. Print the result as a
+    /// table.
     pub fn explain(&self) -> Explanation {
         self.channel.explain()
     }
@@ -134,8 +139,8 @@ impl PickedEndpoint {
         self.in_flight.endpoint().connection.address()
     }
 
-    /// The identity that the certificate of the instance must prove. `None`: the instance serves plain text. Calls over
-    /// TLS must check it.
+    /// The identity that the certificate of the instance must prove. `None`: the instance serves
+    /// plain text. Calls over TLS must check it.
     pub fn tls_identity(&self) -> Option<&str> {
         self.in_flight.endpoint().tls_identity.as_deref()
     }
@@ -155,8 +160,8 @@ impl PickedEndpoint {
         self.in_flight.context().revision
     }
 
-    /// The bucket that selected the group, for calls with a key or a bucket. Send it with the call in the header
-    /// [`BUCKET_HEADER`](crate::sticky::BUCKET_HEADER).
+    /// The bucket that selected the group, for calls with a key or a bucket. Send it with the call
+    /// in the header [`BUCKET_HEADER`](crate::sticky::BUCKET_HEADER).
     pub fn bucket(&self) -> Option<Bucket> {
         self.in_flight.context().bucket
     }
@@ -171,9 +176,9 @@ impl PickedEndpoint {
         &self.in_flight.endpoint().metadata
     }
 
-    /// Whether the endpoint gets no new calls: its group lost its weight, or it is draining, removed, ejected or
-    /// unreachable. Finish the current call, then close the connection. This is true before the registry counts this
-    /// process as a caller that uses the new route.
+    /// Whether the endpoint gets no new calls: its group lost its weight, or it is draining,
+    /// removed, ejected or unreachable. Finish the current call, then close the connection. This is
+    /// true before the registry counts this process as a caller that uses the new route.
     pub fn is_withdrawn(&self) -> bool {
         !self.channel.takes_calls(self.in_flight.endpoint())
     }
@@ -184,8 +189,9 @@ impl PickedEndpoint {
         self.channel.until_withdrawn(endpoint).await;
     }
 
-    /// Reports that the connection is open, or that the response has begun. The call stays in flight. The time after
-    /// this does not count as latency for balancing. If the value is dropped later, the call counts as a success.
+    /// Reports that the connection is open, or that the response has begun. The call stays in
+    /// flight. The time after this does not count as latency for balancing. If the value is dropped
+    /// later, the call counts as a success.
     pub fn established(&mut self) {
         self.in_flight.response_started();
         self.set_outcome(Outcome::Success);
@@ -206,8 +212,8 @@ impl PickedEndpoint {
         self.in_flight.end(Outcome::Failure);
     }
 
-    /// Reports that no connection to the endpoint could be made. It is not picked again until a TCP connection
-    /// succeeds.
+    /// Reports that no connection to the endpoint could be made. It is not picked again until a TCP
+    /// connection succeeds.
     pub fn unreachable(self) {
         self.in_flight.endpoint().connection.report_unreachable();
         self.in_flight.end(Outcome::Failure);

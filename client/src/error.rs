@@ -23,17 +23,18 @@ pub enum Error {
     #[error("{0}")]
     Refused(String),
 
-    /// A safety check refused the change, because too few instances are ready, a group is still in use, or a replica is
-    /// behind. Nothing changed. The same request can succeed later.
+    /// A safety check refused the change, because too few instances are ready, a group is still in
+    /// use, or a replica is behind. Nothing changed. The same request can succeed later.
     #[error("{0}")]
     NotReady(String),
 
-    /// Another request changed the route or the instance first. This request changed nothing. The message names the
-    /// other request.
+    /// Another request changed the route or the instance first. This request changed nothing. The
+    /// message names the other request.
     #[error("{0}")]
     Conflict(String),
 
-    /// The role of this process does not allow the request. Nothing changed. The message names the identity.
+    /// The role of this process does not allow the request. Nothing changed. The message names the
+    /// identity.
     #[error("{0}")]
     PermissionDenied(String),
 
@@ -59,7 +60,8 @@ pub enum Error {
         errors: AttemptErrors,
     },
 
-    /// The response was lost, so the request may have been processed. Check the state before you repeat it.
+    /// The response was lost, so the request may have been processed. Check the state before you
+    /// repeat it.
     #[error("the outcome of {request} is unknown: {reason}")]
     UnknownOutcome {
         /// The name of the request.

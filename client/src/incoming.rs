@@ -1,7 +1,7 @@
 //! Accepts calls for the server of an instance, with TLS if the process has a certificate.
 //!
-//! [`Client::incoming`](crate::Client::incoming) wraps the listener of a tonic server. With TLS, callers must prove an
-//! identity. The instance can read it, to decide which callers may do what:
+//! [`Client::incoming`](crate::Client::incoming) wraps the listener of a tonic server. With TLS,
+//! callers must prove an identity. The instance can read it, to decide which callers may do what:
 //!
 //! ```
 //! use tonic::{Request, Status};
@@ -47,8 +47,8 @@ mod open_connections;
 /// The time limit of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of unfinished handshakes. They also use at most an eighth of the open files. Beyond it, the oldest
-/// handshake ends: it needs no certificate to begin.
+/// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
+/// Beyond it, the oldest handshake ends: it needs no certificate to begin.
 const HANDSHAKES_MAX: usize = 256;
 
 /// The pause after an error of the listener. There may be no file descriptors.
@@ -57,7 +57,8 @@ const ERROR_PAUSE: Duration = Duration::from_millis(50);
 /// How often the certificate of an open connection is checked again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Accepts connections for `Server::serve_with_incoming`. Created by [`Client::incoming`](crate::Client::incoming).
+/// Accepts connections for `Server::serve_with_incoming`. Created by
+/// [`Client::incoming`](crate::Client::incoming).
 pub struct Incoming<I = TcpIncoming> {
     incoming: I,
     /// `None`: connections have no TLS.
@@ -121,8 +122,9 @@ impl<I> Incoming<I> {
         }
     }
 
-    /// Accepts only callers whose identity passes `allow`, such as `spiffe://trimtab/service/cart`. Other connections are
-    /// closed after the handshake, before the server reads a request. It does not apply to connections without TLS.
+    /// Accepts only callers whose identity passes `allow`, such as `spiffe://trimtab/service/cart`.
+    /// Other connections are closed after the handshake, before the server reads a request. It does
+    /// not apply to connections without TLS.
     #[must_use]
     pub fn allow(mut self, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Self {
         self.allow = Some(Box::new(allow));
@@ -252,8 +254,8 @@ impl Caller {
         self.address
     }
 
-    /// The identity that the caller has proven, such as `spiffe://trimtab/service/cart`. `None`: the connection has no
-    /// TLS.
+    /// The identity that the caller has proven, such as `spiffe://trimtab/service/cart`. `None`:
+    /// the connection has no TLS.
     pub fn identity(&self) -> Option<&str> {
         self.identity.as_ref().map(Identity::as_str)
     }
@@ -261,8 +263,8 @@ impl Caller {
 
 // === impl IncomingConnection ===
 
-/// Returns when the caller could not connect again, or when `closed` returns. A certificate can be revoked, expire, or lose
-/// its CA while the connection is open.
+/// Returns when the caller could not connect again, or when `closed` returns. A certificate can be
+/// revoked, expire, or lose its CA while the connection is open.
 async fn until_refused(
     chain: CertificateChain,
     credentials: Credentials,
@@ -287,7 +289,8 @@ async fn until_refused(
 }
 
 impl IncomingConnection {
-    /// Fails if the caller is not accepted any more. Wakes the task at that time, also if the connection is idle.
+    /// Fails if the caller is not accepted any more. Wakes the task at that time, also if the
+    /// connection is idle.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let is_accepted = match (&mut self.end, &self.allow_plain_text) {
             (Some(end), _) => !end.is_terminated() && end.poll_unpin(cx).is_pending(),

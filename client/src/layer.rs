@@ -1,8 +1,8 @@
 //! A tower layer for HTTP clients: `http://catalog.trimtab/…` goes to an endpoint of `catalog`.
 //!
-//! Put it around a client that takes [`http::Request`]s and connects to the authority of their URI, such as the client
-//! of hyper-util. Any version of HTTP works. The client keeps its own connections. This crate only replaces the
-//! authority.
+//! Put it around a client that takes [`http::Request`]s and connects to the authority of their URI,
+//! such as the client of hyper-util. Any version of HTTP works. The client keeps its own
+//! connections. This crate only replaces the authority.
 //!
 //! ```no_run
 //! # use trimtab_client::Client;
@@ -53,20 +53,21 @@ pub struct ResolveLayer {
     names: Arc<Names>,
 }
 
-/// An HTTP client that sends requests for `http://SERVICE.trimtab/` to an endpoint of that service. Other requests are
-/// not changed.
+/// An HTTP client that sends requests for `http://SERVICE.trimtab/` to an endpoint of that service.
+/// Other requests are not changed.
 ///
-/// Session affinity works as with a [`Balancer`](crate::Balancer): put a [`StickyKey`](crate::sticky::StickyKey) or a
-/// [`Bucket`](crate::sticky::Bucket) into the extensions of the request. The response has a [`PickInfo`] in its
-/// extensions.
+/// Session affinity works as with a [`Balancer`](crate::Balancer): put a
+/// [`StickyKey`](crate::sticky::StickyKey) or a [`Bucket`](crate::sticky::Bucket) into the
+/// extensions of the request. The response has a [`PickInfo`] in its extensions.
 ///
-/// If the instance registered that it serves TLS, the scheme becomes `https`. The HTTP client then verifies the host of
-/// its address, not its identity.
+/// If the instance registered that it serves TLS, the scheme becomes `https`. The HTTP client then
+/// verifies the host of its address, not its identity.
 ///
-/// Status codes from 500 count as failures of the endpoint. When the client of hyper-util, or a client built on it such
-/// as reqwest, cannot connect, the endpoint gets no requests until a connection succeeds. Other errors do not count for
-/// the endpoint. The request counts as in flight until its [`ResponseBody`] has ended. This layer does not retry. If you
-/// put a retry layer around it, an endpoint is picked for each attempt.
+/// Status codes from 500 count as failures of the endpoint. When the client of hyper-util, or a
+/// client built on it such as reqwest, cannot connect, the endpoint gets no requests until a
+/// connection succeeds. Other errors do not count for the endpoint. The request counts as in flight
+/// until its [`ResponseBody`] has ended. This layer does not retry. If you put a retry layer around
+/// it, an endpoint is picked for each attempt.
 #[derive(Debug, Clone)]
 pub struct Resolve<S> {
     names: Arc<Names>,
@@ -75,8 +76,8 @@ pub struct Resolve<S> {
 
 /// The body of a response. The request is in flight until the body has ended or is dropped.
 ///
-/// After `101 Switching Protocols`, the request is in flight until the body is dropped. Keep the body as long as the
-/// upgraded connection.
+/// After `101 Switching Protocols`, the request is in flight until the body is dropped. Keep the
+/// body as long as the upgraded connection.
 #[derive(Debug)]
 pub struct ResponseBody<B> {
     inner: Pin<Box<B>>,
@@ -219,8 +220,8 @@ fn answered<R: Body>(
     ResponseBody::wrap(response, Some(picked))
 }
 
-/// Whether the HTTP client could not connect. Other errors, such as a timeout or a broken request body, do not show
-/// that the endpoint has a problem.
+/// Whether the HTTP client could not connect. Other errors, such as a timeout or a broken request
+/// body, do not show that the endpoint has a problem.
 fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes.any(|cause| {

@@ -1,8 +1,9 @@
 //! Load balancing for tonic clients, and registration of instances, with a Trimtab registry.
 //!
-//! A [`Balancer`] takes the place of tonic's `Channel`: the client of your service becomes a `CatalogClient<Balancer>`.
-//! Its calls go to the instances that the registry lists. When an operator shifts traffic to a new release, running
-//! callers follow within milliseconds. There is no proxy.
+//! A [`Balancer`] takes the place of tonic's `Channel`: the client of your service becomes a
+//! `CatalogClient<Balancer>`. Its calls go to the instances that the registry lists. When an
+//! operator shifts traffic to a new release, running callers follow within milliseconds. There is
+//! no proxy.
 //!
 //! The crate works with code that **tonic 0.14** generated:
 //!
@@ -40,7 +41,8 @@
 //!
 //! # Register an instance
 //!
-//! The server binds its port, registers, and serves. Before it stops, it is drained, so that no call fails:
+//! The server binds its port, registers, and serves. Before it stops, it is drained, so that no
+//! call fails:
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
@@ -83,8 +85,9 @@
 //! }
 //! ```
 //!
-//! The first group of a service gets all calls. Later groups get no calls until an operator shifts traffic to them:
-//! `trimtab switch catalog v42`. `trimtab serve` starts a registry to try this with.
+//! The first group of a service gets all calls. Later groups get no calls until an operator shifts
+//! traffic to them: `trimtab switch catalog v42`. `trimtab serve` starts a registry to try this
+//! with.
 //!
 //! # Terms
 //!
@@ -98,33 +101,35 @@
 //!
 //! # Service discovery
 //!
-//! A client watches the services that it calls. While the registry is unavailable, calls continue with the last view. A
-//! process that starts in that time waits for the registry, or starts with the views in [`ClientBuilder::cache_dir`].
+//! A client watches the services that it calls. While the registry is unavailable, calls continue
+//! with the last view. A process that starts in that time waits for the registry, or starts with
+//! the views in [`ClientBuilder::cache_dir`].
 //!
 //! # Load balancing
 //!
-//! The weights choose the group of a call. The route's [`policy`] chooses an endpoint within the group. By default,
-//! this is the less loaded of two endpoints, by calls in flight and latency. Only connected endpoints are used.
-//! Endpoints that fail more calls than others of their group are ejected for some time. [`Balancer::explain`] shows why
-//! an instance gets calls or not.
+//! The weights choose the group of a call. The route's [`policy`] chooses an endpoint within the
+//! group. By default, this is the less loaded of two endpoints, by calls in flight and latency.
+//! Only connected endpoints are used. Endpoints that fail more calls than others of their group are
+//! ejected for some time. [`Balancer::explain`] shows why an instance gets calls or not.
 //!
 //! # Retries and deadlines
 //!
-//! A call is sent again to another endpoint if the first has certainly not processed it. Calls that are marked as
-//! [`Idempotent`], or by [`BalancerBuilder::idempotent`], are also retried when an endpoint fails. [`RetryPolicy`] sets
-//! how, and [`BalancerBuilder::hedge_after`] adds hedging.
+//! A call is sent again to another endpoint if the first has certainly not processed it. Calls that
+//! are marked as [`Idempotent`], or by [`BalancerBuilder::idempotent`], are also retried when an
+//! endpoint fails. [`RetryPolicy`] sets how, and [`BalancerBuilder::hedge_after`] adds hedging.
 //!
-//! A [`Deadline`] or `grpc-timeout` applies to all attempts together, and each instance receives the remaining time.
-//! There is no default deadline. When no endpoint can be reached, a call fails at once, unless
-//! [`BalancerBuilder::wait_for_ready`] is set.
+//! A [`Deadline`] or `grpc-timeout` applies to all attempts together, and each instance receives
+//! the remaining time. There is no default deadline. When no endpoint can be reached, a call fails
+//! at once, unless [`BalancerBuilder::wait_for_ready`] is set.
 //!
 //! # TLS
 //!
-//! Set `TRIMTAB_TLS`, or [`ClientBuilder::tls_dir`], to a directory with `tls.crt`, `tls.key` and `ca.crt`. `trimtab cert`
-//! makes them. A caller needs nothing else. It uses TLS for the registry, and for instances that serve TLS. The files may
-//! change: new connections use the new files.
+//! Set `TRIMTAB_TLS`, or [`ClientBuilder::tls_dir`], to a directory with `tls.crt`, `tls.key` and
+//! `ca.crt`. `trimtab cert` makes them. A caller needs nothing else. It uses TLS for the registry,
+//! and for instances that serve TLS. The files may change: new connections use the new files.
 //!
-//! An instance passes its listener through [`Client::incoming`], and serves TLS if it has such a directory:
+//! An instance passes its listener through [`Client::incoming`], and serves TLS if it has such a
+//! directory:
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
@@ -143,31 +148,33 @@
 //! # }
 //! ```
 //!
-//! The registry tells callers which identity registered the instance. They send calls only to a server that proves this
-//! identity. The instance finds the identity of a caller in [`incoming::Caller`].
+//! The registry tells callers which identity registered the instance. They send calls only to a
+//! server that proves this identity. The instance finds the identity of a caller in
+//! [`incoming::Caller`].
 //!
 //! [`BalancerBuilder::tls_ca`] is for services whose certificates another CA has signed.
 //!
 //! # Session affinity
 //!
-//! With a [`StickyKey`](sticky::StickyKey), such as a user's id, all calls of the user go to the same release during a
-//! rollout. See [`sticky`].
+//! With a [`StickyKey`](sticky::StickyKey), such as a user's id, all calls of the user go to the
+//! same release during a rollout. See [`sticky`].
 //!
 //! # Other protocols
 //!
-//! [`layer::ResolveLayer`] lets HTTP clients request `http://catalog.trimtab/items/7`. For everything else,
-//! [`BalancerBuilder::build_picker`] names an endpoint for each call.
+//! [`layer::ResolveLayer`] lets HTTP clients request `http://catalog.trimtab/items/7`. For
+//! everything else, [`BalancerBuilder::build_picker`] names an endpoint for each call.
 //!
 //! # Metrics and traces
 //!
-//! The crate reports to the [`metrics`](https://docs.rs/metrics) and [`tracing`](https://docs.rs/tracing) facades.
-//! Install a recorder before the first call. `docs/rust.md` lists the metrics, spans and events.
+//! The crate reports to the [`metrics`](https://docs.rs/metrics) and
+//! [`tracing`](https://docs.rs/tracing) facades. Install a recorder before the first call.
+//! `docs/rust.md` lists the metrics, spans and events.
 //!
 //! # Examples and tests
 //!
-//! `client/examples` has a caller, an instance, a graceful shutdown, a sticky canary and an HTTP caller. The crate
-//! `trimtab-testing` is a fake registry for your tests. Deploy scripts use the `trimtab` command or the crate
-//! `trimtab-admin`.
+//! `client/examples` has a caller, an instance, a graceful shutdown, a sticky canary and an HTTP
+//! caller. The crate `trimtab-testing` is a fake registry for your tests. Deploy scripts use the
+//! `trimtab` command or the crate `trimtab-admin`.
 
 pub mod incoming;
 pub mod layer;

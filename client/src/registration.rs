@@ -22,11 +22,12 @@ use crate::registration::leases::{Key, Lease};
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::DEFAULT_DEADLINE;
 
-/// A good timeout for [`Registration::drain`], 10 seconds. A new route reaches every live caller in less time.
+/// A good timeout for [`Registration::drain`], 10 seconds. A new route reaches every live caller in
+/// less time.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Identifies this process in all its registrations. With it, the registry notices when another process registers the
-/// same address.
+/// Identifies this process in all its registrations. With it, the registry notices when another
+/// process registers the same address.
 static PROCESS_ID: LazyLock<u32> = LazyLock::new(|| rand::random_range(1..=u32::MAX));
 
 /// Settings of a [`Registration`]. Created by [`Client::register`](crate::Client::register).
@@ -63,8 +64,9 @@ pub struct Drained {
 
 /// A registered instance. It stays registered until it is drained, deregistered or dropped.
 ///
-/// The registration is renewed in the background. If it is lost, the instance registers again. When this value is
-/// dropped, callers prefer other instances at once, and the registry removes the instance after its TTL.
+/// The registration is renewed in the background. If it is lost, the instance registers again. When
+/// this value is dropped, callers prefer other instances at once, and the registry removes the
+/// instance after its TTL.
 pub struct Registration {
     instance: Arc<RegisteredInstance>,
     _stop: DropGuard,
@@ -99,9 +101,11 @@ impl RegistrationBuilder {
         }
     }
 
-    /// An id that is unique within the service, 1 to 253 characters of `[A-Za-z0-9._-]`. Default: the address.
+    /// An id that is unique within the service, 1 to 253 characters of `[A-Za-z0-9._-]`. Default:
+    /// the address.
     ///
-    /// Use the same id after a restart if an operator's `trimtab instance drain` should stay in effect.
+    /// Use the same id after a restart if an operator's `trimtab instance drain` should stay in
+    /// effect.
     pub fn id(mut self, id: impl Into<String>) -> Self {
         self.instance.id = id.into();
         self
@@ -127,36 +131,38 @@ impl RegistrationBuilder {
 
     /// Identifies the process that listens at the address. Default: this process.
     ///
-    /// Set it in a program that registers other processes. Use a random number for each process, or 0 to distinguish
-    /// them by id. When another process registers the same address, and the old instance sends no keepalives, the
-    /// registry removes the old instance at once.
+    /// Set it in a program that registers other processes. Use a random number for each process, or
+    /// 0 to distinguish them by id. When another process registers the same address, and the old
+    /// instance sends no keepalives, the registry removes the old instance at once.
     pub fn process_id(mut self, process_id: u32) -> Self {
         self.request.process_id = process_id;
         self
     }
 
-    /// How long the instance stays registered after its last keepalive, 3 seconds to 10 minutes. Default: 15 seconds.
-    /// Keepalives are sent three times in this period.
+    /// How long the instance stays registered after its last keepalive, 3 seconds to 10 minutes.
+    /// Default: 15 seconds. Keepalives are sent three times in this period.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.ttl = Some(ttl);
         self
     }
 
-    /// Whether the instance serves TLS, with the certificate of this client. Callers then send calls only to a server
-    /// that proves the same identity. Default: whether [`Client::incoming`](crate::Client::incoming) accepts
-    /// connections over TLS.
+    /// Whether the instance serves TLS, with the certificate of this client. Callers then send
+    /// calls only to a server that proves the same identity. Default: whether
+    /// [`Client::incoming`](crate::Client::incoming) accepts connections over TLS.
     pub fn tls(mut self, serves_tls: bool) -> Self {
         self.tls = Some(serves_tls);
         self
     }
 
-    /// Registers the instance as [`Readiness::Starting`]. Call [`Registration::set_readiness`] when it is ready.
+    /// Registers the instance as [`Readiness::Starting`]. Call [`Registration::set_readiness`] when
+    /// it is ready.
     pub fn starting(mut self) -> Self {
         self.instance.status = wire::InstanceStatus::Starting.into();
         self
     }
 
-    /// How long [`start`](Self::start) tries while no replica of the registry answers. Default: no limit.
+    /// How long [`start`](Self::start) tries while no replica of the registry answers. Default: no
+    /// limit.
     pub fn startup_timeout(mut self, limit: Duration) -> Self {
         self.startup_timeout = Some(limit);
         self
@@ -167,8 +173,9 @@ impl RegistrationBuilder {
     /// While the registry is unavailable, it waits and tries again.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Refused`]: the group is being
-    /// torn down. [`Error::Unavailable`]: no replica answered within [`startup_timeout`](Self::startup_timeout).
+    /// [`Error::Invalid`]: the message names the field, its value and the rule. [`Error::Refused`]:
+    /// the group is being torn down. [`Error::Unavailable`]: no replica answered within
+    /// [`startup_timeout`](Self::startup_timeout).
     pub async fn start(mut self) -> Result<Registration, Error> {
         let ttl = self.ttl.map(prost_types::Duration::try_from).transpose();
         self.request.ttl = ttl.map_err(|_| {
@@ -220,8 +227,8 @@ impl Registration {
     /// Sets whether the instance takes calls.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered within 5 seconds. The new state is then sent with the next
-    /// registration, if there is another registration.
+    /// [`Error::Unavailable`]: no replica answered within 5 seconds. The new state is then sent
+    /// with the next registration, if there is another registration.
     pub async fn set_readiness(&self, readiness: Readiness) -> Result<(), Error> {
         let status = match readiness {
             Readiness::Starting => wire::InstanceStatus::Starting,
@@ -233,8 +240,8 @@ impl Registration {
         Ok(())
     }
 
-    /// Waits until the registry asks the instance to shut down, because its group is being torn down. Then call
-    /// [`drain`](Self::drain).
+    /// Waits until the registry asks the instance to shut down, because its group is being torn
+    /// down. Then call [`drain`](Self::drain).
     pub async fn shutdown_requested(&self) {
         let mut requested = self.instance.lease.shutdown_requested.subscribe();
         // Fails only when the sender is dropped, but `self` owns it.
@@ -246,8 +253,8 @@ impl Registration {
         *self.instance.lease.shutdown_requested.borrow()
     }
 
-    /// Waits until an operator has drained the instance with `trimtab instance drain`. It then gets no new calls. The
-    /// drain can be older than this process. The crate also logs it as a warning.
+    /// Waits until an operator has drained the instance with `trimtab instance drain`. It then gets
+    /// no new calls. The drain can be older than this process. The crate also logs it as a warning.
     pub async fn drained_by_operator(&self) {
         let mut drained = self.instance.lease.drained.subscribe();
         // Fails only when the sender is dropped, but `self` owns it.
@@ -260,8 +267,9 @@ impl Registration {
         let _ = drained.wait_for(|drained| !drained).await;
     }
 
-    /// Waits until no replica of the registry answers keepalives, and returns the last error. Callers continue to call
-    /// this instance. The registration continues when the registry is available again.
+    /// Waits until no replica of the registry answers keepalives, and returns the last error.
+    /// Callers continue to call this instance. The registration continues when the registry is
+    /// available again.
     pub async fn registry_away(&self) -> String {
         let mut away = self.instance.client.leases().away();
         let reason = away.wait_for(Option::is_some).await;
@@ -277,25 +285,28 @@ impl Registration {
         let _ = away.wait_for(Option::is_none).await;
     }
 
-    /// Removes the instance from the service without a failed call. Stops new calls, waits until every caller has
-    /// confirmed that, and deregisters the instance. Waits at most `timeout`; [`DRAIN_TIMEOUT`] is a good value.
+    /// Removes the instance from the service without a failed call. Stops new calls, waits until
+    /// every caller has confirmed that, and deregisters the instance. Waits at most `timeout`;
+    /// [`DRAIN_TIMEOUT`] is a good value.
     ///
-    /// After this, shut the server down gracefully: it may still receive and process calls that were sent before.
-    /// `client/examples/graceful_shutdown.rs` shows all steps. This function does not wait for callers that are not
-    /// connected to the registry. They notice when the server closes their connections.
+    /// After this, shut the server down gracefully: it may still receive and process calls that
+    /// were sent before. `client/examples/graceful_shutdown.rs` shows all steps. This function does
+    /// not wait for callers that are not connected to the registry. They notice when the server
+    /// closes their connections.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. If all replicas refuse connections, it tries for a second.
-    /// Otherwise it tries for `timeout`, but at least 5 seconds. The registry then removes the instance after its TTL.
+    /// [`Error::Unavailable`]: no replica answered. If all replicas refuse connections, it tries
+    /// for a second. Otherwise it tries for `timeout`, but at least 5 seconds. The registry then
+    /// removes the instance after its TTL.
     pub async fn drain(self, timeout: Duration) -> Result<Drained, Error> {
         let drained = self.stop_traffic(timeout).await?;
         self.deregister().await?;
         Ok(drained)
     }
 
-    /// The first part of [`drain`](Self::drain): stops new calls and waits until every caller has confirmed that. The
-    /// instance stays registered as DRAINING, so operators can see it. Call [`deregister`](Self::deregister) when the
-    /// last call has ended.
+    /// The first part of [`drain`](Self::drain): stops new calls and waits until every caller has
+    /// confirmed that. The instance stays registered as DRAINING, so operators can see it. Call
+    /// [`deregister`](Self::deregister) when the last call has ended.
     ///
     /// # Errors
     /// As [`drain`](Self::drain). It may be called again.
@@ -316,10 +327,12 @@ impl Registration {
         Ok(wait_for_acks(replicas, self.service(), revision, remaining).await)
     }
 
-    /// Removes the instance at once. Calls that were just sent to it may fail; [`drain`](Self::drain) avoids that.
+    /// Removes the instance at once. Calls that were just sent to it may fail;
+    /// [`drain`](Self::drain) avoids that.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica answered. The registry then removes the instance after its TTL.
+    /// [`Error::Unavailable`]: no replica answered. The registry then removes the instance after
+    /// its TTL.
     pub async fn deregister(self) -> Result<(), Error> {
         self.instance.stop_registering().await;
         let lease = self.instance.lease.reference();

@@ -32,17 +32,19 @@ use crate::registry::subscriptions::Subscription;
 /// The maximum number of concurrent attempts to connect, for one service.
 const ATTEMPTS_AT_ONCE: usize = 256;
 
-/// The maximum number of concurrent lookups of host names, for one service. Each takes a thread of Tokio's blocking pool,
-/// which the connections to the registry need too.
+/// The maximum number of concurrent lookups of host names, for one service. Each takes a thread of
+/// Tokio's blocking pool, which the connections to the registry need too.
 const LOOKUPS_AT_ONCE: usize = 32;
 
-/// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting call needs a few kB.
+/// The maximum number of calls that wait for an endpoint. Further calls fail at once. Each waiting
+/// call needs a few kB.
 const WAITING_CALLS_MAX: usize = 10_000;
 
 /// Calls without `wait_for_ready` fail if the registry has sent no view in this time.
 const FIRST_VIEW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An ack is sent when no call uses the former picker. A suspended thread can delay the ack by at most this time.
+/// An ack is sent when no call uses the former picker. A suspended thread can delay the ack by at
+/// most this time.
 const FORMER_PICKER_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The endpoints of one service and the current picker, shared by its balancers.
@@ -185,10 +187,12 @@ impl ServiceChannel {
         let _ = version.wait_for(|_| !self.takes_calls(endpoint)).await;
     }
 
-    /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier attempts.
+    /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier
+    /// attempts.
     ///
-    /// If no endpoint is available, it waits as gRPC does. With `wait_for_ready`, it waits until `deadline`. Without
-    /// it, it waits only for the first view, and while an endpoint is being connected or has no free stream.
+    /// If no endpoint is available, it waits as gRPC does. With `wait_for_ready`, it waits until
+    /// `deadline`. Without it, it waits only for the first view, and while an endpoint is being
+    /// connected or has no free stream.
     ///
     /// # Errors
     /// [`Error::NoInstance`]: no endpoint was available, or too many calls wait.
@@ -247,7 +251,8 @@ impl ServiceChannel {
         Ok(in_flight)
     }
 
-    /// Like [`ServiceChannel::pick`], without waiting. Returns the choice for the next try if no endpoint is available.
+    /// Like [`ServiceChannel::pick`], without waiting. Returns the choice for the next try if no
+    /// endpoint is available.
     pub(crate) fn pick_now(
         &self,
         mut choice: Option<GroupChoice>,
@@ -262,8 +267,8 @@ impl ServiceChannel {
 // === impl Shared ===
 
 impl Shared {
-    /// Picks once, without waiting. It holds the picker until the call has started. So the ack is sent after the last
-    /// call that uses the former picker.
+    /// Picks once, without waiting. It holds the picker until the call has started. So the ack is
+    /// sent after the last call that uses the former picker.
     fn try_pick(
         &self,
         choice: &mut Option<GroupChoice>,
@@ -279,7 +284,8 @@ impl Shared {
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
                     Some(stream) => Some(stream),
                     None => {
-                        // Another call took the last stream. Skip this endpoint now. The group stays the same.
+                        // Another call took the last stream. Skip this endpoint now. The group
+                        // stays the same.
                         let group = || GroupChoice::Turn(Arc::clone(&endpoint.group));
                         choice.get_or_insert_with(group);
                         continue;

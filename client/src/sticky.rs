@@ -1,7 +1,8 @@
-//! Session affinity: all calls of a user, session or cart go to the same group while weights change.
+//! Session affinity: all calls of a user, session or cart go to the same group while weights
+//! change.
 //!
-//! Put a [`StickyKey`] into the extensions of a request. The hash of the key gives its [`Bucket`], one of 10,000. Each
-//! group has as many buckets as its weight in basis points. So:
+//! Put a [`StickyKey`] into the extensions of a request. The hash of the key gives its [`Bucket`],
+//! one of 10,000. Each group has as many buckets as its weight in basis points. So:
 //!
 //! - The share of each group is exact over many keys.
 //! - A key stays with its group while the weights do not change.
@@ -21,9 +22,10 @@
 //! # }
 //! ```
 //!
-//! The called service finds the bucket in the header [`BUCKET_HEADER`]. When it calls other services for the same user,
-//! it puts the result of [`Bucket::from_headers`] into the extensions of those requests. The user then gets the same
-//! release everywhere, if the routes have the same weights.
+//! The called service finds the bucket in the header [`BUCKET_HEADER`]. When it calls other
+//! services for the same user, it puts the result of [`Bucket::from_headers`] into the extensions
+//! of those requests. The user then gets the same release everywhere, if the routes have the same
+//! weights.
 //!
 //! Remove the header from requests of untrusted clients: it selects the release.
 

@@ -1,7 +1,8 @@
 //! Histogram of latencies, as reported by callers.
 //!
-//! Bucket 0 counts calls below 100 µs. Each bound is 1.5 times the one before. The last bucket starts at 19
-//! seconds and has no upper bound. So a quantile is exact to less than half of its value.
+//! Bucket 0 counts calls below 100 µs. Each bound is 1.5 times the one before. The last bucket
+//! starts at 19 seconds and has no upper bound. So a quantile is exact to less than half of its
+//! value.
 
 use std::time::Duration;
 
@@ -76,8 +77,8 @@ impl Latencies {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
-    /// The latency of a quantile (0 to 1), interpolated within its bucket. For the last bucket, its lower bound.
-    /// `None` without calls.
+    /// The latency of a quantile (0 to 1), interpolated within its bucket. For the last bucket, its
+    /// lower bound. `None` without calls.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
         let calls = self.calls();
         if calls == 0 {

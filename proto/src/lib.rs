@@ -1,6 +1,7 @@
 //! Trimtab's protocol: messages, gRPC services, and calculations that client and server share.
 //!
-//! The `.proto` files next to this crate document each service. The feature `grpc` adds clients and servers for them.
+//! The `.proto` files next to this crate document each service. The feature `grpc` adds clients and
+//! servers for them.
 
 pub mod digest;
 pub mod duration;
@@ -59,8 +60,8 @@ pub mod demo {
 /// Trailer with a machine-readable reason, for errors whose status code is not precise enough.
 pub const REASON: &str = "trimtab-reason";
 
-/// Value of [`REASON`] with FAILED_PRECONDITION: too few instances are ready, or a replica has not caught up. The
-/// same request can succeed later.
+/// Value of [`REASON`] with FAILED_PRECONDITION: too few instances are ready, or a replica has not
+/// caught up. The same request can succeed later.
 pub const NOT_READY: &str = "not-ready";
 
 /// Checksum of an encoded view or snapshot: XXH3-64, seed 0.

@@ -1,6 +1,7 @@
 //! Encodes and decodes a whole view.
 //!
-//! Instances of a release have mostly the same metadata. It would be most of a view, so each pair is sent once.
+//! Instances of a release have mostly the same metadata. It would be most of a view, so each pair
+//! is sent once.
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -11,8 +12,8 @@ use prost::Message;
 use crate::checksum;
 use crate::v1::{SharedMetadata, View, ViewUpdate};
 
-/// Maximum size of the shared metadata after it is copied to its instances, in bytes. A registry sends at most a third
-/// of it. Without a limit, a small message could fill the memory of a caller.
+/// Maximum size of the shared metadata after it is copied to its instances, in bytes. A registry
+/// sends at most a third of it. Without a limit, a small message could fill the memory of a caller.
 const COPIED_BYTES_MAX: usize = 64 << 20;
 
 /// The bytes that a metadata pair takes in a message, besides its key and value.

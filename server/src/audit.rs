@@ -1,7 +1,8 @@
-//! The audit file: a JSON line for each change, each request of an operator, and each refusal because of an identity.
+//! The audit file: a JSON line for each change, each request of an operator, and each refusal
+//! because of an identity.
 //!
-//! Only one thread uses the file, so neither Raft nor requests wait for the disk. It opens the file for each write. So
-//! the file can be moved or removed at any time.
+//! Only one thread uses the file, so neither Raft nor requests wait for the disk. It opens the file
+//! for each write. So the file can be moved or removed at any time.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -44,10 +45,12 @@ const WRITE_BYTES: usize = 1 << 20;
 /// How often the thread tries again after a failure, and looks for requests to sum up.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// The file counts as blocked after this time. The start and the end of a replica wait no longer for it.
+/// The file counts as blocked after this time. The start and the end of a replica wait no longer
+/// for it.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
 
-/// The end of the file in which the newest change is looked for after a restart. Refused requests can fill megabytes.
+/// The end of the file in which the newest change is looked for after a restart. Refused requests
+/// can fill megabytes.
 const TAIL_BYTES: u64 = 16 << 20;
 
 /// Clones write to the same file. The default writes nothing.
@@ -175,7 +178,8 @@ impl Audit {
         });
     }
 
-    /// Writes the changes of a snapshot that it has not written yet. A snapshot has no changes of instances.
+    /// Writes the changes of a snapshot that it has not written yet. A snapshot has no changes of
+    /// instances.
     pub(crate) fn restored(&self, registry: &Registry) {
         self.changes(registry, || {
             let services = registry.services().flat_map(|service| {
@@ -368,7 +372,8 @@ fn append(path: &Path, bytes: &[u8]) -> io::Result<()> {
     #[cfg(unix)]
     {
         use std::os::unix::fs::OpenOptionsExt as _;
-        // The file has all identities and addresses. Tools that collect logs often run in the group of the owner.
+        // The file has all identities and addresses. Tools that collect logs often run in the group
+        // of the owner.
         options.mode(0o640);
         // Otherwise a named pipe without a reader blocks forever, and no alarm says so.
         options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());

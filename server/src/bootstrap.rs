@@ -1,12 +1,13 @@
 //! The first start of a replica: it creates a cluster with its peers, or joins an existing one.
 //!
-//! Before that, the replica answers only `Identify`, and sends the same request to the others. A replica whose
-//! data directory was emptied by mistake finds out here. The others know its id with another disk id, and it is
-//! refused. Otherwise it could vote twice in one term.
+//! Before that, the replica answers only `Identify`, and sends the same request to the others. A
+//! replica whose data directory was emptied by mistake finds out here. The others know its id with
+//! another disk id, and it is refused. Otherwise it could vote twice in one term.
 //!
-//! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another cluster, those
-//! members still try to reach it. If one does, the replica creates no cluster and waits until that cluster adds
-//! it again. If one does so later, the new registry steps back (`step_back`).
+//! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another
+//! cluster, those members still try to reach it. If one does, the replica creates no cluster and
+//! waits until that cluster adds it again. If one does so later, the new registry steps back
+//! (`step_back`).
 
 use std::time::Duration;
 
@@ -40,9 +41,9 @@ use server::BootstrapServer;
 /// Time between two rounds of `Identify` requests.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a replica that creates a cluster alone waits for members of its former cluster. A leader sends
-/// heartbeats every 100 ms and reconnects after 500 ms. Without a leader, a member asks for votes at least once a
-/// second.
+/// How long a replica that creates a cluster alone waits for members of its former cluster. A
+/// leader sends heartbeats every 100 ms and reconnects after 500 ms. Without a leader, a member
+/// asks for votes at least once a second.
 const LISTEN_TIME: Duration = Duration::from_millis(1_200);
 
 /// A replica that is a member of a cluster.
@@ -54,11 +55,11 @@ pub struct Bootstrapped {
     pub is_new_cluster: bool,
 }
 
-/// Creates or joins a cluster, unless the data directory belongs to one already. Waits without limit for the
-/// other founders.
+/// Creates or joins a cluster, unless the data directory belongs to one already. Waits without
+/// limit for the other founders.
 ///
-/// `address` is the address that others use. `is_new_address`: the system has just chosen the port, so no other
-/// replica can know this one.
+/// `address` is the address that others use. `is_new_address`: the system has just chosen the port,
+/// so no other replica can know this one.
 pub async fn bootstrap(
     listener: TcpListener,
     connection_limit: &ConnectionLimit,
@@ -108,8 +109,8 @@ pub async fn bootstrap(
     })
 }
 
-/// Serves `Identify` and asks the others until it is clear which cluster this replica belongs to. A sole founder
-/// listens for at least `listen_for`.
+/// Serves `Identify` and asks the others until it is clear which cluster this replica belongs to. A
+/// sole founder listens for at least `listen_for`.
 async fn decide(
     listener: &std::net::TcpListener,
     connection_limit: &ConnectionLimit,

@@ -1,5 +1,5 @@
-//! Settings of a replica, checked once. Flags take precedence, then environment variables, the file, and
-//! defaults.
+//! Settings of a replica, checked once. Flags take precedence, then environment variables, the
+//! file, and defaults.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -32,7 +32,8 @@ pub const REPLICAS_MAX: usize = VOTERS_MAX;
 const DEFAULT_SNAPSHOT_EVERY: u64 = 10_000;
 /// Valid values of `--memory-limit`. A larger number is probably in bytes.
 const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
-/// Maximum delay of removals. A network failure is repaired well within it, and dead instances should not stay longer.
+/// Maximum delay of removals. A network failure is repaired well within it, and dead instances
+/// should not stay longer.
 const HOLD_MAX: Duration = Duration::from_secs(3_600);
 
 const NEEDS_TLS: &str = "other machines can reach this address. Make certificates with `trimtab cert cluster HOST...`, \
@@ -49,12 +50,15 @@ pub enum InitialCluster {
     Join(Vec<String>),
 }
 
-/// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in the configuration
-/// file.
+/// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
+/// the configuration file.
 #[derive(Args, Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServeArgs {
-    /// A TOML file with the same settings (id, listen, xds, dns, metrics, advertise, peers, join, data_dir, snapshot_every, memory_limit, mass_expiry_hold, mass_expiry_share, mass_expiry_min, tls, role_mapping, expired_grace, revoked, audit, allow_anonymous, allow_plain_text, insecure)
+    /// A TOML file with the same settings (id, listen, xds, dns, metrics, advertise, peers, join,
+    /// data_dir, snapshot_every, memory_limit, mass_expiry_hold, mass_expiry_share,
+    /// mass_expiry_min, tls, role_mapping, expired_grace, revoked, audit, allow_anonymous,
+    /// allow_plain_text, insecure)
     #[arg(long, env = "TRIMTAB_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
@@ -67,14 +71,15 @@ pub struct ServeArgs {
     /// Serve xDS on this address, for gRPC's own xDS clients and Envoy [default: off]
     #[arg(long, env = "TRIMTAB_XDS", value_name = "IP:PORT")]
     pub xds: Option<SocketAddr>,
-    /// Serve DNS on this address over UDP and TCP; services have names such as catalog.trimtab [default: off]
+    /// Serve DNS on this address over UDP and TCP; services have names such as catalog.trimtab
+    /// [default: off]
     #[arg(long, env = "TRIMTAB_DNS", value_name = "IP:PORT")]
     pub dns: Option<SocketAddr>,
     /// Serve Prometheus metrics on this address, at /metrics [default: off]
     #[arg(long, env = "TRIMTAB_METRICS", value_name = "IP:PORT")]
     pub metrics: Option<SocketAddr>,
-    /// The address at which other replicas and clients reach this replica [default: its entry in --peers, else
-    /// --listen]
+    /// The address at which other replicas and clients reach this replica [default: its entry in
+    /// --peers, else --listen]
     #[arg(long, env = "TRIMTAB_ADVERTISE", value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// All replicas of the cluster, including this one: 1=host:port,2=host:port,3=host:port
@@ -85,8 +90,8 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub peers: Option<Vec<String>>,
-    /// Replicas of a running cluster to join. With an empty data directory, this replica waits until `trimtab cluster
-    /// add` adds it
+    /// Replicas of a running cluster to join. With an empty data directory, this replica waits
+    /// until `trimtab cluster add` adds it
     #[arg(
         long,
         env = "TRIMTAB_JOIN",
@@ -100,22 +105,24 @@ pub struct ServeArgs {
     /// Take a snapshot and shorten the log after this many entries [default: 10000]
     #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
     pub snapshot_every: Option<u64>,
-    /// The memory that this replica may use. Near it, the replica closes connections of the client that uses most
-    /// [default on Linux: the limit of its container, else the memory of the machine]
+    /// The memory that this replica may use. Near it, the replica closes connections of the client
+    /// that uses most [default on Linux: the limit of its container, else the memory of the
+    /// machine]
     #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
     pub memory_limit: Option<usize>,
-    /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no delay [default:
-    /// 60s]
+    /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no
+    /// delay [default: 60s]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
     pub mass_expiry_hold: Option<String>,
-    /// Delay removals when more than this percentage of a service's instances stop their keepalives. Also applies to
-    /// those in one zone, or connected to one replica [default: 50]
+    /// Delay removals when more than this percentage of a service's instances stop their
+    /// keepalives. Also applies to those in one zone, or connected to one replica [default: 50]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_SHARE", value_name = "PERCENT")]
     pub mass_expiry_share: Option<u32>,
     /// Never delay the removal of fewer instances than this [default: 3]
     #[arg(long, env = "TRIMTAB_MASS_EXPIRY_MIN", value_name = "INSTANCES")]
     pub mass_expiry_min: Option<u32>,
-    /// The directory with `tls.crt`, `tls.key` and `ca.crt` of this replica. The flag is one of all commands.
+    /// The directory with `tls.crt`, `tls.key` and `ca.crt` of this replica. The flag is one of all
+    /// commands.
     #[arg(skip)]
     pub tls: Option<PathBuf>,
     /// Give a role to certificates that `trimtab cert` did not issue, for example
@@ -127,12 +134,12 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub role_mapping: Option<Vec<String>>,
-    /// How long clients with an expired certificate may still read and keep instances registered; 0s: not at all
-    /// [default: as long as the certificate was valid, at most 72h]
+    /// How long clients with an expired certificate may still read and keep instances registered;
+    /// 0s: not at all [default: as long as the certificate was valid, at most 72h]
     #[arg(long, env = "TRIMTAB_EXPIRED_GRACE", value_name = "DURATION")]
     pub expired_grace: Option<String>,
-    /// Refuse this identity, such as operator/eve, in addition to those of `trimtab auth revoke`. For the start after a loss
-    /// of data. Repeat it for each identity
+    /// Refuse this identity, such as operator/eve, in addition to those of `trimtab auth revoke`.
+    /// For the start after a loss of data. Repeat it for each identity
     #[arg(
         long,
         env = "TRIMTAB_REVOKED",
@@ -140,16 +147,19 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub revoked: Option<Vec<String>>,
-    /// Write a JSON line to this file for each change, and for requests that a role may not send [default: off]
+    /// Write a JSON line to this file for each change, and for requests that a role may not send
+    /// [default: off]
     #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
     pub audit: Option<PathBuf>,
     /// Let clients without a certificate read everything over --xds, --metrics and --dns
     #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
     pub allow_anonymous: bool,
-    /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do everything
+    /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do
+    /// everything
     #[arg(long, env = "TRIMTAB_ALLOW_PLAIN_TEXT")]
     pub allow_plain_text: bool,
-    /// Allow addresses that other machines can reach, without TLS. Their processes can then do everything
+    /// Allow addresses that other machines can reach, without TLS. Their processes can then do
+    /// everything
     #[arg(long, env = "TRIMTAB_INSECURE")]
     pub insecure: bool,
 }
@@ -168,8 +178,8 @@ pub struct Config {
     pub id: u64,
     pub listen: SocketAddr,
     pub listeners: Listeners,
-    /// Founders of the cluster and their addresses, this replica included. After the cluster was created, the log
-    /// defines the members, and this map only gives their current addresses.
+    /// Founders of the cluster and their addresses, this replica included. After the cluster was
+    /// created, the log defines the members, and this map only gives their current addresses.
     pub members: BTreeMap<u64, String>,
     /// Replicas of the cluster to join. Empty: create a cluster.
     pub join: Vec<String>,
@@ -191,7 +201,8 @@ pub struct Config {
 }
 
 impl ServeArgs {
-    /// Merges flags and environment variables with the file named by `--config`, and checks the result.
+    /// Merges flags and environment variables with the file named by `--config`, and checks the
+    /// result.
     pub fn resolve(self) -> Result<Config, ConfigError> {
         match &self.config {
             Some(path) => {
@@ -300,7 +311,8 @@ impl ServeArgs {
         })
     }
 
-    /// Checks that the listen addresses differ, and that only `--insecure` opens them to other hosts.
+    /// Checks that the listen addresses differ, and that only `--insecure` opens them to other
+    /// hosts.
     fn check_listeners(&self, listen: SocketAddr) -> Result<Listeners, ConfigError> {
         let named = [
             ("--listen", Some(listen)),

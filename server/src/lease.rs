@@ -1,12 +1,13 @@
 //! The leases of instances: their last keepalives, and which leases expire. The leader decides.
 //!
-//! A lease becomes SUSPECT two thirds of its TTL after the last keepalive. It becomes SUSPECT earlier if no keepalive
-//! follows one of these events: its keepalive stream broke, or another process registered the address of the instance.
-//! It expires when its TTL is over, and only if it was SUSPECT before.
+//! A lease becomes SUSPECT two thirds of its TTL after the last keepalive. It becomes SUSPECT
+//! earlier if no keepalive follows one of these events: its keepalive stream broke, or another
+//! process registered the address of the instance. It expires when its TTL is over, and only if it
+//! was SUSPECT before.
 //!
 //! Deadlines are in memory, and only the leader checks them. It proposes the results as
-//! [`trimtab_registry::command::Command::ExpireLeases`]; they take effect when that command is applied. A new leader
-//! does not know earlier keepalives, so each lease gets a full TTL.
+//! [`trimtab_registry::command::Command::ExpireLeases`]; they take effect when that command is
+//! applied. A new leader does not know earlier keepalives, so each lease gets a full TTL.
 //!
 //! Nothing here reads a clock: each call has the [`LeaseTime`] as an argument.
 
@@ -34,8 +35,8 @@ mod tests;
 /// Settings of lease expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseSettings {
-    /// Time after a keepalive stream broke in which the instance must send a keepalive to another replica. Otherwise it
-    /// becomes SUSPECT.
+    /// Time after a keepalive stream broke in which the instance must send a keepalive to another
+    /// replica. Otherwise it becomes SUSPECT.
     pub break_grace: Duration,
     /// When another process registered the address of an instance, the instance must send a
     /// keepalive within this time.
@@ -45,7 +46,8 @@ pub struct LeaseSettings {
     /// Mass-expiry protection starts when more than this percentage of the instances of a service,
     /// a zone or a replica are silent.
     pub mass_expiry_share: u32,
-    /// Minimum number of silent instances for mass-expiry protection. One or two instances may have ended on their own.
+    /// Minimum number of silent instances for mass-expiry protection. One or two instances may have
+    /// ended on their own.
     pub mass_expiry_min: u32,
     /// Time after which a proposal without a result is made again.
     pub retry: Duration,

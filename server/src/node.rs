@@ -110,8 +110,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Listens on the configured address and starts the replica. With an empty data directory, waits until it has
-    /// created or joined a cluster. If dropped before that, the data directory belongs to no cluster.
+    /// Listens on the configured address and starts the replica. With an empty data directory,
+    /// waits until it has created or joined a cluster. If dropped before that, the data directory
+    /// belongs to no cluster.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Node, NodeError>> {
         Box::pin(async move {
             let address = config.listen;
@@ -127,7 +128,8 @@ impl Node {
         listener: TcpListener,
         config: Config,
     ) -> BoxFuture<'static, Result<Node, NodeError>> {
-        // Boxed, because otherwise each program that starts a node would compile the whole server again.
+        // Boxed, because otherwise each program that starts a node would compile the whole server
+        // again.
         Box::pin(Node::start_replica(listener, config))
     }
 
@@ -344,8 +346,8 @@ impl Node {
         self.context.listeners
     }
 
-    /// Waits until this replica serves views: it has caught up, and after a restore instances had time to
-    /// register.
+    /// Waits until this replica serves views: it has caught up, and after a restore instances had
+    /// time to register.
     pub async fn ready(&self) -> Result<(), String> {
         let mut status = self.context.handle.status();
         let decided = status.wait_for(|status| status.caught_up || status.fatal.is_some());
@@ -372,14 +374,14 @@ impl Node {
         }
     }
 
-    /// Waits until this replica must return to an older cluster that still knows it. Then shut it down and start
-    /// it again with the same settings. It waits for that cluster to add it.
+    /// Waits until this replica must return to an older cluster that still knows it. Then shut it
+    /// down and start it again with the same settings. It waits for that cluster to add it.
     pub async fn stepped_back(&self) {
         self.stepped_back.cancelled().await;
     }
 
-    /// Stops the replica: ends the streams of callers and instances, transfers leadership, stops Raft, then
-    /// closes the listener.
+    /// Stops the replica: ends the streams of callers and instances, transfers leadership, stops
+    /// Raft, then closes the listener.
     pub async fn shutdown(self) {
         info!("stopping");
         let callers = KeptCallers {

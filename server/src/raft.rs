@@ -1,13 +1,14 @@
 //! The replicated log, applied to one registry on every replica.
 //!
-//! [`handle::Handle`] accepts commands on any replica. One thread (`raft_loop`) passes them to [`ready_handler`], round
-//! by round. It steps [`node`], which is Raft and the registry without I/O or clock. Then it saves and sends what the
-//! node returned, and calls the [`apply_listener::ApplyListener`]. A committed entry that cannot be read or applied
-//! stops the replica. It is never skipped.
+//! [`handle::Handle`] accepts commands on any replica. One thread (`raft_loop`) passes them to
+//! [`ready_handler`], round by round. It steps [`node`], which is Raft and the registry without I/O
+//! or clock. Then it saves and sends what the node returned, and calls the
+//! [`apply_listener::ApplyListener`]. A committed entry that cannot be read or applied stops the
+//! replica. It is never skipped.
 //!
-//! A follower forwards proposals to the leader by Raft's own message, and answers when it has applied them. Each
-//! proposal names its term, and has no effect in another one. So its result is known as soon as an entry of a later
-//! term is applied.
+//! A follower forwards proposals to the leader by Raft's own message, and answers when it has
+//! applied them. Each proposal names its term, and has no effect in another one. So its result is
+//! known as soon as an entry of a later term is applied.
 
 pub mod apply_listener;
 pub mod conf_change;

@@ -1,4 +1,5 @@
-//! A process dies, and another process gets its address. No call for the first process may reach the second one.
+//! A process dies, and another process gets its address. No call for the first process may reach
+//! the second one.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ struct Process {
 }
 
 impl Process {
-    /// Starts and registers a server. All servers run in the test process, so each registration has its own process id.
+    /// Starts and registers a server. All servers run in the test process, so each registration has
+    /// its own process id.
     async fn start(
         cluster: &Cluster,
         (service, group): (&str, &str),
@@ -57,8 +59,8 @@ fn status_of(status: &ServiceStatus, id: &str) -> Option<InstanceStatus> {
     detail.map(|detail| detail.instance.status)
 }
 
-/// Kills processes of `catalog`, and starts other processes at their addresses. Returns the new processes after the
-/// registry has removed the old instances and the caller uses the new view.
+/// Kills processes of `catalog`, and starts other processes at their addresses. Returns the new
+/// processes after the registry has removed the old instances and the caller uses the new view.
 async fn replace(
     cluster: &Cluster,
     balancer: &Balancer,
@@ -121,8 +123,8 @@ async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() 
     assert_eq!(others[0].server.calls(), before);
 }
 
-/// Three of four instances die together. Without the reuse of their addresses, mass-expiry protection would delay their
-/// removal, and the caller would keep them.
+/// Three of four instances die together. Without the reuse of their addresses, mass-expiry
+/// protection would delay their removal, and the caller would keep them.
 #[tokio::test(flavor = "multi_thread")]
 async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_together() {
     let cluster = Cluster::start(1).await;
@@ -157,7 +159,8 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
     assert_eq!(calls(), before);
 }
 
-/// The process dies while no replica runs, so no replica sees its connections close. Its TTL is 10 minutes.
+/// The process dies while no replica runs, so no replica sees its connections close. Its TTL is 10
+/// minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_address_is_taken_at_once_from_process_that_died_while_the_registry_was_down() {
     let mut cluster = Cluster::start(1).await;
@@ -177,8 +180,8 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
     eventually("the dead instance to be removed", instances, is_gone).await;
 }
 
-/// Registers an instance with the certificate of its service, and sends no keepalives. The client connects from
-/// 127.0.0.1.
+/// Registers an instance with the certificate of its service, and sends no keepalives. The client
+/// connects from 127.0.0.1.
 async fn register_as(cluster: &Cluster, service: &str, id: &str, address: &str) -> v1::LeaseRef {
     let channel = cluster.channel_as(1, &format!("service/{service}"));
     let request = RegisterRequest {

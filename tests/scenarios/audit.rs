@@ -1,4 +1,5 @@
-//! The audit file: each replica writes every change, with the identity from the certificate of the client.
+//! The audit file: each replica writes every change, with the identity from the certificate of the
+//! client.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -28,7 +29,8 @@ fn changes(cluster: &Cluster, id: u64) -> Vec<Value> {
     lines
 }
 
-/// Waits until the file of each replica has `count` changes. Returns the changes in the file of the first replica.
+/// Waits until the file of each replica has `count` changes. Returns the changes in the file of the
+/// first replica.
 async fn changes_of_all(cluster: &Cluster, count: usize) -> Vec<Value> {
     let read = async || cluster.running().into_iter().map(|id| changes(cluster, id));
     let read = async || read().await.collect::<Vec<_>>();

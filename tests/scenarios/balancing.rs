@@ -1,4 +1,5 @@
-//! Load balancing of the client crate, with real instances and a real registry: weights, dead instances and outages.
+//! Load balancing of the client crate, with real instances and a real registry: weights, dead
+//! instances and outages.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,8 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::traffic::Traffic;
 
-/// Starts and registers the given number of instances for each group. The first group registers first.
+/// Starts and registers the given number of instances for each group. The first group registers
+/// first.
 async fn instances(cluster: &Cluster, groups: &[(&str, usize)]) -> Vec<(String, Instance)> {
     let mut started = Vec::new();
     for (group, count) in groups {
@@ -30,7 +32,8 @@ async fn instances(cluster: &Cluster, groups: &[(&str, usize)]) -> Vec<(String, 
     started
 }
 
-/// The number of answered calls, by the revision of the view that the call used, and by the group that answered.
+/// The number of answered calls, by the revision of the view that the call used, and by the group
+/// that answered.
 type Counts = BTreeMap<u64, BTreeMap<String, u64>>;
 
 async fn call(client: &mut CatalogClient<Balancer>, counts: &mut Counts) {
@@ -94,7 +97,8 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
         let counts = caller.await.expect("no call failed");
         let mut checked = 0;
         for (revision, groups) in counts {
-            // Before the first shift, v1 has all weight, because it is the first group of the service.
+            // Before the first shift, v1 has all weight, because it is the first group of the
+            // service.
             let first: &[(&str, u32)] = &[("v1", 10_000)];
             let weights = routes.get(&revision).copied().unwrap_or(first);
             let run: u64 = groups.values().sum();

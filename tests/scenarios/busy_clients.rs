@@ -11,8 +11,8 @@ use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::PATIENCE;
 
-/// Longer than an election. Without heartbeats, the leader steps down after 0.5 s, and the other replicas elect another
-/// leader within 1 s.
+/// Longer than an election. Without heartbeats, the leader steps down after 0.5 s, and the other
+/// replicas elect another leader within 1 s.
 const BUSY_FOR: Duration = Duration::from_secs(3);
 
 async fn leader_and_term(cluster: &Cluster) -> (u64, u64) {
@@ -44,7 +44,8 @@ async fn leader_stays_while_the_requests_of_clients_take_all_threads() {
     assert_eq!(leader_and_term(&cluster).await, before);
 }
 
-/// A collection of acks has permits, a lock and requests to other replicas. It must end although its client reads nothing.
+/// A collection of acks has permits, a lock and requests to other replicas. It must end although
+/// its client reads nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn acks_stream_that_is_not_read_does_not_block_other_streams() {
     let cluster = Cluster::start_secure(3).await;

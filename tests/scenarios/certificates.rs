@@ -1,5 +1,5 @@
-//! Certificates that expire. Clients and replicas switch to new ones without an interruption. The registry names
-//! clients that have no new certificate.
+//! Certificates that expire. Clients and replicas switch to new ones without an interruption. The
+//! registry names clients that have no new certificate.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,8 +19,8 @@ use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::credentials::GRACE_MAX;
 
-/// The lifetime of the first certificates. Clients close their connections 8 to 11 seconds after the issue of these
-/// certificates.
+/// The lifetime of the first certificates. Clients close their connections 8 to 11 seconds after
+/// the issue of these certificates.
 const LIFETIME: Duration = Duration::from_secs(20);
 const ALL_LEFT_AFTER: Duration = Duration::from_secs(13);
 

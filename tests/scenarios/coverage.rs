@@ -1,4 +1,5 @@
-//! The registry computes the shares of groups for xDS and DNS. They must be the same as the shares in the client crate.
+//! The registry computes the shares of groups for xDS and DNS. They must be the same as the shares
+//! in the client crate.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -148,7 +149,8 @@ fn change() -> Change {
     }
 }
 
-/// The view of a service with these groups. If no group has weight, the first group gets all weight.
+/// The view of a service with these groups. If no group has weight, the first group gets all
+/// weight.
 fn view(releases: &[Release], fallback: FallbackPolicy) -> ServiceView {
     let mut world = World::default();
     let name = |at: usize| GroupName::parse(&format!("v{at}")).expect("a name");
@@ -225,7 +227,8 @@ fn shares_by_registry(view: &ServiceView) -> Shares {
         .collect()
 }
 
-/// Measures the shares with calls. `suspect_connected`: whether the connections to SUSPECT instances work.
+/// Measures the shares with calls. `suspect_connected`: whether the connections to SUSPECT
+/// instances work.
 fn shares_by_client(view: &ServiceView, suspect_connected: bool) -> Shares {
     let mut rng = SmallRng::seed_from_u64(1);
     let now = Duration::ZERO;
@@ -278,9 +281,9 @@ fn are_equal(one: &Shares, other: &Shares) -> bool {
 }
 
 proptest! {
-    /// The client crate knows whether SUSPECT instances can be reached. The registry does not know this. It treats
-    /// SUSPECT instances as dead, with two exceptions: at least three instances with more than half of the capacity are
-    /// SUSPECT, or no other instance is available.
+    /// The client crate knows whether SUSPECT instances can be reached. The registry does not know
+    /// this. It treats SUSPECT instances as dead, with two exceptions: at least three instances
+    /// with more than half of the capacity are SUSPECT, or no other instance is available.
     #[test]
     fn registry_and_client_crate_give_each_group_the_same_share(
         releases in vec(release(), 1..5),

@@ -37,7 +37,8 @@ async fn drain_that_is_renewed_while_others_expire_stays() {
     let revisions = join_all(ids.iter().map(|id| drain(id, second))).await;
     let last = revisions.into_iter().max().expect("some");
 
-    // The leader ends the drains in the order of the ids, within milliseconds. So this loop does not sleep.
+    // The leader ends the drains in the order of the ids, within milliseconds. So this loop does
+    // not sleep.
     let first_end = async {
         loop {
             let view = operator.resolve("catalog", false).await.expect("resolved");

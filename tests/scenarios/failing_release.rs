@@ -1,5 +1,5 @@
-//! A release that fails more calls than the others. `status` names it, and a shift that gives it more calls needs
-//! `force`.
+//! A release that fails more calls than the others. `status` names it, and a shift that gives it
+//! more calls needs `force`.
 
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};

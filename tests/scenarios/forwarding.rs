@@ -223,7 +223,8 @@ async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_
     moved.ready().await.expect("serves");
     moved.shutdown().await;
 
-    // After the cluster was created, the settings only define the addresses of members. The log defines the members.
+    // After the cluster was created, the settings only define the addresses of members. The log
+    // defines the members.
     let alone = start(&[2, 3]).await.expect("starts");
     alone.ready().await.expect("the replica is the only member");
     alone.shutdown().await;

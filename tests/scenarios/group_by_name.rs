@@ -1,5 +1,5 @@
-//! The client crate, xDS clients and lookups can use a group by name, as `GROUP.SERVICE`. The weight of the group does
-//! not matter.
+//! The client crate, xDS clients and lookups can use a group by name, as `GROUP.SERVICE`. The
+//! weight of the group does not matter.
 
 use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{DeregisterRequest, LeaseRef};

@@ -75,7 +75,8 @@ async fn history_has_the_proven_identity_beside_another_actor() {
 
 const CART: &str = "spiffe://trimtab/service/cart";
 
-/// Connects to an address with the certificate of `service/cart`. Returns the reason if the connection is refused.
+/// Connects to an address with the certificate of `service/cart`. Returns the reason if the
+/// connection is refused.
 async fn refusal(cluster: &Cluster, address: SocketAddr) -> Option<String> {
     let credentials = cluster.certificates().credentials("service/cart");
     let stream = TcpStream::connect(address).await.expect("it listens");
@@ -202,7 +203,8 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
     let mut cluster = Cluster::start_secure(1).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
-    // In the first seconds of a registry, all instances may still use the cluster id of an earlier registry.
+    // In the first seconds of a registry, all instances may still use the cluster id of an earlier
+    // registry.
     cluster.stop(1).await;
     cluster.start_again(1).await;
     cluster.all_ready().await;

@@ -15,7 +15,8 @@ async fn weights(cluster: &Cluster, service: &str) -> BTreeMap<String, u32> {
     route.route.weights
 }
 
-/// The tests of the registry check the rules for these options. This test checks that gRPC requests transmit them.
+/// The tests of the registry check the rules for these options. This test checks that gRPC requests
+/// transmit them.
 #[tokio::test(flavor = "multi_thread")]
 async fn options_of_a_change_reach_the_registry() {
     let cluster = Cluster::start(1).await;

@@ -14,7 +14,8 @@ use trimtab_registry::name::{
 };
 use trimtab_tests::cluster::Cluster;
 
-/// The receive limit for stock clients in bytes, from the documentation of `Discovery` in discovery_service.proto.
+/// The receive limit for stock clients in bytes, from the documentation of `Discovery` in
+/// discovery_service.proto.
 const RECEIVE_BYTES_MAX: usize = 67_108_864;
 
 #[test]

@@ -32,8 +32,8 @@ fn calls(count: usize, took: Duration) -> Vec<u32> {
     latencies.to_counts()
 }
 
-/// The caller of one replica is fast, and the caller of another replica is slow. Every replica returns the latencies of
-/// both callers.
+/// The caller of one replica is fast, and the caller of another replica is slow. Every replica
+/// returns the latencies of both callers.
 #[tokio::test(flavor = "multi_thread")]
 async fn latencies_are_merged_over_callers_and_replicas() {
     let cluster = Cluster::start(3).await;

@@ -1,5 +1,5 @@
-//! An instance stays registered while it sends keepalives. Without them it becomes SUSPECT, and is removed later.
-//! Responses to keepalives name the instances that must stop.
+//! An instance stays registered while it sends keepalives. Without them it becomes SUSPECT, and is
+//! removed later. Responses to keepalives name the instances that must stop.
 
 use std::time::Duration;
 
@@ -121,8 +121,8 @@ async fn broken_keepalive_stream_marks_suspect_unless_another_replica_gets_keepa
         let mut new = Renewals::open(&cluster, to).await;
         new.renew(std::slice::from_ref(&moved)).await;
         drop(old);
-        // Both instances used the stream that broke. When one is SUSPECT, the leader has checked the other one too. The
-        // leases last 10 minutes, so they do not expire.
+        // Both instances used the stream that broke. When one is SUSPECT, the leader has checked
+        // the other one too. The leases last 10 minutes, so they do not expire.
         let status = until(&cluster, "dead", Some(InstanceStatus::Suspect)).await;
         assert_eq!(status_of(&status, "moved"), Some(InstanceStatus::Ready));
         assert_eq!(
@@ -303,8 +303,8 @@ async fn stopping_replica_marks_no_instance_suspect() {
     cluster.stop(leader).await;
     assert!(stream.next().await.going_away);
     drop(stream);
-    // The stream of another instance breaks. This instance becomes SUSPECT, which shows that the leader still checks
-    // leases.
+    // The stream of another instance breaks. This instance becomes SUSPECT, which shows that the
+    // leader still checks leases.
     let other = cluster.running()[0];
     let broken = cluster.register(other, "catalog", "v1", "broken").await;
     let mut short = Renewals::open(&cluster, other).await;
@@ -327,7 +327,8 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
         leases: vec![lease.clone()],
         ..KeepaliveRequest::default()
     };
-    // The last replica may still be the leader, and may answer, until it notices that the quorum is lost.
+    // The last replica may still be the leader, and may answer, until it notices that the quorum is
+    // lost.
     let refused = loop {
         stream.requests.send(request.clone()).await.expect("open");
         match stream.responses.next().await.expect("an answer") {

@@ -1,5 +1,5 @@
-//! Instances of a zone without network stay registered, as SUSPECT. All replicas report the reason until the instances
-//! are back.
+//! Instances of a zone without network stay registered, as SUSPECT. All replicas report the reason
+//! until the instances are back.
 
 use std::time::Duration;
 

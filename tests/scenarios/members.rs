@@ -1,5 +1,5 @@
-//! Replicas join and leave while clients use the registry. No write is lost, and no watch goes back to an older
-//! revision.
+//! Replicas join and leave while clients use the registry. No write is lost, and no watch goes back
+//! to an older revision.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +23,12 @@ use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
-/// The time limit for one attempt, longer than an election. After it, the writer tries the next replica.
+/// The time limit for one attempt, longer than an election. After it, the writer tries the next
+/// replica.
 const ATTEMPT: Duration = Duration::from_secs(3);
 
-/// Registers one instance after another until it is stopped. Repeats each registration at the next replica until it is
-/// acknowledged. A repeated registration has the same result as a single one.
+/// Registers one instance after another until it is stopped. Repeats each registration at the next
+/// replica until it is acknowledged. A repeated registration has the same result as a single one.
 struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<AtomicUsize>,

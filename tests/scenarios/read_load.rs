@@ -6,8 +6,8 @@ use trimtab_tests::cluster::Cluster;
 
 const SERVICES: usize = 500;
 
-/// The number of attempts. A busy machine can cause an election without the reads. When the Raft thread served reads,
-/// almost every attempt had an election.
+/// The number of attempts. A busy machine can cause an election without the reads. When the Raft
+/// thread served reads, almost every attempt had an election.
 const ATTEMPTS: usize = 4;
 
 /// Registers one instance in each of [`SERVICES`] services.

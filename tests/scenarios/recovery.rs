@@ -1,4 +1,5 @@
-//! Recovery after the loss of a quorum, from a surviving replica or from a backup. Callers and instances keep running.
+//! Recovery after the loss of a quorum, from a surviving replica or from a backup. Callers and
+//! instances keep running.
 
 mod actors;
 mod started_empty;
@@ -102,7 +103,8 @@ async fn save(operator: &AdminClient, allow_stale: bool, path: &Path) -> Snapsho
     SnapshotFile::read(path).expect("a complete file")
 }
 
-/// Starts a new cluster with one replica from a snapshot. It has the address of replica `at`, which callers know.
+/// Starts a new cluster with one replica from a snapshot. It has the address of replica `at`, which
+/// callers know.
 async fn begin_anew(
     snapshot: SnapshotFile,
     directory: PathBuf,
@@ -135,7 +137,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Sends a Raft message of a cluster to a replica. Returns the error code if the replica refuses it.
+/// Sends a Raft message of a cluster to a replica. Returns the error code if the replica refuses
+/// it.
 async fn takes_messages(address: &str, to_replica: u64, cluster_id: u64) -> Result<(), Code> {
     let mut peer = PeerClient::connect(format!("http://{address}"))
         .await
@@ -172,8 +175,8 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
         cluster.destroy(id);
     }
     let survivor = cluster.operator_of(3);
-    // Before the survivor notices this, it may append a change to its log and answer that the outcome is unknown. Such
-    // a change may take effect later.
+    // Before the survivor notices this, it may append a change to its log and answer that the
+    // outcome is unknown. Such a change may take effect later.
     eventually(
         "the survivor to notice that the quorum is lost",
         async || survivor.cluster_status().await.expect("answers"),
@@ -190,7 +193,8 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let refused = survivor.save_snapshot(false).await.expect_err("no quorum");
     assert!(refused.to_string().contains("SaveSnapshot"), "{refused}");
 
-    // The first snapshot has all entries that the survivor has applied. The data directory has all entries of its log.
+    // The first snapshot has all entries that the survivor has applied. The data directory has all
+    // entries of its log.
     let stale = save(&survivor, true, &files.path().join("stale")).await;
     assert_eq!(stale.header.source(), SnapshotFileSource::Replica);
     cluster.stop(3).await;
@@ -303,8 +307,8 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     }
 
     let (node, operator) = begin_anew(backup, files.path().join("new"), &cluster, 2, SETTLE).await;
-    // Instances that the backup does not have register again before any caller gets a view. No call fails in the
-    // meantime.
+    // Instances that the backup does not have register again before any caller gets a view. No call
+    // fails in the meantime.
     let after = view(&operator).await;
     assert_eq!(after.route, saved.route);
     assert_eq!(status_of(&after, "c"), Some(InstanceStatus::Ready));
@@ -312,7 +316,8 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     caller.reaches("v1").await;
     late_caller.reaches("v1").await;
     late_caller.end_without_failure().await;
-    // A change that expects the lost route is refused. A change that expects the restored route succeeds.
+    // A change that expects the lost route is refused. A change that expects the restored route
+    // succeeds.
     let mut shift = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     shift.expected_route_revision = Some(lost);
     let options = ChangeOptions::default();
@@ -436,8 +441,8 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
     confirmed(&operator, switched).await;
     caller.reaches("v2").await;
 
-    // Two old replicas are started by mistake. They have a quorum, and another route. Then the new registry restarts,
-    // so that callers try all endpoints.
+    // Two old replicas are started by mistake. They have a quorum, and another route. Then the new
+    // registry restarts, so that callers try all endpoints.
     for id in [1, 3] {
         cluster.start_again(id).await;
     }

@@ -1,4 +1,5 @@
-//! xDS over real sockets. The tests send the messages of the clients themselves. `cli/tests/stock` has real clients.
+//! xDS over real sockets. The tests send the messages of the clients themselves. `cli/tests/stock`
+//! has real clients.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -57,7 +58,8 @@ impl Ads {
     async fn open_with(address: SocketAddr, first: DiscoveryRequest) -> Ads {
         let (requests, receiver) = mpsc::channel(16);
         let mut client = AggregatedDiscoveryServiceClient::new(channel(address).await);
-        // The server starts its response with the first message, so the request must be there before.
+        // The server starts its response with the first message, so the request must be there
+        // before.
         requests.send(first).await.expect("the channel has room");
         let stream = client.stream_aggregated_resources(ReceiverStream::new(receiver));
         Ads {

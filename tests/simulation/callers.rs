@@ -1,4 +1,5 @@
-//! Processes that call services: the client's own resolver and picker, on simulated streams and connections.
+//! Processes that call services: the client's own resolver and picker, on simulated streams and
+//! connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -108,7 +109,8 @@ impl Caller {
             .map(|connection| connection.state)
     }
 
-    /// The number of calls that wait for an instance, and the number of calls that an instance is processing.
+    /// The number of calls that wait for an instance, and the number of calls that an instance is
+    /// processing.
     pub(crate) fn open_calls(&self) -> (usize, usize) {
         (self.waiting.len(), self.under_way.len())
     }
@@ -119,7 +121,8 @@ impl Caller {
         self.waiting.iter().filter(is_stuck).count()
     }
 
-    /// An instance has a new connection. Its ejection ends, and calls that have tried it may try it again.
+    /// An instance has a new connection. Its ejection ends, and calls that have tried it may try it
+    /// again.
     pub(crate) fn opened(&mut self, service: usize, id: &str) {
         self.picks[service].ejected.remove(id);
         let under_way = self
@@ -408,7 +411,8 @@ impl World {
             connection.is_verified |= !is_held && connection.state != ConnectionState::Disconnected;
         }
         self.warm_up(number, service, before);
-        // Check now and again below: calls can start in between, and the next step may change the order of groups.
+        // Check now and again below: calls can start in between, and the next step may change the
+        // order of groups.
         self.expect_picks(number, service)?;
         self.look_after(number, service, true)?;
         self.expect_picks(number, service)?;
@@ -422,7 +426,8 @@ impl World {
         self.try_waiting(number, service)
     }
 
-    /// Runs the load balancing of a service for what is due, and records which instances are ejected.
+    /// Runs the load balancing of a service for what is due, and records which instances are
+    /// ejected.
     pub(crate) fn look_after(
         &mut self,
         number: usize,

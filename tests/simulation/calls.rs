@@ -93,7 +93,8 @@ impl World {
         Ok(())
     }
 
-    /// Sends a call. Tries again until an instance has the call, no instance is available, or the call is lost.
+    /// Sends a call. Tries again until an instance has the call, no instance is available, or the
+    /// call is lost.
     pub(crate) fn attempt(
         &mut self,
         number: usize,
@@ -155,7 +156,8 @@ impl World {
 
     fn hand_over_call(&mut self, number: usize, instance: usize, mut call: Call, picked: Picked) {
         self.counts.calls += 1;
-        // Record this now and not when the call fails: by then the instance may have a new connection.
+        // Record this now and not when the call fails: by then the instance may have a new
+        // connection.
         call.tried.push(picked.instance().to_owned());
         let id = self.counts.calls;
         let (wait, fails) = self.fleet[instance].serve(self.now, &mut self.chance);

@@ -1,4 +1,5 @@
-//! All randomness of a run: one generator with one seed. It gives the same numbers on every machine.
+//! All randomness of a run: one generator with one seed. It gives the same numbers on every
+//! machine.
 
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, RngExt as _, SeedableRng as _};

@@ -164,8 +164,8 @@ impl World {
             && self.network.cut_until(self.now, there, here).is_none()
     }
 
-    /// An instance's process ended. Connected callers notice it soon if packets from its machine reach them, and later
-    /// if not.
+    /// An instance's process ended. Connected callers notice it soon if packets from its machine
+    /// reach them, and later if not.
     pub(crate) fn instance_ended(&mut self, instance: usize) {
         let address: Arc<str> = self.fleet[instance].address().into();
         for caller in 0..self.callers.len() {

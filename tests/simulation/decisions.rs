@@ -81,8 +81,8 @@ fn keeps_other_groups(old: &Service, new: &Service, group: &GroupName) -> bool {
     !were_changed || others(&new_route.weights) == current
 }
 
-/// Whether the route would have stayed, had an operator asked for it just before `registration` arrived. Scripts begin
-/// too late to meet this case by chance.
+/// Whether the route would have stayed, had an operator asked for it just before `registration`
+/// arrived. Scripts begin too late to meet this case by chance.
 fn would_hold(before: &Registry, old: &Service, at: Position, registration: &Command) -> bool {
     let Some(route) = old.route() else {
         return true;

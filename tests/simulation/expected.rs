@@ -56,7 +56,8 @@ impl Carrying {
     }
 }
 
-/// Computes which instances may get calls. `held` has instances that the caller keeps although a view dropped them.
+/// Computes which instances may get calls. `held` has instances that the caller keeps although a
+/// view dropped them.
 pub(crate) fn expect(
     revision: u64,
     view: Option<&ServiceView>,

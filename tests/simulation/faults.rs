@@ -32,7 +32,8 @@ impl World {
         }
         let next = self.now + self.chance.between(50, 1_200);
         self.at(next, Event::Fault);
-        // This happens more often than other failures, because only several failed calls in a row have an effect.
+        // This happens more often than other failures, because only several failed calls in a row
+        // have an effect.
         if self.kinds & (1 << ILLNESS) != 0 && self.chance.per_mille(250) {
             self.make_ill();
         }
@@ -209,7 +210,8 @@ impl World {
         self.reuse_address(number);
     }
 
-    /// Sometimes gives the address of a dead instance to a new process, which registers there for the other service.
+    /// Sometimes gives the address of a dead instance to a new process, which registers there for
+    /// the other service.
     fn reuse_address(&mut self, dead: usize) {
         let port = self.fleet[dead].port;
         let was_reused = self
@@ -246,8 +248,8 @@ impl World {
         }
     }
 
-    /// Cuts all instances of a zone off from one or all replicas, often for longer than their TTL. The instances stay
-    /// alive, and register again afterwards.
+    /// Cuts all instances of a zone off from one or all replicas, often for longer than their TTL.
+    /// The instances stay alive, and register again afterwards.
     fn darken_a_zone(&mut self, replica: u64) {
         let zone = ZONES[self.chance.index(ZONES.len())];
         let until = self.now + self.chance.between(1_000, 12_000);
@@ -266,8 +268,8 @@ impl World {
         self.counts.dark_zones += 1;
     }
 
-    /// Makes one instance, or all instances of a release, fail calls or respond slowly. They stay alive and reachable.
-    /// This may continue after the other failures have ended.
+    /// Makes one instance, or all instances of a release, fail calls or respond slowly. They stay
+    /// alive and reachable. This may continue after the other failures have ended.
     fn make_ill(&mut self) {
         let first = self.chance.index(self.fleet.len());
         let all = self.chance.per_mille(150);
@@ -286,8 +288,8 @@ impl World {
         self.counts.ailments += 1;
     }
 
-    /// Called after a replica entered a new term. The replica may crash now. If it voted, another candidate may ask for
-    /// its vote in the same term.
+    /// Called after a replica entered a new term. The replica may crash now. If it voted, another
+    /// candidate may ask for its vote in the same term.
     pub(crate) fn after_a_vote(&mut self, replica: u64, voted_for: Option<u64>) {
         if self.healed {
             return;
@@ -304,9 +306,9 @@ impl World {
         }
     }
 
-    /// The voter crashes and restarts at once. The candidate is cut off, so that no replica learns that it won. Another
-    /// replica is told to start an election now, with a message from the leader that it knew. It does so in the same
-    /// term.
+    /// The voter crashes and restarts at once. The candidate is cut off, so that no replica learns
+    /// that it won. Another replica is told to start an election now, with a message from the
+    /// leader that it knew. It does so in the same term.
     fn rival(&mut self, voter: u64, candidate: u64) {
         let others = (1..=self.replicas()).filter(|id| ![voter, candidate].contains(id));
         let others: Vec<u64> = others.collect();
@@ -344,8 +346,8 @@ impl World {
         self.at(self.now + wait + 1, event);
     }
 
-    /// Changes a bit on the disk of a stopped replica. Only a minority of a quorum may lose data, so this is always the
-    /// same replica.
+    /// Changes a bit on the disk of a stopped replica. Only a minority of a quorum may lose data,
+    /// so this is always the same replica.
     pub(crate) fn flip_a_bit(&mut self, replica: u64) {
         // The effect of a changed bit must not count as the discovery of a planted bug.
         let is_wanted = self.setup.planted.is_none() && self.kinds & (1 << BIT_FLIPS) != 0;

@@ -1,4 +1,5 @@
-//! One replica's process: the production engine, views and watch streams, with a simulated disk, clock and randomness.
+//! One replica's process: the production engine, views and watch streams, with a simulated disk,
+//! clock and randomness.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -124,8 +125,8 @@ pub(crate) struct Kept {
 }
 
 impl Kept {
-    /// Whether a part of this state is missing in the state that was found after a restart. Without a new snapshot, a
-    /// log only grows, or entries of a later term replace others.
+    /// Whether a part of this state is missing in the state that was found after a restart. Without
+    /// a new snapshot, a log only grows, or entries of a later term replace others.
     pub(crate) fn is_missing_in(&self, found: &Self) -> bool {
         let has_grown = found.last >= self.last || found.snapshot != self.snapshot;
         found.term < self.term || !has_grown

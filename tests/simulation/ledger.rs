@@ -1,7 +1,9 @@
-//! The reference for all checks: the entry that was applied at each index, and the resulting registry.
+//! The reference for all checks: the entry that was applied at each index, and the resulting
+//! registry.
 //!
-//! The first replica that applies an index records the entry. All other replicas must apply the same. The ledger
-//! applies each entry once to a registry of its own, and checks the rules after each step.
+//! The first replica that applies an index records the entry. All other replicas must apply the
+//! same. The ledger applies each entry once to a registry of its own, and checks the rules after
+//! each step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,8 +55,8 @@ struct Reached {
     late: Option<u64>,
 }
 
-/// The longest time that a working leader leaves a keepalive unread, in milliseconds. A keepalive that arrives after
-/// the end of its lease can be too late if it is not read at once.
+/// The longest time that a working leader leaves a keepalive unread, in milliseconds. A keepalive
+/// that arrives after the end of its lease can be too late if it is not read at once.
 const UNREAD_MAX_MS: u64 = 1_000;
 
 /// How long a lease lasts by the fastest clock, in milliseconds.
@@ -86,8 +88,9 @@ impl Heard {
         }
     }
 
-    /// Records that a leader proposes to expire these leases now. This is wrong if the current leader received a
-    /// keepalive within the TTL, as the fastest clock counts it, less two steps of the lease clock.
+    /// Records that a leader proposes to expire these leases now. This is wrong if the current
+    /// leader received a keepalive within the TTL, as the fastest clock counts it, less two steps
+    /// of the lease clock.
     pub(crate) fn expiry_proposed(
         &mut self,
         now: u64,
@@ -195,7 +198,8 @@ impl Ledger {
         &self.registry
     }
 
-    /// Records what a replica applied. Fails if another replica applied something else at the same index.
+    /// Records what a replica applied. Fails if another replica applied something else at the same
+    /// index.
     pub(crate) fn applied(&mut self, round: AppliedRound, heard: &Heard) -> Result<(), String> {
         let mut at = None;
         if let Some(restored) = round.restored_at {
@@ -321,8 +325,9 @@ impl Ledger {
         Some((found.1, shown.digest))
     }
 
-    /// Whether callers may still call an instance that the registry has removed. They keep it for a minute as a last
-    /// resort, unless it was removed because another process had registered its address.
+    /// Whether callers may still call an instance that the registry has removed. They keep it for a
+    /// minute as a last resort, unless it was removed because another process had registered its
+    /// address.
     pub(crate) fn may_be_retained(&self, service: &ServiceName, instance: &InstanceId) -> bool {
         let all = (service.clone(), 0)..=(service.clone(), u64::MAX);
         let newest_first = self.views.range(all).rev();

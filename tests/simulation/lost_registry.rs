@@ -1,8 +1,8 @@
 //! The registry that was lost before a run began: what callers and instances still know of it.
 //!
-//! In some runs, the replicas are a new cluster without data that replaces a lost registry. All instances register
-//! again at about the same time, so an instance of a dark group may be the first. Callers start with the views of the
-//! lost registry.
+//! In some runs, the replicas are a new cluster without data that replaces a lost registry. All
+//! instances register again at about the same time, so an instance of a dark group may be the
+//! first. Callers start with the views of the lost registry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -25,7 +25,8 @@ pub(crate) const CLUSTER: u64 = 7;
 /// The first revision of the lost registry, far above all revisions of a run.
 pub(crate) const FIRST: u64 = 1 << 40;
 
-/// Returns a revision of the run's own registry as it is, and 0 for a revision of the lost registry.
+/// Returns a revision of the run's own registry as it is, and 0 for a revision of the lost
+/// registry.
 pub(crate) fn own(revision: u64) -> u64 {
     if revision < FIRST { revision } else { 0 }
 }
@@ -37,7 +38,8 @@ pub(crate) struct Former {
 }
 
 impl Former {
-    /// Creates the lost registry, in which all instances had registered, one release after the other.
+    /// Creates the lost registry, in which all instances had registered, one release after the
+    /// other.
     pub(crate) fn of(fleet: &[Instance]) -> Self {
         let mut registry = Registry::new();
         for (number, instance) in fleet.iter().enumerate() {
@@ -112,7 +114,8 @@ impl World {
         }
     }
 
-    /// Checks that each service has the same route as before the loss, whichever instance registered first.
+    /// Checks that each service has the same route as before the loss, whichever instance
+    /// registered first.
     pub(crate) fn check_recovered(&self) -> Result<(), String> {
         let Some(former) = &self.ledger.former else {
             return Ok(());

@@ -42,9 +42,11 @@ pub(crate) struct ReplicaMachine {
     pub(crate) doomed: bool,
     pub(crate) slow_until: u64,
     syncs: u64,
-    /// The state after the last successful round. It was synced, and the messages of that round relied on it.
+    /// The state after the last successful round. It was synced, and the messages of that round
+    /// relied on it.
     synced: Kept,
-    /// The revisions of the newest views when its process started. The process must not serve older ones.
+    /// The revisions of the newest views when its process started. The process must not serve older
+    /// ones.
     pub(crate) newest_at_start: BTreeMap<ServiceName, u64>,
     /// Whether the machine has no process, and starts none until an operator acts.
     pub(crate) is_out: bool,
@@ -312,7 +314,8 @@ impl World {
         Err(format!("replica {replica} stopped: {error}"))
     }
 
-    /// Simulates a slow disk. Messages that waited for the sync are sent late, and the replica is paused until then.
+    /// Simulates a slow disk. Messages that waited for the sync are sent late, and the replica is
+    /// paused until then.
     fn slow_sync(&mut self, at: usize) -> u64 {
         let machine = &mut self.machines[at];
         let syncs = machine.disk.syncs();
@@ -378,8 +381,8 @@ impl World {
         self.crash_for(replica, wait);
     }
 
-    /// Tells other replicas that a process has ended, as its machine does when they connect. Some are not told, and
-    /// some are told late, when a new process may already run.
+    /// Tells other replicas that a process has ended, as its machine does when they connect. Some
+    /// are not told, and some are told late, when a new process may already run.
     fn tell_of_the_end(&mut self, replica: u64) {
         for other in (1..=self.replicas()).filter(|id| *id != replica) {
             let (here, there) = (Node::Replica(other), Node::Replica(replica));
@@ -413,7 +416,8 @@ impl World {
     }
 }
 
-/// Simulates a power failure. The disk keeps all, some or none of the writes that were not synced, in any order.
+/// Simulates a power failure. The disk keeps all, some or none of the writes that were not synced,
+/// in any order.
 fn cut_power(disk: &Disk, chance: &mut Chance) {
     let kept = [0, 1_000, 200, 900][chance.index(4)];
     disk.crash(|| chance.per_mille(kept));

@@ -1,8 +1,9 @@
-//! Simulates a registry from one seed: production replicas on a virtual clock, with a network and disks that fail. All
-//! checks run at every step.
+//! Simulates a registry from one seed: production replicas on a virtual clock, with a network and
+//! disks that fail. All checks run at every step.
 //!
-//! docs/internals/simulation.md describes what is simulated and checked. `TRIMTAB_SIM_SEED=K` replays seed K.
-//! `TRIMTAB_SIM_SEEDS=N` runs N seeds, and `TRIMTAB_SIM_FIRST=K` sets the first of them.
+//! docs/internals/simulation.md describes what is simulated and checked. `TRIMTAB_SIM_SEED=K`
+//! replays seed K. `TRIMTAB_SIM_SEEDS=N` runs N seeds, and `TRIMTAB_SIM_FIRST=K` sets the first of
+//! them.
 
 #![allow(
     clippy::expect_used,

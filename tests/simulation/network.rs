@@ -58,7 +58,8 @@ impl Network {
             chance.between(1, if stuck { LATE_MAX } else { DELAY_MAX })
         };
         let first = delay();
-        // Real connections deliver no packet twice. Raft tolerates duplicates all the same, except of proposals.
+        // Real connections deliver no packet twice. Raft tolerates duplicates all the same, except
+        // of proposals.
         let may_double = matches!(
             packet,
             Packet::Raft {

@@ -1,5 +1,5 @@
-//! The operator: adds, promotes, replaces and removes replicas, and hands leadership over. Also replaces replicas whose
-//! disks are lost.
+//! The operator: adds, promotes, replaces and removes replicas, and hands leadership over. Also
+//! replaces replicas whose disks are lost.
 
 use std::sync::Arc;
 
@@ -17,7 +17,8 @@ const SPARES: u64 = 2;
 const VOTERS_MAX: usize = 5;
 /// How long the operator waits for an answer, in milliseconds. Replicas ignore its call afterwards.
 const TIMEOUT: u64 = 1_500;
-/// If the result of an attempt is unknown, the operator gives up only after more attempts than this, and a refusal.
+/// If the result of an attempt is unknown, the operator gives up only after more attempts than
+/// this, and a refusal.
 const ATTEMPTS_MAX: u32 = 10;
 /// Disks that are added during a run have ids above this one.
 const DISK_ID_FIRST: u64 = 1_000;
@@ -47,8 +48,8 @@ impl World {
         self.kinds & (1 << kind) != 0
     }
 
-    /// Adds spare machines in runs whose members change. All instances and scripts know the addresses of these
-    /// machines.
+    /// Adds spare machines in runs whose members change. All instances and scripts know the
+    /// addresses of these machines.
     pub(crate) fn begin_operating(&mut self) {
         if !self.has_kind(MEMBERS) {
             return;
@@ -188,8 +189,8 @@ impl World {
         self.call(Request::Transfer(to));
     }
 
-    /// A machine loses its disk, and restarts with an empty one. Its replica behaves as if it had not asked the others
-    /// whether they know it.
+    /// A machine loses its disk, and restarts with an empty one. Its replica behaves as if it had
+    /// not asked the others whether they know it.
     fn lose_a_disk(&mut self, members: &Members) {
         let all: Vec<u64> = members.membership.iter().map(|(id, _)| id).collect();
         let id = all[self.chance.index(all.len())];
@@ -230,8 +231,8 @@ impl World {
         !self.ledger.members().membership.has(id, disk_id)
     }
 
-    /// Whether these voters have a quorum without `lost`, without members that are gone, and without the replica whose
-    /// disk may be damaged.
+    /// Whether these voters have a quorum without `lost`, without members that are gone, and
+    /// without the replica whose disk may be damaged.
     fn bears(&self, members: &Members, voters: &[u64], lost: Option<u64>) -> bool {
         let is_lost = |id: &&u64| {
             let of_doubt = [lost, self.flipped].contains(&Some(**id));
@@ -240,8 +241,8 @@ impl World {
         voters.iter().filter(is_lost).count() * 2 < voters.len()
     }
 
-    /// Whether a replica may lose its data. The others must have a quorum, and no change of the members may be in
-    /// progress.
+    /// Whether a replica may lose its data. The others must have a quorum, and no change of the
+    /// members may be in progress.
     pub(crate) fn may_lose(&self, id: u64) -> bool {
         let members = self.ledger.members();
         self.operator.job.is_none()
@@ -320,8 +321,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks the members at the end of a run. Each running replica must be a member, with the disk that the members
-    /// know. A removed replica must have stopped, if it knows a running replica to ask.
+    /// Checks the members at the end of a run. Each running replica must be a member, with the disk
+    /// that the members know. A removed replica must have stopped, if it knows a running replica to
+    /// ask.
     pub(crate) fn check_members(&self) -> Result<(), String> {
         let members = self.ledger.members();
         let known = &members.membership;
@@ -334,8 +336,8 @@ impl World {
             }
         }
         for machine in self.machines.iter().filter(|machine| !machine.is_out) {
-            // A replica that waits to join serves nothing, and may continue to wait. So may a removed replica that
-            // knows no running replica.
+            // A replica that waits to join serves nothing, and may continue to wait. So may a
+            // removed replica that knows no running replica.
             let is_there = |id: &u64| self.machines[*id as usize - 1].host.is_some();
             let waits = |host: &Host| !host.others().iter().any(is_there);
             let waits = machine.host.as_ref().is_some_and(waits);

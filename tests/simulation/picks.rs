@@ -19,7 +19,8 @@ use crate::world::{SERVICES, World};
 /// The record of one caller's picks for one service.
 #[derive(Debug, Default)]
 pub(crate) struct Picks {
-    /// The oldest revision that calls may use. The caller has confirmed it, or a switch to it was reported as complete.
+    /// The oldest revision that calls may use. The caller has confirmed it, or a switch to it was
+    /// reported as complete.
     pub(crate) floor: u64,
     /// The instances that the caller keeps although a view dropped them.
     pub(crate) held: Missed,
@@ -44,8 +45,8 @@ struct Run {
 }
 
 impl Picks {
-    /// Sets what is expected after the view or a connection changed. The run of calls continues only if the shares stay
-    /// the same.
+    /// Sets what is expected after the view or a connection changed. The run of calls continues
+    /// only if the shares stay the same.
     fn expects(&mut self, expected: Expected) {
         let goes_on = self
             .run
@@ -114,8 +115,8 @@ impl Expected {
 }
 
 impl Expected {
-    /// Checks a retry. It must go to an instance that the call has not tried, and first to one of the same group. If
-    /// there is no such instance, it may go to any.
+    /// Checks a retry. It must go to an instance that the call has not tried, and first to one of
+    /// the same group. If there is no such instance, it may go to any.
     fn check_repeat(&self, call: &Call, (group, instance): (&str, &str)) -> Result<(), String> {
         let is_new = |member: &Member| !call.tried.contains(&member.id);
         let has_new = |group: &Carrying| group.instances.iter().any(is_new);
@@ -139,7 +140,8 @@ impl Expected {
 }
 
 impl World {
-    /// Updates what is expected after a change of the view, of a connection or of the ejected instances.
+    /// Updates what is expected after a change of the view, of a connection or of the ejected
+    /// instances.
     pub(crate) fn expect_picks(&mut self, number: usize, service: usize) -> Result<(), String> {
         let caller = &mut self.callers[number];
         let used = caller.core.used(SERVICES[service]);
@@ -216,7 +218,8 @@ impl World {
         }
     }
 
-    /// Checks a message of a replica. Its content must have been true, and not older than what the replica must know.
+    /// Checks a message of a replica. Its content must have been true, and not older than what the
+    /// replica must know.
     pub(crate) fn check_said(
         &mut self,
         number: usize,
@@ -266,7 +269,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a planted bug alters views. Checksums would show that too, but another check must find the bug.
+    /// Whether a planted bug alters views. Checksums would show that too, but another check must
+    /// find the bug.
     pub(crate) fn tampers_with_views(&self) -> bool {
         self.setup.planted == Some(Planted::DarkGroupsUnused)
     }

@@ -3,7 +3,8 @@
 /// A bug that a registry could have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Planted {
-    /// Messages that promise durability are sent before the write. The write is made together with the next one.
+    /// Messages that promise durability are sent before the write. The write is made together with
+    /// the next one.
     AcknowledgeBeforeSync,
     /// Entries that replace others in the log are not written.
     LostTruncation,
@@ -11,13 +12,16 @@ pub(crate) enum Planted {
     PublishBeforeCommit,
     /// A linearizable read is answered from the applied state, without a check with the leader.
     ReadWithoutBarrier,
-    /// A replica that loses its leader reports that pending proposals failed. The next leader may still commit them.
+    /// A replica that loses its leader reports that pending proposals failed. The next leader may
+    /// still commit them.
     UnknownIsFailed,
-    /// A new leader gives no grace period: it counts the time without keepalives from before its term.
+    /// A new leader gives no grace period: it counts the time without keepalives from before its
+    /// term.
     NoGrace,
     /// Lease time continues while the process is paused.
     PausesCount,
-    /// An expiry is applied although it was decided in an earlier term, or before the instance's last keepalive.
+    /// An expiry is applied although it was decided in an earlier term, or before the instance's
+    /// last keepalive.
     UnfencedExpiry,
     /// A vote is not written to the disk.
     ForgottenVote,
@@ -46,7 +50,8 @@ pub(crate) enum Planted {
     LossOfConnectionUnnoticed,
     /// A caller skips some turns in the order of groups.
     TurnsSkipped,
-    /// Replicas do not check each other's data directories. So a replica that lost its data can vote a second time.
+    /// Replicas do not check each other's data directories. So a replica that lost its data can
+    /// vote a second time.
     DisksUnchecked,
     /// A caller does nothing at scheduled times: warm-ups stop, and ejected instances never return.
     ForgetsTime,
@@ -66,8 +71,8 @@ impl Planted {
         matches!(self, Self::RegistriesTakenForOne | Self::RouteNotReported)
     }
 
-    /// All planted bugs, each with the number of seeds within which it must be found. This is several times the
-    /// average.
+    /// All planted bugs, each with the number of seeds within which it must be found. This is
+    /// several times the average.
     pub(crate) const ALL: [(Planted, u64); 27] = [
         (Planted::AcknowledgeBeforeSync, 300),
         (Planted::LostTruncation, 300),

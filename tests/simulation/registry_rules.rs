@@ -70,7 +70,8 @@ fn is_same(before: &Registry, now: &Registry) -> bool {
         && before.services().zip(now.services()).all(is_same)
 }
 
-/// Whether a SUSPECT instance has the address of a newer one. Each instance in the simulation is a separate process.
+/// Whether a SUSPECT instance has the address of a newer one. Each instance in the simulation is a
+/// separate process.
 fn keeps_a_reused_address(registry: &Registry) -> bool {
     let all = || registry.services().flat_map(|service| service.instances());
     let mut suspects = all().filter(|instance| instance.suspect_since().is_some());
@@ -85,8 +86,8 @@ fn has_lit_a_new_group(before: &Service, now: &Service) -> bool {
             .any(|group| now.weight(&group.name) > 0)
 }
 
-/// Whether the route has the salt of its rollout. A rollout begins when a second group gets weight, and ends when one
-/// group has all weight. A rollback restores the earlier salt.
+/// Whether the route has the salt of its rollout. A rollout begins when a second group gets weight,
+/// and ends when one group has all weight. A rollback restores the earlier salt.
 fn is_salted_right(before: &Service, now: &Service, at: Position) -> bool {
     let (Some(old), Some(new)) = (before.route(), now.route()) else {
         return true;
@@ -103,8 +104,8 @@ fn is_salted_right(before: &Service, now: &Service, at: Position) -> bool {
     new.salt.0 == expected
 }
 
-/// Whether a rollback restored the weights of the route that it names. The policy may differ, and groups of that route
-/// may be gone.
+/// Whether a rollback restored the weights of the route that it names. The policy may differ, and
+/// groups of that route may be gone.
 fn rolled_back_exactly(service: &Service) -> bool {
     let mut changes = service.history();
     let Some(newest) = changes

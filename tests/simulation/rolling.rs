@@ -1,4 +1,5 @@
-//! Rolling updates under load: new instances replace the old ones one by one, and each version is a group of its own.
+//! Rolling updates under load: new instances replace the old ones one by one, and each version is a
+//! group of its own.
 
 use crate::faults::ROLLING;
 use crate::fleet::{Instance, Life};

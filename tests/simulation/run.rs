@@ -13,11 +13,12 @@ use crate::world::{DRIFT_MAX, Event, World};
 const QUIET_MS: u64 = 2_500;
 /// The longest TTL of an instance, in milliseconds.
 const TTL_MAX_MS: u64 = 9_000;
-/// How long the recovery may take after the last failure, in milliseconds. This is in addition to a TTL and to
-/// mass-expiry protection. It covers an election, the proposal of an expiry, and its repetition.
+/// How long the recovery may take after the last failure, in milliseconds. This is in addition to a
+/// TTL and to mass-expiry protection. It covers an election, the proposal of an expiry, and its
+/// repetition.
 const SETTLE_MS: u64 = 9_000;
-/// How long callers keep the views of a lost registry after they found the new one, in milliseconds. The addresses in them
-/// can belong to other instances by then.
+/// How long callers keep the views of a lost registry after they found the new one, in
+/// milliseconds. The addresses in them can belong to other instances by then.
 const LOST_VIEWS_MS: u64 = 10_000;
 
 /// Runs one seed.
@@ -100,7 +101,8 @@ fn check_end(world: &World) -> Result<(), String> {
     check_callers(world)
 }
 
-/// Checks that all callers use the newest views, by their own digests, and that no call was forgotten.
+/// Checks that all callers use the newest views, by their own digests, and that no call was
+/// forgotten.
 fn check_callers(world: &World) -> Result<(), String> {
     for caller in &world.callers {
         let number = caller.number;
@@ -139,7 +141,8 @@ fn check_callers(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks the history of all scripts. Returns 1 if the checker could not decide, and 0 if the history is linearizable.
+/// Checks the history of all scripts. Returns 1 if the checker could not decide, and 0 if the
+/// history is linearizable.
 fn check_history(world: &World, start: &Model) -> Result<u64, String> {
     let scripts = world.scripts.iter();
     let mut operations: Vec<Operation> = scripts

@@ -23,7 +23,8 @@ use crate::policies::{capacity, policy, weights};
 /// The maximum number of attempts of a request. All attempts have the same request id.
 const ATTEMPTS_MAX: u32 = 4;
 const TIMEOUT: u64 = 1_500;
-/// How long a script waits for one answer about acks, and until all callers use a change, in milliseconds.
+/// How long a script waits for one answer about acks, and until all callers use a change, in
+/// milliseconds.
 const ACKS_TIMEOUT: u64 = 1_300;
 const FOLLOWED_FOR: u64 = 4_000;
 
@@ -396,8 +397,8 @@ impl Script {
     }
 }
 
-/// The weights and the policy of a route, as text for the checker of histories. The salt is left out, because no script
-/// can know it in advance.
+/// The weights and the policy of a route, as text for the checker of histories. The salt is left
+/// out, because no script can know it in advance.
 pub(crate) fn what_it_asks(route: &Route) -> String {
     in_words(&route.weights, &route.policy)
 }

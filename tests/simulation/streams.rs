@@ -5,7 +5,8 @@ use trimtab_proto::v1::watch_request::Kind;
 use crate::packet::{Flow, Node};
 use crate::world::{Event, SERVICES, World};
 
-/// How long a caller, and a replica, may take to notice by pings that the other end is gone, in milliseconds.
+/// How long a caller, and a replica, may take to notice by pings that the other end is gone, in
+/// milliseconds.
 const UNNOTICED_MAX: u64 = 4_000;
 const UNNOTICED_BY_REPLICA_MAX: u64 = 10_000;
 /// The longest cut that a stream can survive, in milliseconds. Lost packets are sent again.
@@ -100,7 +101,8 @@ impl World {
         }
     }
 
-    /// The process at one end has ended. Its machine closes the stream at once, if it can reach the other end.
+    /// The process at one end has ended. Its machine closes the stream at once, if it can reach the
+    /// other end.
     pub(crate) fn end_dies(&mut self, stream: u64, at_replica: bool) {
         let at = &mut self.streams[stream as usize];
         if at.is_broken {
@@ -134,8 +136,8 @@ impl World {
         .collect()
     }
 
-    /// Schedules a ping, because the replica is paused or the two ends cannot reach each other. If this is still so at
-    /// that time, the stream breaks.
+    /// Schedules a ping, because the replica is paused or the two ends cannot reach each other. If
+    /// this is still so at that time, the stream breaks.
     pub(crate) fn ping_later(&mut self, stream: u64) {
         let time = self.now + self.chance.between(2_000, UNNOTICED_MAX);
         self.at(time, Event::Ping { stream });
@@ -169,7 +171,8 @@ impl World {
         if matches!(flow, Flow::Ended) {
             at.ended.get_or_insert(self.now);
         }
-        // A replica refuses the streams of callers until it has caught up, and may have noticed the end of this one.
+        // A replica refuses the streams of callers until it has caught up, and may have noticed the
+        // end of this one.
         let is_open = (machine.host.as_ref()).is_some_and(|host| host.has_stream(stream));
         if is_open
             && let Flow::Request(request) = &flow

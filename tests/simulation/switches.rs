@@ -8,8 +8,8 @@ use crate::packet::{Answer, Reply, Tally};
 use crate::world::{SERVICES, World};
 
 impl World {
-    /// Checks the answer to a script that all callers use its change. Each caller that was connected while the replicas
-    /// were asked must use the change from then on.
+    /// Checks the answer to a script that all callers use its change. Each caller that was
+    /// connected while the replicas were asked must use the change from then on.
     pub(crate) fn check_complete(&mut self, script: usize, answer: &Answer) -> Result<(), String> {
         let Reply::Acks(tally) = &answer.reply else {
             return Ok(());
@@ -34,8 +34,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether a stream's caller must have been counted: its replica serves it, or served it until a moment ago.
-    /// docs/internals/promises.md says which callers `--wait` can miss.
+    /// Whether a stream's caller must have been counted: its replica serves it, or served it until
+    /// a moment ago. docs/internals/promises.md says which callers `--wait` can miss.
     fn counts(&self, stream: u64, tally: &Tally) -> bool {
         let at = &self.streams[stream as usize];
         let machine = &self.machines[at.replica as usize - 1];

@@ -1,4 +1,5 @@
-//! A checksum of all events of a run. If two runs of a seed differ in any event, their checksums differ.
+//! A checksum of all events of a run. If two runs of a seed differ in any event, their checksums
+//! differ.
 
 use crate::packet::{Flow, Node, Packet};
 use crate::world::Event;

@@ -1,4 +1,5 @@
-//! Computes which instances a caller keeps although a view dropped them, independently of the client.
+//! Computes which instances a caller keeps although a view dropped them, independently of the
+//! client.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use trimtab_tests::simulated_caller::ConnectionState;
 use crate::callers::Caller;
 use crate::world::{SERVICES, World};
 
-/// How long a caller keeps a dropped instance, in milliseconds. The value is that of `trimtab_client`.
+/// How long a caller keeps a dropped instance, in milliseconds. The value is that of
+/// `trimtab_client`.
 const HELD_FOR: u64 = 60_000;
 
 /// Instances that a view dropped, by id.
@@ -26,7 +28,8 @@ pub(crate) struct Holding {
     until: u64,
 }
 
-/// Whether the service is gone, or still has the group and has neither torn it down nor rolled it back.
+/// Whether the service is gone, or still has the group and has neither torn it down nor rolled it
+/// back.
 fn is_in_use(view: Option<&ServiceView>, group: &GroupName) -> bool {
     view.is_none_or(|view| {
         let mut groups = view.groups.iter();
@@ -78,8 +81,8 @@ pub(crate) fn still_held(
 }
 
 impl World {
-    /// The instances that the next view of a caller drops, and that the caller keeps. `None`: the caller keeps no
-    /// instance that any view dropped.
+    /// The instances that the next view of a caller drops, and that the caller keeps. `None`: the
+    /// caller keeps no instance that any view dropped.
     pub(crate) fn missed(&self, number: usize, service: usize) -> Option<Missed> {
         let caller = &self.callers[number];
         let name = ServiceName::parse(SERVICES[service]).expect("a name");

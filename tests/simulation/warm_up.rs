@@ -122,7 +122,8 @@ impl World {
         }
     }
 
-    /// Checks that the shares of a caller are those of the route, or those of the current warm-up step.
+    /// Checks that the shares of a caller are those of the route, or those of the current warm-up
+    /// step.
     pub(crate) fn check_shares(&self, number: usize, service: usize) -> Result<(), String> {
         let caller = &self.callers[number];
         let picks = &caller.picks[service];

@@ -1,4 +1,5 @@
-//! One run: replicas, instances, scripts and callers on one virtual clock. One seed decides everything.
+//! One run: replicas, instances, scripts and callers on one virtual clock. One seed decides
+//! everything.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -150,7 +151,8 @@ impl World {
             },
             planted,
         };
-        // Some planted bugs show only with certain failures. All runs that search for them have these failures.
+        // Some planted bugs show only with certain failures. All runs that search for them have
+        // these failures.
         let always = match planted {
             Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
@@ -374,7 +376,8 @@ impl World {
         (machine.paused_until > self.now || !machine.inbox.is_empty()).then_some(place)
     }
 
-    /// Records a keepalive that reached the current leader. It counts from now on, even if the leader is paused.
+    /// Records a keepalive that reached the current leader. It counts from now on, even if the
+    /// leader is paused.
     pub(crate) fn note_heard(&mut self, event: &Event) {
         let Event::Arrive {
             to: Node::Replica(to),
@@ -393,7 +396,8 @@ impl World {
         }
     }
 
-    /// The current leader: the one with the latest term, if several replicas believe that they lead.
+    /// The current leader: the one with the latest term, if several replicas believe that they
+    /// lead.
     pub(crate) fn leader_in_office(&self) -> Option<u64> {
         let hosts = self
             .machines

@@ -7,8 +7,8 @@ use trimtab_proto::v1::{ViewDelta, ViewUpdate, WatchResponse};
 use crate::planted::Planted;
 use crate::world::World;
 
-/// The number of altered deltas per thousand. Streams lose and change nothing. Without altered deltas, no caller would
-/// have to ask for the whole view.
+/// The number of altered deltas per thousand. Streams lose and change nothing. Without altered
+/// deltas, no caller would have to ask for the whole view.
 const MISFITS_PER_MILLE: u64 = 20;
 
 impl World {

@@ -8,11 +8,13 @@ const PORT: u16 = 7_070;
 /// The first address of 127.64.0.0/10, as a number.
 const FIRST_HOST: u32 = 0x7f40_0000;
 const HOSTS: u32 = 1 << 22;
-/// The number of addresses for each test process. The next addresses belong to the process with the next id.
+/// The number of addresses for each test process. The next addresses belong to the process with the
+/// next id.
 const PER_PROCESS: u32 = 61;
 
-/// Returns a loopback address that nothing listens on. Each call returns another host. A free port of 127.0.0.1 is not
-/// enough: the kernel can give it to an outgoing connection before the test uses it.
+/// Returns a loopback address that nothing listens on. Each call returns another host. A free port
+/// of 127.0.0.1 is not enough: the kernel can give it to an outgoing connection before the test
+/// uses it.
 ///
 /// # Panics
 /// When the machine has no free address.

@@ -32,8 +32,8 @@ impl Default for Certificates {
 }
 
 impl Certificates {
-    /// Returns the directory with the certificate of a role, such as `service/catalog`. Issues the certificate if it
-    /// does not exist.
+    /// Returns the directory with the certificate of a role, such as `service/catalog`. Issues the
+    /// certificate if it does not exist.
     ///
     /// # Panics
     /// When `role` is not a role, or the disk is full.
@@ -46,8 +46,8 @@ impl Certificates {
         directory
     }
 
-    /// Issues a certificate that is valid from `from` for `lifetime`. Writes it to a directory, and replaces an earlier
-    /// one.
+    /// Issues a certificate that is valid from `from` for `lifetime`. Writes it to a directory, and
+    /// replaces an earlier one.
     ///
     /// # Panics
     /// When `role` is not a role, or the disk is full.

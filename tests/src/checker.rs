@@ -1,5 +1,5 @@
-//! Checks whether a history is linearizable. This is the search of Wing and Gong with Lowe's cache of visited states,
-//! as in Porcupine.
+//! Checks whether a history is linearizable. This is the search of Wing and Gong with Lowe's cache
+//! of visited states, as in Porcupine.
 
 use std::collections::HashSet;
 
@@ -19,7 +19,8 @@ pub enum Verdict {
     Undecided,
 }
 
-/// Searches for an order of the operations that fits their times, and in which the model gives the same answers.
+/// Searches for an order of the operations that fits their times, and in which the model gives the
+/// same answers.
 pub fn check(start: &Model, operations: &[Operation]) -> Verdict {
     let mut search = Search {
         operations,
@@ -66,8 +67,8 @@ impl Search<'_> {
             .all(|(at, _)| is_done(done, at))
     }
 
-    /// The operations that may come next: those that were called before the first open operation returned. The most
-    /// likely operations are last, because the search tries the last one first.
+    /// The operations that may come next: those that were called before the first open operation
+    /// returned. The most likely operations are last, because the search tries the last one first.
     fn candidates(&self, done: &[u64]) -> Vec<usize> {
         let open = |at: &usize| !is_done(done, *at);
         let first_return = (0..self.operations.len())
@@ -87,8 +88,8 @@ impl Search<'_> {
 }
 
 impl Search<'_> {
-    /// Whether a change without an answer can no longer take effect. This is so if a newer change of the same service
-    /// took effect, and was called after the lost one had started.
+    /// Whether a change without an answer can no longer take effect. This is so if a newer change
+    /// of the same service took effect, and was called after the lost one had started.
     fn is_superseded(&self, done: &[u64], at: usize) -> bool {
         let lost = &self.operations[at];
         let newer = |(other, newer): (usize, &Operation)| {
@@ -147,8 +148,8 @@ mod tests {
             verdict(&[wrote.clone(), read(3, 4, 5, "a")]),
             Verdict::Impossible
         );
-        // During the write, a read may return the old or the new route. After a read has returned the new route, no
-        // read may return the old one.
+        // During the write, a read may return the old or the new route. After a read has returned
+        // the new route, no read may return the old one.
         let slow = shift(1, 5, "b", Some((9, 9)));
         assert_eq!(
             verdict(&[slow.clone(), read(2, 3, 5, "a")]),

@@ -178,7 +178,8 @@ impl Cluster {
         address
     }
 
-    /// Starts a replica with an empty directory, adds it to the cluster without a vote, and waits until it serves.
+    /// Starts a replica with an empty directory, adds it to the cluster without a vote, and waits
+    /// until it serves.
     ///
     /// # Panics
     /// When the cluster refuses the replica, or the replica has no address ([`Cluster::reserve`]).
@@ -328,7 +329,8 @@ impl Cluster {
             .connect_with_connector_lazy(self.connector(id, role))
     }
 
-    /// Like [`Cluster::channel_as`], but the HTTP/2 window of its streams is 0: the replica can send no message.
+    /// Like [`Cluster::channel_as`], but the HTTP/2 window of its streams is 0: the replica can
+    /// send no message.
     pub fn stalled_channel_as(&self, id: u64, role: &str) -> Channel {
         let endpoint = self.endpoint(id).initial_stream_window_size(0);
         endpoint.connect_with_connector_lazy(self.connector(id, role))
@@ -359,8 +361,8 @@ impl Cluster {
         RoutingClient::new(self.channel(id))
     }
 
-    /// Registers an instance through replica `id`, at an address where nothing listens. The instance sends no
-    /// keepalives. Its lease lasts longer than a test.
+    /// Registers an instance through replica `id`, at an address where nothing listens. The
+    /// instance sends no keepalives. Its lease lasts longer than a test.
     ///
     /// # Panics
     /// When the registry refuses the registration.

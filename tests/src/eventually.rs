@@ -7,7 +7,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::time_limit;
 
-/// The time limit for a condition, long enough for a busy machine. Only a test that fails waits this long.
+/// The time limit for a condition, long enough for a busy machine. Only a test that fails waits
+/// this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -49,14 +49,14 @@ pub enum Answered {
     Refused,
 }
 
-/// One operation. Without an answer, it may have taken effect or not. It can take effect only after its call, and
-/// before any change of the same service that was called after `started`.
+/// One operation. Without an answer, it may have taken effect or not. It can take effect only after
+/// its call, and before any change of the same service that was called after `started`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Operation {
     /// The time of the call, on a clock that all operations of a history share.
     pub called: u64,
-    /// The latest time at which the client can have read the registry's revision for the request. If the operation has
-    /// no answer, a change that was called after this time prevents it.
+    /// The latest time at which the client can have read the registry's revision for the request.
+    /// If the operation has no answer, a change that was called after this time prevents it.
     pub started: u64,
     /// The time of the answer.
     pub returned: Option<u64>,
@@ -95,9 +95,11 @@ impl Revision {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Modelled {
     revision: Revision,
-    /// All known routes, oldest first. The last one is the current route. An undo restores the one before it.
+    /// All known routes, oldest first. The last one is the current route. An undo restores the one
+    /// before it.
     routes: Vec<String>,
-    /// Whether earlier routes are unknown. This is so after the rollback of a group, because the model has no groups.
+    /// Whether earlier routes are unknown. This is so after the rollback of a group, because the
+    /// model has no groups.
     is_cut: bool,
 }
 
@@ -130,8 +132,8 @@ impl Model {
         )
     }
 
-    /// The state after an operation. `None` if the operation cannot have this answer in this state. An operation
-    /// without an answer counts as successful.
+    /// The state after an operation. `None` if the operation cannot have this answer in this state.
+    /// An operation without an answer counts as successful.
     pub fn step(&self, operation: &Operation) -> Option<Model> {
         let mut next = self.clone();
         match (&operation.ask, &operation.answer) {
@@ -148,7 +150,8 @@ impl Model {
                 let service = next.0.get_mut(service)?;
                 service.revision = service.revision.is(*current)?;
             }
-            // The registry checks the services one after another. For each service, it compares the revision first.
+            // The registry checks the services one after another. For each service, it compares the
+            // revision first.
             (_, Some(Answered::Refused)) => {
                 let first = operation.services().first().copied()?;
                 next.expect(operation, first)?;
@@ -220,8 +223,8 @@ impl Model {
 }
 
 impl Operation {
-    /// Whether this operation prevents `other` after it took effect. It must change the same service, with another
-    /// result.
+    /// Whether this operation prevents `other` after it took effect. It must change the same
+    /// service, with another result.
     pub(crate) fn supersedes(&self, other: &Operation) -> bool {
         let is_carried_out = matches!(
             self.answer,
@@ -232,7 +235,8 @@ impl Operation {
         self.is_change() && is_carried_out && self.services().iter().any(is_newer)
     }
 
-    /// Whether both operations request the same change of a service. Then either of them can be the last one.
+    /// Whether both operations request the same change of a service. Then either of them can be the
+    /// last one.
     fn asks_the_same(&self, other: &Operation, service: &str) -> bool {
         match (&self.ask, &other.ask) {
             (Ask::Shift(one), Ask::Shift(other)) => {

@@ -64,7 +64,8 @@ impl Instance {
         Instance::start_at("127.0.0.1:0", group, id)
     }
 
-    /// Starts an instance at an address. The address may belong to an instance that was just killed.
+    /// Starts an instance at an address. The address may belong to an instance that was just
+    /// killed.
     ///
     /// # Panics
     /// When the address does not become free.

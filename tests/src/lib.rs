@@ -1,5 +1,5 @@
-//! Code that tests share: registries, programs, calls, and waiting for a condition. The README.md of this crate lists
-//! the helpers.
+//! Code that tests share: registries, programs, calls, and waiting for a condition. The README.md
+//! of this crate lists the helpers.
 
 #![allow(
     clippy::expect_used,

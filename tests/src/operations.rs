@@ -8,7 +8,8 @@ use trimtab_admin::change::{
 use crate::cluster::Cluster;
 
 impl Cluster {
-    /// Sets the weights of a service, in parts per 10,000, and waits until all callers use them. Returns the revision.
+    /// Sets the weights of a service, in parts per 10,000, and waits until all callers use them.
+    /// Returns the revision.
     ///
     /// # Panics
     /// When the registry refuses the change.
@@ -34,7 +35,8 @@ impl Cluster {
         revision
     }
 
-    /// Drains or undrains an instance, or sets its capacity, and waits until all callers use the change.
+    /// Drains or undrains an instance, or sets its capacity, and waits until all callers use the
+    /// change.
     ///
     /// # Panics
     /// When the registry refuses the change.

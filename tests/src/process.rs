@@ -40,8 +40,8 @@ pub fn log_file(name: &str, directory: &Path) -> File {
     log.expect("a log file")
 }
 
-/// A running program. Dropping this value kills the program. Its stdin closes when the test process ends for any
-/// reason. This ends `trimtab serve --until-stdin-closes`.
+/// A running program. Dropping this value kills the program. Its stdin closes when the test process
+/// ends for any reason. This ends `trimtab serve --until-stdin-closes`.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -53,8 +53,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a program. Its stderr is appended to `NAME.log` in `directory`, and `on_line` gets each line of its
-    /// stdout.
+    /// Starts a program. Its stderr is appended to `NAME.log` in `directory`, and `on_line` gets
+    /// each line of its stdout.
     ///
     /// # Panics
     /// When the program cannot be started.
@@ -92,7 +92,8 @@ impl Process {
         }
     }
 
-    /// Starts a program whose stdout is read with [`Process::line`]. The stderr is the one that `command` sets.
+    /// Starts a program whose stdout is read with [`Process::line`]. The stderr is the one that
+    /// `command` sets.
     ///
     /// # Panics
     /// When the program cannot be started.
@@ -125,8 +126,8 @@ impl Process {
         self.child.id()
     }
 
-    /// Sends a signal. To stop a program, send SIGTERM. Programs that a shell starts in the background ignore SIGINT,
-    /// and so do their child processes.
+    /// Sends a signal. To stop a program, send SIGTERM. Programs that a shell starts in the
+    /// background ignore SIGINT, and so do their child processes.
     ///
     /// # Panics
     /// When the program has already ended and was waited for.
@@ -136,7 +137,8 @@ impl Process {
         let sent = kill_process(id, signal);
         sent.unwrap_or_else(|error| panic!("sending {signal:?} to {}: {error}", self.name));
         if signal == Signal::STOP {
-            // On a busy machine, the program can answer requests for a short time after `kill` has returned.
+            // On a busy machine, the program can answer requests for a short time after `kill` has
+            // returned.
             let stopped = waitid(WaitId::Pid(id), WaitIdOptions::STOPPED);
             stopped.unwrap_or_else(|error| panic!("waiting until {} stops: {error}", self.name));
         }

@@ -10,7 +10,8 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::address::unused_address;
 
-/// Passes each new connection to the next target. Dropping it closes its port and all its connections.
+/// Passes each new connection to the next target. Dropping it closes its port and all its
+/// connections.
 ///
 /// It has its own runtime, so use it in tests that are not async.
 #[derive(Debug)]

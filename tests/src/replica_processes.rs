@@ -10,8 +10,8 @@ use crate::address::unused_address;
 use crate::process::Process;
 use crate::time_limit;
 
-/// The replicas of one registry. Each replica is a running process, or is stopped. A test can kill a replica and start
-/// it again with its data.
+/// The replicas of one registry. Each replica is a running process, or is stopped. A test can kill
+/// a replica and start it again with its data.
 #[derive(Debug)]
 pub struct ReplicaProcesses {
     replicas: BTreeMap<u64, Replica>,
@@ -27,8 +27,8 @@ struct Replica {
 }
 
 impl ReplicaProcesses {
-    /// Creates replicas 1, 2 and so on with these addresses, without starting them. Their data directories are in
-    /// `directory`.
+    /// Creates replicas 1, 2 and so on with these addresses, without starting them. Their data
+    /// directories are in `directory`.
     pub fn new(addresses: Vec<String>, directory: &Path) -> ReplicaProcesses {
         time_limit::start();
         let named = addresses.iter().zip(1..);
@@ -72,8 +72,8 @@ impl ReplicaProcesses {
         self.replicas.remove(&id);
     }
 
-    /// Starts a replica. `trimtab` is the command that runs the program. `flags` are additional flags of `trimtab
-    /// serve`.
+    /// Starts a replica. `trimtab` is the command that runs the program. `flags` are additional
+    /// flags of `trimtab serve`.
     ///
     /// # Panics
     /// When the replica does not exist, or cannot be started.

@@ -18,8 +18,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server at an address, and passes its connections to `serve`. The address may belong to a server that
-    /// was just killed. Port 0 selects a free port.
+    /// Starts a server at an address, and passes its connections to `serve`. The address may belong
+    /// to a server that was just killed. Port 0 selects a free port.
     ///
     /// # Panics
     /// When the address does not become free.
@@ -52,7 +52,8 @@ impl Server {
         self.address.to_string()
     }
 
-    /// Kills the server without waiting for its calls. All connections are closed when this function returns.
+    /// Kills the server without waiting for its calls. All connections are closed when this
+    /// function returns.
     ///
     /// # Panics
     /// When the thread of the server panicked.

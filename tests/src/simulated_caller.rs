@@ -1,7 +1,8 @@
-//! A caller without sockets and without a clock: the watch protocol and the load balancing of the client.
+//! A caller without sockets and without a clock: the watch protocol and the load balancing of the
+//! client.
 //!
-//! The test delivers its messages, opens its connections and makes its calls. All times count from the start of the
-//! test.
+//! The test delivers its messages, opens its connections and makes its calls. All times count from
+//! the start of the test.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,8 +61,8 @@ struct Service {
 }
 
 impl Caller {
-    /// Creates a caller of `services`. `replicas` is the number of replicas that it can connect to. `zone` may be
-    /// empty.
+    /// Creates a caller of `services`. `replicas` is the number of replicas that it can connect to.
+    /// `zone` may be empty.
     ///
     /// # Errors
     /// The id or a name is invalid.
@@ -130,8 +131,8 @@ impl Caller {
         self.protocol.as_mut()?.next_request(&self.subscriptions)
     }
 
-    /// Handles a message from the replica. `open_for` is the time since the stream was opened. Returns the interval of
-    /// load reports if the message sets it.
+    /// Handles a message from the replica. `open_for` is the time since the stream was opened.
+    /// Returns the interval of load reports if the message sets it.
     ///
     /// # Errors
     /// The stream must end. The value is the delay before the caller connects to the next replica.
@@ -250,8 +251,9 @@ impl Caller {
         take_commands(&service.commands)
     }
 
-    /// Updates load balancing after a timeout, a change of connections or failed calls. Returns the commands for the
-    /// connections, and the time of the next update. Calls use the new state unless `updates_picker` is false.
+    /// Updates load balancing after a timeout, a change of connections or failed calls. Returns the
+    /// commands for the connections, and the time of the next update. Calls use the new state
+    /// unless `updates_picker` is false.
     pub fn tick(
         &mut self,
         service: &str,
@@ -291,7 +293,8 @@ impl Caller {
         service.map_or(&[], |service| service.endpoint_set.weights())
     }
 
-    /// Acknowledges a revision. Use this function only after the last call with an older view has started.
+    /// Acknowledges a revision. Use this function only after the last call with an older view has
+    /// started.
     pub fn acknowledge(&mut self, service: &str, revision: u64) {
         if let Some(called) = self.services.get(service) {
             self.subscriptions

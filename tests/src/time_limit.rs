@@ -1,4 +1,5 @@
-//! A time limit for each test. libtest has none, so without it a test that hangs blocks the whole run.
+//! A time limit for each test. libtest has none, so without it a test that hangs blocks the whole
+//! run.
 
 use std::cell::RefCell;
 use std::io::{Write, stderr};
@@ -12,13 +13,13 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 const EXIT_CODE: i32 = 101;
 
 thread_local! {
-    /// The time limit of the test on this thread. libtest runs each test on its own thread. The end of the thread drops
-    /// this value, and so ends the time limit.
+    /// The time limit of the test on this thread. libtest runs each test on its own thread. The end
+    /// of the thread drops this value, and so ends the time limit.
     static LIMIT: RefCell<Option<Sender<()>>> = const { RefCell::new(None) };
 }
 
-/// Starts the time limit of the test on this thread, unless it has already started. All functions of this crate that
-/// start or wait for something call this function.
+/// Starts the time limit of the test on this thread, unless it has already started. All functions
+/// of this crate that start or wait for something call this function.
 pub(crate) fn start() {
     LIMIT.with_borrow_mut(|limit| {
         let name = || thread::current().name().unwrap_or("a test").to_owned();

@@ -131,8 +131,9 @@ impl Watch {
         self.next_result().await.expect("no error")
     }
 
-    /// The next message with content. Skips lists of revoked identities. Also skips messages that only report whether
-    /// the replica has a leader: on a busy machine, a replica may briefly have none.
+    /// The next message with content. Skips lists of revoked identities. Also skips messages that
+    /// only report whether the replica has a leader: on a busy machine, a replica may briefly have
+    /// none.
     ///
     /// # Panics
     /// When no message comes in time.
@@ -145,7 +146,8 @@ impl Watch {
         }
     }
 
-    /// Waits until the replica reports whether it has no leader (`possibly_stale`). It must send no other content.
+    /// Waits until the replica reports whether it has no leader (`possibly_stale`). It must send no
+    /// other content.
     ///
     /// # Panics
     /// When the replica sends other content.

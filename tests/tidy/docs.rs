@@ -40,7 +40,8 @@ fn links_lead_to_files_and_headings() {
     assert!(checked > 50, "{checked} links");
 }
 
-/// Comments and messages name a page by its path from the root of the project, such as docs/limits.md.
+/// Comments and messages name a page by its path from the root of the project, such as
+/// docs/limits.md.
 #[test]
 fn pages_named_in_the_source_exist() {
     let is_of_path = |letter: char| letter.is_ascii_alphanumeric() || "/_-.".contains(letter);

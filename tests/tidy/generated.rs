@@ -1,5 +1,6 @@
-//! Checks the generated Rust code of the protocols. The code is committed, so a build of Trimtab needs no protocol
-//! compiler. This test generates the code again from the `.proto` files. `TRIMTAB_BLESS=1` updates the committed files.
+//! Checks the generated Rust code of the protocols. The code is committed, so a build of Trimtab
+//! needs no protocol compiler. This test generates the code again from the `.proto` files.
+//! `TRIMTAB_BLESS=1` updates the committed files.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -19,7 +20,8 @@ const PROTO: &[&str] = &[
     "envoy/service/load_stats/v3/lrs.proto",
 ];
 
-/// The `.proto` files of the registries in the benchmarks. The load generator is only a client of them.
+/// The `.proto` files of the registries in the benchmarks. The load generator is only a client of
+/// them.
 const BENCH: &[&str] = &["etcd.proto", "nacos.proto"];
 
 #[test]
@@ -53,8 +55,8 @@ fn generated_code_is_that_of_the_proto_files() {
     );
 }
 
-/// Returns the files in `committed` that differ from the code generated for `protos`. If `TRIMTAB_BLESS` is set,
-/// updates them instead.
+/// Returns the files in `committed` that differ from the code generated for `protos`. If
+/// `TRIMTAB_BLESS` is set, updates them instead.
 fn differences(
     compiler: tonic_prost_build::Builder,
     include: &Path,

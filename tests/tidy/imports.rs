@@ -3,7 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The modules of the server, one tier per line. A module may import modules of its own tier and of later tiers.
+/// The modules of the server, one tier per line. A module may import modules of its own tier and of
+/// later tiers.
 const SERVER: &[&[&str]] = &[
     &["node"],
     &["event_dispatch"],
@@ -86,7 +87,8 @@ fn import_against_the_order_is_found() {
     assert_eq!(wrong("api", allowed), [""; 0]);
 }
 
-/// The imports in files below `source` that violate `order`, one per entry. Test modules may import everything.
+/// The imports in files below `source` that violate `order`, one per entry. Test modules may import
+/// everything.
 fn wrong_imports(source: &Path, order: &[&[&str]]) -> Vec<String> {
     let mut files = Vec::new();
     super::files(source, ".rs", &mut files);
@@ -148,7 +150,8 @@ fn tier(order: &[&[&str]], module: &str) -> Option<usize> {
         .map(|(tier, _)| tier)
 }
 
-/// The paths that the code of `module` names with `crate::` or `super::`, relative to the root of the crate.
+/// The paths that the code of `module` names with `crate::` or `super::`, relative to the root of
+/// the crate.
 fn paths(module: &str, code: &str) -> Vec<String> {
     let mut found = Vec::new();
     for (at, keyword) in code

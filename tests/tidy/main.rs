@@ -18,8 +18,8 @@ fn root() -> PathBuf {
     tests.parent().expect("the project's root").to_owned()
 }
 
-/// Adds all files below `directory` whose names end with `ending` to `found`. Skips hidden files, `target` and
-/// generated code.
+/// Adds all files below `directory` whose names end with `ending` to `found`. Skips hidden files,
+/// `target` and generated code.
 fn files(directory: &Path, ending: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).expect("readable") {
         let path = entry.expect("readable").path();
@@ -69,8 +69,8 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
         .filter_map(|package| package.strip_prefix("name = \"")?.split('"').next())
         .collect();
     assert!(published.contains(&"raft"), "no package raft in Cargo.lock");
-    // `server/third_party` replaces these crates. If a new version of raft does not accept the replacements, cargo only
-    // prints a warning.
+    // `server/third_party` replaces these crates. If a new version of raft does not accept the
+    // replacements, cargo only prints a warning.
     for name in [
         "protobuf",
         "protobuf-build",
@@ -84,7 +84,8 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
     }
 }
 
-/// These crates have no sockets, async runtime or clock. A new dependency, or a feature of one, could add them.
+/// These crates have no sockets, async runtime or clock. A new dependency, or a feature of one,
+/// could add them.
 #[test]
 fn crates_without_io_depend_on_data_alone() {
     let registry = ["arcstr", "imbl", "prost", "thiserror"];
@@ -105,7 +106,8 @@ fn crates_without_io_depend_on_data_alone() {
     assert_eq!(dependencies("client/core"), client_core);
 }
 
-/// The dependencies of a crate. For a dependency with features, the entry is the whole line of the manifest.
+/// The dependencies of a crate. For a dependency with features, the entry is the whole line of the
+/// manifest.
 fn dependencies(package: &str) -> Vec<String> {
     let manifest = fs::read_to_string(root().join(package).join("Cargo.toml"));
     let manifest = manifest.expect("readable");

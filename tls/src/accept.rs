@@ -39,8 +39,8 @@ pub struct AcceptOptions {
     pub allow_plain_text: bool,
 }
 
-/// A client whose certificate was valid, but has expired or was revoked. An [`io::Error`] of [`accept`] contains it. The
-/// client has proven that it has the key.
+/// A client whose certificate was valid, but has expired or was revoked. An [`io::Error`] of
+/// [`accept`] contains it. The client has proven that it has the key.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
 pub struct RefusedClient {
@@ -60,8 +60,8 @@ pub fn client_chain(stream: &ServerStream) -> Option<CertificateChain> {
     Some(CertificateChain(owned.collect()))
 }
 
-/// Waits for the first byte of the client, and completes the handshake if it is one. Returns the certificate of the
-/// client. The caller sets the time limit.
+/// Waits for the first byte of the client, and completes the handshake if it is one. Returns the
+/// certificate of the client. The caller sets the time limit.
 ///
 /// # Errors
 /// The connection failed, or the client was refused: see [`RefusedClient`].

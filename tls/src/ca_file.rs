@@ -41,7 +41,8 @@ impl CaFile {
         &self.path
     }
 
-    /// The settings for a connection. Reads the file again, and uses the earlier CAs if it is not valid.
+    /// The settings for a connection. Reads the file again, and uses the earlier CAs if it is not
+    /// valid.
     pub fn client_config(&self) -> Result<ClientConfig, rustls::Error> {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER));
         let builder = builder.with_protocol_versions(&[&TLS13])?;
@@ -76,8 +77,8 @@ impl CaFile {
     }
 }
 
-/// Reads one of the files of a certificate. A renewal by root reads files of other users, so it must not wait for a named
-/// pipe, or read without end.
+/// Reads one of the files of a certificate. A renewal by root reads files of other users, so it
+/// must not wait for a named pipe, or read without end.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let wrong = |reason: String| TlsError {
         path: path.to_owned(),

@@ -8,8 +8,8 @@ use std::time::Duration;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use webpki::{EndEntityCert, KeyUsage};
 
-/// `trimtab cert` issues certificates that are valid a little earlier, because clocks differ: by this time, and at most
-/// their lifetime.
+/// `trimtab cert` issues certificates that are valid a little earlier, because clocks differ: by
+/// this time, and at most their lifetime.
 pub const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 /// A time after the end of every certificate, in seconds since 1970.
@@ -25,8 +25,9 @@ pub struct Certificate {
     pub not_after: u64,
 }
 
-/// The name that a certificate proves: its URI, usually a SPIFFE id such as `spiffe://trimtab/service/catalog`.
-/// Without a URI, `dns:` and its DNS names in lower case, sorted and separated by commas. The common name is never used.
+/// The name that a certificate proves: its URI, usually a SPIFFE id such as
+/// `spiffe://trimtab/service/catalog`. Without a URI, `dns:` and its DNS names in lower case,
+/// sorted and separated by commas. The common name is never used.
 #[derive(Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Identity(Arc<str>);
 
@@ -82,7 +83,8 @@ impl Certificate {
         whole - CLOCK_DIFFERENCE.as_secs().min(whole / 2)
     }
 
-    /// How long an expired certificate is accepted for some requests, in seconds: its lifetime, and at most `max`.
+    /// How long an expired certificate is accepted for some requests, in seconds: its lifetime, and
+    /// at most `max`.
     pub fn grace(&self, max: Duration) -> u64 {
         self.lifetime().min(max.as_secs())
     }
@@ -92,15 +94,16 @@ impl Certificate {
         self.not_after + self.grace(max)
     }
 
-    /// The time from which a certificate should have been replaced, in seconds since 1970: three tenths of its lifetime
-    /// before its end. cert-manager replaces it when a third is left, and the files change a little later.
+    /// The time from which a certificate should have been replaced, in seconds since 1970: three
+    /// tenths of its lifetime before its end. cert-manager replaces it when a third is left, and
+    /// the files change a little later.
     pub fn renewal_due(&self) -> u64 {
         self.not_after - (self.not_after - self.not_before.min(self.not_after)) * 3 / 10
     }
 }
 
-/// Whether a URI can be an identity. One that begins with `dns:` would look like a DNS name, which the CA may not have
-/// verified.
+/// Whether a URI can be an identity. One that begins with `dns:` would look like a DNS name, which
+/// the CA may not have verified.
 fn is_identity(uri: &str) -> bool {
     let scheme = uri.split_once("://").map(|(scheme, _)| scheme);
     let is_dns = |scheme: &str| scheme.to_ascii_lowercase().starts_with("dns");
@@ -126,8 +129,8 @@ impl Validity {
         Validity::of(&EndEntityCert::try_from(certificate).ok()?)
     }
 
-    /// Verifies the certificate before and after its validity, because webpki returns the limits only in errors. It
-    /// checks them before the issuer.
+    /// Verifies the certificate before and after its validity, because webpki returns the limits
+    /// only in errors. It checks them before the issuer.
     fn of(certificate: &EndEntityCert<'_>) -> Option<Validity> {
         let verify_at = |seconds| {
             let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));

@@ -77,7 +77,8 @@ impl From<io::Error> for ConnectError {
     }
 }
 
-/// Connects over TLS, and waits for the first data of the server. `host` is the host name or IP address of the server.
+/// Connects over TLS, and waits for the first data of the server. `host` is the host name or IP
+/// address of the server.
 pub async fn connect(
     stream: TcpStream,
     host: &str,
@@ -91,7 +92,8 @@ pub async fn connect(
     Ok(stream)
 }
 
-/// Completes the handshake. In TLS 1.3 the server may still refuse the certificate of the client after that.
+/// Completes the handshake. In TLS 1.3 the server may still refuse the certificate of the client
+/// after that.
 pub async fn handshake(
     stream: TcpStream,
     host: &str,
@@ -101,8 +103,8 @@ pub async fn handshake(
     Ok(connector.connect(server_name(host), stream).await?)
 }
 
-/// Waits until the server has sent data, and so has accepted the certificate of the client. Most HTTP/2 servers send
-/// data at once.
+/// Waits until the server has sent data, and so has accepted the certificate of the client. Most
+/// HTTP/2 servers send data at once.
 pub async fn first_data(stream: &mut TlsStream<TcpStream>) -> Result<(), ConnectError> {
     if stream.fill_buf().await?.is_empty() {
         Err(io::Error::from(io::ErrorKind::UnexpectedEof).into())

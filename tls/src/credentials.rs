@@ -1,7 +1,8 @@
-//! The certificate, the key and the trusted CAs of a process: three files of a directory, which may change.
+//! The certificate, the key and the trusted CAs of a process: three files of a directory, which may
+//! change.
 //!
-//! The files are read when a connection is made, at most once a second. File notifications miss the changes of
-//! symbolic links that Kubernetes makes.
+//! The files are read when a connection is made, at most once a second. File notifications miss the
+//! changes of symbolic links that Kubernetes makes.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -42,7 +43,8 @@ pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
 /// The time that it takes to give all processes another CA, at most.
 const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
 
-/// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the processor.
+/// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the
+/// processor.
 const RECORD_BYTES: usize = 4_096;
 
 /// The process may have another default provider.
@@ -138,8 +140,8 @@ impl Credentials {
         Arc::clone(&self.files().loaded)
     }
 
-    /// As [`Credentials::current`], for a process that accepts connections. From now on, a certificate that is only for
-    /// clients does not replace one for servers.
+    /// As [`Credentials::current`], for a process that accepts connections. From now on, a
+    /// certificate that is only for clients does not replace one for servers.
     pub fn current_for_server(&self) -> Arc<Loaded> {
         self.inner.settings.is_server.store(true, Ordering::Relaxed);
         self.current()
@@ -165,8 +167,9 @@ impl Credentials {
         self.inner.settings.revoked.subscribe()
     }
 
-    /// Clients that tried to connect within the last minutes, with a certificate whose grace period is over: their
-    /// identity and the end of the certificate, in seconds since 1970. Without revoked ones, which need no new one.
+    /// Clients that tried to connect within the last minutes, with a certificate whose grace period
+    /// is over: their identity and the end of the certificate, in seconds since 1970. Without
+    /// revoked ones, which need no new one.
     pub fn expired_clients(&self) -> Vec<(Identity, u64)> {
         let mut expired = self.inner.settings.expired.recent();
         expired.retain(|(identity, _)| !self.is_revoked(identity));
@@ -206,7 +209,8 @@ impl Loaded {
         self.valid_from
     }
 
-    /// Checks that clients accept the certificate as that of a server. `directory` is for the error.
+    /// Checks that clients accept the certificate as that of a server. `directory` is for the
+    /// error.
     pub fn check_server_auth(&self, directory: &Path) -> Result<(), TlsError> {
         if self.allows_server_auth {
             return Ok(());
@@ -217,7 +221,8 @@ impl Loaded {
         })
     }
 
-    /// The certificate of the other side, which was verified for `usage`. It ends with its path to a CA.
+    /// The certificate of the other side, which was verified for `usage`. It ends with its path to
+    /// a CA.
     pub(crate) fn peer_certificate(
         &self,
         chain: &[CertificateDer<'_>],
@@ -267,8 +272,9 @@ impl Loaded {
         self.ca_validity.not_after
     }
 
-    /// The time from which all processes should trust the next CA, in seconds since 1970. `u64::MAX`: this process
-    /// trusts it already, and its certificate must be renewed before its CA ends.
+    /// The time from which all processes should trust the next CA, in seconds since 1970.
+    /// `u64::MAX`: this process trusts it already, and its certificate must be renewed before its
+    /// CA ends.
     pub fn ca_renewal_due(&self) -> u64 {
         let Validity {
             not_before,
@@ -302,8 +308,9 @@ impl Loaded {
         Ok(config)
     }
 
-    /// The settings for an accepted connection. `protocol` is `h2` or `http/1.1`. `is_optional`: clients without a
-    /// certificate are accepted. `refused` gets the identity if the certificate has expired or was revoked.
+    /// The settings for an accepted connection. `protocol` is `h2` or `http/1.1`. `is_optional`:
+    /// clients without a certificate are accepted. `refused` gets the identity if the certificate
+    /// has expired or was revoked.
     pub(crate) fn server_config(
         &self,
         protocol: &str,
@@ -351,7 +358,8 @@ pub fn is_host(name: &str) -> bool {
     ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_ok()
 }
 
-/// The name of a server for TLS. Hosts that are neither a DNS name nor an IP address cannot be verified by name.
+/// The name of a server for TLS. Hosts that are neither a DNS name nor an IP address cannot be
+/// verified by name.
 pub fn server_name(host: &str) -> ServerName<'static> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     match ServerName::try_from(host.to_owned()) {

@@ -17,7 +17,8 @@ use crate::certificate::CLOCK_DIFFERENCE;
 use crate::credentials::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::roles::{Role, TRUST_DOMAIN};
 
-/// An open directory. Its path stays the same directory, also if another user replaces it meanwhile.
+/// An open directory. Its path stays the same directory, also if another user replaces it
+/// meanwhile.
 #[derive(Debug)]
 pub struct OpenDirectory {
     _file: fs::File,
@@ -111,7 +112,8 @@ impl Authority {
         Ok(())
     }
 
-    /// Issues a certificate that proves `role`. `hosts`: DNS names and IP addresses, for clients that verify them.
+    /// Issues a certificate that proves `role`. `hosts`: DNS names and IP addresses, for clients
+    /// that verify them.
     pub fn issue(
         &self,
         role: &Role,
@@ -144,11 +146,12 @@ impl Authority {
 }
 
 impl Issued {
-    /// Writes `tls.crt`, `tls.key` and `ca.crt` to a directory. Replaces earlier files, each at once. Keeps their owner,
-    /// and further CAs if the directory trusts this one already.
+    /// Writes `tls.crt`, `tls.key` and `ca.crt` to a directory. Replaces earlier files, each at
+    /// once. Keeps their owner, and further CAs if the directory trusts this one already.
     ///
     /// # Errors
-    /// A file cannot be written, or other users can write to the directory. They could read the key, or add a CA.
+    /// A file cannot be written, or other users can write to the directory. They could read the
+    /// key, or add a CA.
     pub fn write(&self, directory: &Path) -> io::Result<()> {
         create_private_directory(directory)?;
         let directory = OpenDirectory::open(directory)?;
@@ -157,8 +160,8 @@ impl Issued {
         self.renew(directory.path())
     }
 
-    /// Like [`Issued::write`], for a directory that has a valid certificate of the same role. It can belong to another
-    /// user, if that user has the key of this certificate.
+    /// Like [`Issued::write`], for a directory that has a valid certificate of the same role. It
+    /// can belong to another user, if that user has the key of this certificate.
     pub fn renew(&self, directory: &Path) -> io::Result<()> {
         let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
         for (name, contents) in [
@@ -170,8 +173,8 @@ impl Issued {
             let _ = fs::remove_file(&new);
             let _file = write_new(&new, contents)?;
             let path = directory.join(name);
-            // Root may renew the files of a service. Its user can replace a path by a link, but not an open file. If this
-            // fails, the files stay those of this user.
+            // Root may renew the files of a service. Its user can replace a path by a link, but not
+            // an open file. If this fails, the files stay those of this user.
             #[cfg(unix)]
             if let Ok(old) = fs::symlink_metadata(&path) {
                 use std::os::unix::fs::{MetadataExt as _, fchown};

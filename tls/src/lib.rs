@@ -1,7 +1,8 @@
-//! TLS for replicas, clients and instances: certificate files that can change, identities, roles, and connections.
+//! TLS for replicas, clients and instances: certificate files that can change, identities, roles,
+//! and connections.
 //!
-//! [`Credentials`] reads three files of a directory, and reads them again when they change. The other modules make
-//! decisions without I/O.
+//! [`Credentials`] reads three files of a directory, and reads them again when they change. The
+//! other modules make decisions without I/O.
 
 #![allow(
     missing_docs,

@@ -1,7 +1,7 @@
 //! Finds the paths from a certificate to the trusted CAs, and the time in which each is valid.
 //!
-//! A certificate may come with intermediate CAs that are on no valid path, such as an old cross-signed one. Their
-//! validity does not count.
+//! A certificate may come with intermediate CAs that are on no valid path, such as an old
+//! cross-signed one. Their validity does not count.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -14,8 +14,9 @@ use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
 use crate::certificate::Validity;
 use crate::credentials::{CA_FILE, PROVIDER};
 
-/// Maximum number of intermediate CAs that a certificate may come with. The time to find a path among them grows
-/// exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send them, before anything is verified.
+/// Maximum number of intermediate CAs that a certificate may come with. The time to find a path
+/// among them grows exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send
+/// them, before anything is verified.
 const INTERMEDIATES_MAX: usize = 4;
 
 /// A verified path from a certificate to a trusted CA.
@@ -63,7 +64,8 @@ pub(crate) fn check_count(intermediates: &[CertificateDer<'_>]) -> Result<(), Pa
     }
 }
 
-/// The times at which a path can end, the latest first: the end of the certificate, and earlier ends of intermediate CAs.
+/// The times at which a path can end, the latest first: the end of the certificate, and earlier
+/// ends of intermediate CAs.
 pub(crate) fn ends(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -81,8 +83,8 @@ pub(crate) fn ends(
     ends.into_iter().map(time).collect()
 }
 
-/// Returns the best path. Of those that have begun at `now`, it ends last. If none has begun, it begins first.
-/// `ca_ends` decides between paths that are equal in this.
+/// Returns the best path. Of those that have begun at `now`, it ends last. If none has begun, it
+/// begins first. `ca_ends` decides between paths that are equal in this.
 pub(crate) fn best(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],

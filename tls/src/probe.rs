@@ -25,8 +25,8 @@ pub struct Probe {
     pub certificate: Option<Certificate>,
 }
 
-/// Connects to a server that must prove the identity of `own`, as its callers demand. Without `own`, it accepts any
-/// certificate, so send no secret. `protocols` are the offered ALPN names.
+/// Connects to a server that must prove the identity of `own`, as its callers demand. Without
+/// `own`, it accepts any certificate, so send no secret. `protocols` are the offered ALPN names.
 pub async fn connect(
     stream: TcpStream,
     host: &str,

@@ -24,14 +24,15 @@ pub enum Role {
     Reader(Option<Arc<str>>),
 }
 
-/// Finds the role of an identity. Mappings come first, then the identities that `trimtab cert` issues.
+/// Finds the role of an identity. Mappings come first, then the identities that `trimtab cert`
+/// issues.
 #[derive(Clone, Debug, Default)]
 pub struct RoleMapping {
     mappings: Vec<Mapping>,
     /// The trust domain of the replicas.
     trust_domain: Option<Arc<str>>,
-    /// Whether `replica/ID`, `service/NAME` and `operator/NAME` of this domain are roles. A company with a scheme of
-    /// its own could use such ids for something else.
+    /// Whether `replica/ID`, `service/NAME` and `operator/NAME` of this domain are roles. A company
+    /// with a scheme of its own could use such ids for something else.
     has_builtin_roles: bool,
 }
 

@@ -24,8 +24,8 @@ use crate::roles::{Role, RoleMapping};
 /// What a server must prove.
 #[derive(Clone, Debug)]
 pub enum Expected {
-    /// That it is a replica of the registry. `id` is its number, if it is known. A certificate that gives no role is
-    /// accepted if it is valid for the host name and `id` is not known.
+    /// That it is a replica of the registry. `id` is its number, if it is known. A certificate that
+    /// gives no role is accepted if it is valid for the host name and `id` is not known.
     Replica { roles: RoleMapping, id: Option<u64> },
     /// Exactly this identity.
     Identity(Identity),
@@ -81,7 +81,8 @@ fn refused(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// Verifies a certificate now. If a path has ended, and its grace period has not, verifies it as of its last second.
+/// Verifies a certificate now. If a path has ended, and its grace period has not, verifies it as of
+/// its last second.
 fn with_grace<T>(
     certificate: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -195,8 +196,8 @@ const REFUSED_FOR: Duration = Duration::from_secs(180);
 /// Maximum number of refused identities.
 const REFUSED_MAX: usize = 1_000;
 
-/// Clients whose certificate is refused because its grace period is over, each with the end of the certificate in seconds
-/// since 1970, and the time of the last attempt. Clones share them.
+/// Clients whose certificate is refused because its grace period is over, each with the end of the
+/// certificate in seconds since 1970, and the time of the last attempt. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Expired(Arc<Mutex<HashMap<Identity, (u64, Instant)>>>);
 
@@ -239,8 +240,9 @@ pub(crate) struct ClientVerifier {
     pub(crate) max_grace: Duration,
     pub(crate) revoked: Revoked,
     pub(crate) expired: Expired,
-    /// The result for a certificate that is valid, has expired or was revoked. It counts when the client has proven that it
-    /// has the key: a stranger can send the certificate of another client.
+    /// The result for a certificate that is valid, has expired or was revoked. It counts when the
+    /// client has proven that it has the key: a stranger can send the certificate of another
+    /// client.
     pub(crate) verified: OnceLock<Result<Certificate, Refusal>>,
     /// The identity, if the client is refused after that.
     pub(crate) refused: Arc<OnceLock<Identity>>,
@@ -300,7 +302,8 @@ impl ClientVerifier {
         }
     }
 
-    /// Must be called when the client has proven that it has the key. Fails if its certificate has expired or was revoked.
+    /// Must be called when the client has proven that it has the key. Fails if its certificate has
+    /// expired or was revoked.
     fn check_proven(&self) -> Result<(), Error> {
         match self.verified.get() {
             Some(Ok(certificate)) => self.expired.remove(&certificate.identity),

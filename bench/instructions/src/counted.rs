@@ -11,8 +11,9 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    /// Runs a code path once without counting, then `times` times with counting. The first run creates data that is
-    /// initialized at first use. The argument of `path` is the number of earlier runs.
+    /// Runs a code path once without counting, then `times` times with counting. The first run
+    /// creates data that is initialized at first use. The argument of `path` is the number of
+    /// earlier runs.
     pub(crate) fn path(
         &mut self,
         name: &str,
@@ -29,7 +30,8 @@ impl Counter {
     }
 }
 
-/// callgrind counts the instructions of `run`. It finds this function by its name, so the compiler must not inline it.
+/// callgrind counts the instructions of `run`. It finds this function by its name, so the compiler
+/// must not inline it.
 #[inline(never)]
 pub(crate) fn counted(run: &mut dyn FnMut()) {
     run();

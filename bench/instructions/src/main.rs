@@ -1,8 +1,10 @@
-//! Runs code paths without sockets, disks and threads many times, so that callgrind can count their instructions.
+//! Runs code paths without sockets, disks and threads many times, so that callgrind can count their
+//! instructions.
 //!
-//! `trimtab-bench instructions` starts this program under callgrind. callgrind counts only the instructions in
-//! [`counted::counted`], and writes a dump after each call of this function. For each dump, this program prints a line
-//! with the number of the dump, the number of runs, and the name of the code path.
+//! `trimtab-bench instructions` starts this program under callgrind. callgrind counts only the
+//! instructions in [`counted::counted`], and writes a dump after each call of this function. For
+//! each dump, this program prints a line with the number of the dump, the number of runs, and the
+//! name of the code path.
 
 mod calls;
 mod counted;

@@ -12,8 +12,8 @@ use crate::Failure;
 use crate::counted::Counter;
 use crate::world::{World, instance, register, service, shift};
 
-/// Number of counted runs. It is large enough that each average includes rare expensive steps, such as the split of a
-/// tree node.
+/// Number of counted runs. It is large enough that each average includes rare expensive steps, such
+/// as the split of a tree node.
 const TIMES: u64 = 200;
 /// Sizes of the registry: the number of services, and the number of instances in each service.
 const WORLDS: [(usize, usize); 3] = [(10, 100), (1_000, 10), (1, 1_000)];

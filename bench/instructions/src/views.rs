@@ -1,4 +1,5 @@
-//! Counts the instructions with which a replica encodes views and deltas, and with which a caller applies them.
+//! Counts the instructions with which a replica encodes views and deltas, and with which a caller
+//! applies them.
 
 use std::collections::VecDeque;
 use std::hint::black_box;
@@ -79,7 +80,8 @@ fn encode_delta(counter: &mut Counter, instances: usize) -> Result<(), Failure> 
     )
 }
 
-/// Applies views and deltas in a caller, and builds the new picker. Each change has new weights and the same instances.
+/// Applies views and deltas in a caller, and builds the new picker. Each change has new weights and
+/// the same instances.
 fn apply_in_caller(counter: &mut Counter, instances: usize) -> Result<(), Failure> {
     let mut followed = Followed::new(instances)?;
     let name = followed.name.clone();
@@ -142,7 +144,8 @@ struct Taking {
 }
 
 impl Taking {
-    /// Creates a caller, and applies the first view. This is not counted, because it also creates all endpoints.
+    /// Creates a caller, and applies the first view. This is not counted, because it also creates
+    /// all endpoints.
     fn begin(name: &ServiceName, first: ViewUpdate) -> Result<Self, Failure> {
         let caller = Caller::new("caller", "", &[name.as_str()], 1).map_err(invalid)?;
         let mut taking = Self {

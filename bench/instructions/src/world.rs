@@ -38,8 +38,8 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates a registry with `services` services. Each service has `instances` instances. Every tenth instance is in
-    /// the second group.
+    /// Creates a registry with `services` services. Each service has `instances` instances. Every
+    /// tenth instance is in the second group.
     pub(crate) fn with(services: usize, instances: usize) -> Result<Self, Failure> {
         let mut world = Self::default();
         for number in 0..services * instances {
@@ -114,7 +114,8 @@ pub(crate) fn register(service: &ServiceName, number: usize) -> Result<Command, 
     }))
 }
 
-/// Returns a command that changes the weights. Commands with consecutive numbers have different weights.
+/// Returns a command that changes the weights. Commands with consecutive numbers have different
+/// weights.
 pub(crate) fn shift(service: &ServiceName, number: u64) -> Result<Command, Failure> {
     let share = 1_000 + u32::try_from(number % 1_000).unwrap_or(0);
     let weight = |group: &str, weight| Ok((GroupName::parse(group).map_err(invalid)?, weight));

@@ -25,7 +25,8 @@ pub(crate) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Starts `count` servers, and waits until they are ready. Their data directories are in `directory`.
+    /// Starts `count` servers, and waits until they are ready. Their data directories are in
+    /// `directory`.
     pub(crate) async fn start(
         backend: &'a dyn Backend,
         count: usize,

@@ -1,4 +1,5 @@
-//! etcd with default settings. An instance is a key with a lease. The name of the service is the prefix of the key.
+//! etcd with default settings. An instance is a key with a lease. The name of the service is the
+//! prefix of the key.
 
 mod client;
 

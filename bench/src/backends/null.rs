@@ -1,4 +1,5 @@
-//! The null server. It has Trimtab's API, but returns constant responses. Its results show the limits of the RPC stack.
+//! The null server. It has Trimtab's API, but returns constant responses. Its results show the
+//! limits of the RPC stack.
 
 mod server;
 

@@ -1,6 +1,7 @@
 //! r-nacos with default settings. The client uses the gRPC API of Nacos 2.
 //!
-//! Instances are ephemeral: the server removes an instance when the connection that registered it closes.
+//! Instances are ephemeral: the server removes an instance when the connection that registered it
+//! closes.
 
 mod client;
 

@@ -57,7 +57,8 @@ impl Certificates {
         })
     }
 
-    /// Returns the directory with the certificate of a replica. Issues the certificate if it does not exist.
+    /// Returns the directory with the certificate of a replica. Issues the certificate if it does
+    /// not exist.
     fn replica(&self, id: u64) -> Result<PathBuf> {
         let path = self.directory.path().join(id.to_string());
         if !path.exists() {

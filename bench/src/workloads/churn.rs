@@ -15,7 +15,8 @@ use crate::process::Memory;
 /// Number of instances that are registered at any time.
 const INSTANCES: usize = 5_000;
 const IN_FLIGHT: usize = 64;
-/// Number of equal parts of the run. The results have the memory after the first and after the last part.
+/// Number of equal parts of the run. The results have the memory after the first and after the last
+/// part.
 const PARTS: u32 = 4;
 
 pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {

@@ -1,4 +1,5 @@
-//! Many leases expire together. Measures when all of them are removed, and the latency of other clients.
+//! Many leases expire together. Measures when all of them are removed, and the latency of other
+//! clients.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,8 +18,8 @@ pub(crate) const LOOKUP_BEFORE: &str = "lookup p99 before, ms";
 pub(crate) const LOOKUP_DURING: &str = "lookup p99 meanwhile, ms";
 pub(crate) const REGISTER_BEFORE: &str = "registration p99 before, ms";
 pub(crate) const REGISTER_DURING: &str = "registration p99 meanwhile, ms";
-/// Number of expiring instances in each service of 100. Trimtab's mass-expiry protection starts above 50 %, so it does
-/// not delay these removals.
+/// Number of expiring instances in each service of 100. Trimtab's mass-expiry protection starts
+/// above 50 %, so it does not delay these removals.
 const EXPIRING_PER_SERVICE: usize = 40;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -45,7 +46,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let staying = register_all(&client, staying, TTL).await?;
     let _staying = keepalive::open(&*client, &staying, STREAMS, 100).await?;
     let expiring = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
-    // The streams stay open without keepalives. If a stream broke, the registry would check its leases earlier.
+    // The streams stay open without keepalives. If a stream broke, the registry would check its
+    // leases earlier.
     let _expiring = keepalive::open(&*client, &expiring, STREAMS, 100).await?;
     let due = Instant::now() + ttl;
 

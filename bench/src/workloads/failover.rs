@@ -14,15 +14,16 @@ use crate::fixtures::Instance;
 
 /// The leader gets SIGKILL. Its host refuses new connections immediately.
 pub(crate) const KILLED: &str = "leader killed";
-/// The leader gets SIGSTOP, which is similar to a failed machine. Other replicas detect the failure only by timeouts.
+/// The leader gets SIGSTOP, which is similar to a failed machine. Other replicas detect the failure
+/// only by timeouts.
 pub(crate) const FROZEN: &str = "leader frozen";
 pub(crate) const RECOVERY: &str = "writes succeed after, s";
 /// The interval between writes to the other replicas. A write does not wait for earlier writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
 const WARM_UP: Duration = Duration::from_millis(200);
-/// Writes have recovered if no write fails for this time after the first success. Longer than [`WRITE_TIMEOUT`], because
-/// a write without an answer fails only then.
+/// Writes have recovered if no write fails for this time after the first success. Longer than
+/// [`WRITE_TIMEOUT`], because a write without an answer fails only then.
 const STABLE_TIME: Duration = Duration::from_millis(3_500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -127,8 +128,8 @@ impl Writes {
     }
 }
 
-/// The time of recovery: the first successful response to a write that was sent after the last failed write. Ignores
-/// writes that were sent before `failed`.
+/// The time of recovery: the first successful response to a write that was sent after the last
+/// failed write. Ignores writes that were sent before `failed`.
 fn recovery(failed: Instant, writes: &[Write]) -> Option<Instant> {
     let after = || writes.iter().filter(|write| write.begun >= failed);
     let failures = after().filter(|write| !write.has_succeeded);

@@ -1,4 +1,5 @@
-//! Extends leases: first without pause, then at a fixed rate to measure the CPU time of the servers.
+//! Extends leases: first without pause, then at a fixed rate to measure the CPU time of the
+//! servers.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,8 @@ const STREAMS: usize = 40;
 const PER_MESSAGE: usize = 100;
 /// Keepalives per second of 25,000 instances with a TTL of 15 s. Each message has one lease.
 const FIXED_RATE: usize = 5_000;
-/// The interval between keepalives at the fixed rate. At each tick, the next stream extends all its leases.
+/// The interval between keepalives at the fixed rate. At each tick, the next stream extends all its
+/// leases.
 const TICK: Duration = Duration::from_millis(20);
 
 pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
@@ -73,7 +75,8 @@ async fn log_index(cluster: &Cluster<'_>) -> Result<Option<u64>> {
     }
 }
 
-/// Distributes the leases over new streams, and the streams over all connections. Extends each lease once.
+/// Distributes the leases over new streams, and the streams over all connections. Extends each
+/// lease once.
 pub(super) async fn open(
     client: &dyn Client,
     leases: &[Lease],

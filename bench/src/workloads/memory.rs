@@ -1,4 +1,5 @@
-//! Measures the memory of a registered instance, and the time until a killed server returns all instances again.
+//! Measures the memory of a registered instance, and the time until a killed server returns all
+//! instances again.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Sends twice the load that a server can handle. Measures successful and refused requests, and lost live instances.
+//! Sends twice the load that a server can handle. Measures successful and refused requests, and
+//! lost live instances.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +19,8 @@ use crate::fixtures::{Instance, PER_SERVICE, service_name};
 use crate::open_loop::{OpenLoop, open_loop};
 
 const CASE: &str = "twice what it can take";
-/// Number of instances that a machine registers in one call. Each instance belongs to a different service. Such a call
-/// uses more CPU time in the server than in the load generator.
+/// Number of instances that a machine registers in one call. Each instance belongs to a different
+/// service. Such a call uses more CPU time in the server than in the load generator.
 const PER_MACHINE: usize = 10;
 /// Number of machines. Each machine registers its instances repeatedly.
 const MACHINES: usize = 2_000;

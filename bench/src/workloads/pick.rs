@@ -1,5 +1,5 @@
-//! Measures the CPU time of a pick, of a call through the balancer, and of a call over a tonic channel. The server also
-//! runs in this process.
+//! Measures the CPU time of a pick, of a call through the balancer, and of a call over a tonic
+//! channel. The server also runs in this process.
 
 mod calls;
 mod endpoints;

@@ -1,4 +1,5 @@
-//! Kills the leader of three replicas. Measures the time until its watchers have connected to the other replicas.
+//! Kills the leader of three replicas. Measures the time until its watchers have connected to the
+//! other replicas.
 //!
 //! Each watcher has its own connection.
 

@@ -1,4 +1,5 @@
-//! Changes the weights of a service. Measures the time until the last of many watchers receives the change.
+//! Changes the weights of a service. Measures the time until the last of many watchers receives the
+//! change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -156,8 +157,9 @@ struct Changes {
 }
 
 impl Changes {
-    /// Changes the weights. Returns two times in milliseconds: until the last watcher has the change, and until the
-    /// registry has the acks of all watchers. The second time is `None` if it is not measured.
+    /// Changes the weights. Returns two times in milliseconds: until the last watcher has the
+    /// change, and until the registry has the acks of all watchers. The second time is `None` if it
+    /// is not measured.
     async fn next(&mut self, number: u32) -> Result<(f64, Option<f64>)> {
         let Self {
             client,

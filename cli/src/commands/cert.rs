@@ -31,7 +31,8 @@ Examples:
 /// How long a certificate is valid that replaces none.
 const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 
-/// Names by which every replica can be verified. gRPC's own xDS clients need one name for all replicas.
+/// Names by which every replica can be verified. gRPC's own xDS clients need one name for all
+/// replicas.
 const COMMON_HOSTS: [&str; 4] = ["trimtab", "localhost", "127.0.0.1", "::1"];
 
 #[derive(Debug, Args)]
@@ -79,7 +80,8 @@ struct IssueArgs {
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 
-    /// A DNS name or IP address of the server, for clients that verify it. Can be given several times. Replicas need one
+    /// A DNS name or IP address of the server, for clients that verify it. Can be given several
+    /// times. Replicas need one
     #[arg(long, value_name = "HOST", value_parser = parse_host)]
     host: Vec<String>,
 
@@ -170,8 +172,8 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
     }
 }
 
-/// Checks that a new certificate can replace that of its directory. Returns how long the earlier one of the same role was
-/// valid.
+/// Checks that a new certificate can replace that of its directory. Returns how long the earlier
+/// one of the same role was valid.
 fn check_replacement(
     args: &IssueArgs,
     out: &Path,

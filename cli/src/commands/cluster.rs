@@ -39,7 +39,8 @@ pub(crate) struct ClusterArgs {
 enum Verb {
     /// Show the status of each replica
     Status,
-    /// Show the last 100 changes of replicas and revoked identities, and ended services, with author and reason
+    /// Show the last 100 changes of replicas and revoked identities, and ended services, with
+    /// author and reason
     History,
     /// Add a replica that was started with --join, without a vote
     Add {
@@ -156,8 +157,8 @@ fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     changes.iter().map(entry).collect()
 }
 
-/// Converts an error about a replica. The usual hint after `NotFound` is about services, so it is left out. The message
-/// says where to look.
+/// Converts an error about a replica. The usual hint after `NotFound` is about services, so it is
+/// left out. The message says where to look.
 fn of_replica(error: Error) -> CliError {
     match &error {
         Error::NotFound(_) => CliError::new(ExitCode::NotFound, error.to_string()),

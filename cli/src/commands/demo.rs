@@ -1,8 +1,8 @@
 //! `trimtab demo`: ships releases and rolls them back under load, on this machine.
 //!
-//! [`release`] and [`edge`] are the two demos. They consist of the steps in [`scenario`]. Replicas, servers and callers
-//! are processes that [`processes`] starts: this program, as `serve`, `demo server` and `demo caller`. [`report`]
-//! evaluates the calls that the callers print.
+//! [`release`] and [`edge`] are the two demos. They consist of the steps in [`scenario`]. Replicas,
+//! servers and callers are processes that [`processes`] starts: this program, as `serve`,
+//! `demo server` and `demo caller`. [`report`] evaluates the calls that the callers print.
 
 mod binomial_test;
 mod caller;
@@ -81,8 +81,8 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with_all = ["fast", "edge"])]
     stay: bool,
 
-    /// Calls per second of all callers [default: 1000, with --fast 600, with --stay 200; with --edge 300 for each
-    /// kind]
+    /// Calls per second of all callers [default: 1000, with --fast 600, with --stay 200; with
+    /// --edge 300 for each kind]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=100_000))]
     calls_per_second: Option<u32>,
 

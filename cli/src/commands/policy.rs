@@ -17,7 +17,8 @@ use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::table::{Cell, FAINT, NOTICE, PLAIN, Table};
 
-/// The maximum number of attempts to write the policy. The route may change between reading and writing.
+/// The maximum number of attempts to write the policy. The route may change between reading and
+/// writing.
 const ATTEMPTS_MAX: u32 = 10;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -52,8 +53,8 @@ struct Settings {
     #[arg(long)]
     defaults: bool,
 
-    /// How a caller chooses an instance of a group: the less loaded of two random ones, one after another, or by a
-    /// key of the call
+    /// How a caller chooses an instance of a group: the less loaded of two random ones, one after
+    /// another, or by a key of the call
     #[arg(long, value_name = "HOW")]
     balancing: Option<HowToBalance>,
 
@@ -77,12 +78,13 @@ struct Settings {
     #[arg(long, value_name = "PERCENT")]
     max_ejected: Option<WholePercent>,
 
-    /// How long the first ejection of an instance lasts: 1ms to 1h. Each further one lasts longer by this time
+    /// How long the first ejection of an instance lasts: 1ms to 1h. Each further one lasts longer
+    /// by this time
     #[arg(long, value_name = "DURATION", value_parser = args::positive_duration)]
     ejection: Option<Duration>,
 
-    /// Which groups without weight get calls when no group with weight has a ready instance: none, standby groups, or
-    /// standby and then dark groups. A group that was rolled back never does
+    /// Which groups without weight get calls when no group with weight has a ready instance: none,
+    /// standby groups, or standby and then dark groups. A group that was rolled back never does
     #[arg(long, value_name = "GROUPS")]
     fallback: Option<FallbackGroups>,
 }
@@ -139,7 +141,8 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
     .await
 }
 
-/// Reads the policy and writes it back with the new settings. If the route changed in the meantime, it tries again.
+/// Reads the policy and writes it back with the new settings. If the route changed in the meantime,
+/// it tries again.
 async fn change(
     args: &PolicyArgs,
     context: &Context,

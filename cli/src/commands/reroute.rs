@@ -1,4 +1,5 @@
-//! `trimtab reroute`: replaces routes that name a group without ready instances, as after a restore.
+//! `trimtab reroute`: replaces routes that name a group without ready instances, as after a
+//! restore.
 
 use std::collections::BTreeMap;
 
@@ -57,7 +58,8 @@ struct Rerouted {
     service: String,
     /// The weight of each group before the change, in basis points.
     weights: BTreeMap<String, u32>,
-    /// The number of ready instances of each group, without groups that were rolled back or torn down.
+    /// The number of ready instances of each group, without groups that were rolled back or torn
+    /// down.
     ready: BTreeMap<String, u32>,
     #[serde(flatten)]
     result: Outcome,
@@ -70,7 +72,8 @@ struct Rerouted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 enum Outcome {
-    /// The service now follows the newest reported route, or uses the only group with ready instances.
+    /// The service now follows the newest reported route, or uses the only group with ready
+    /// instances.
     Rerouted { to: Route },
     /// The operator must choose a group.
     SeveralReady,
@@ -126,8 +129,8 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     }
 }
 
-/// Makes the planned changes one after the other. Stops at the first error, and marks the services that were not
-/// changed.
+/// Makes the planned changes one after the other. Stops at the first error, and marks the services
+/// that were not changed.
 async fn change_all(
     args: &RerouteArgs,
     context: &Context,
@@ -242,7 +245,8 @@ mod tests {
     use super::*;
     use crate::testing::{catalog, group};
 
-    /// Creates a service whose weight is on v41. That group has this number of suspect and of starting instances.
+    /// Creates a service whose weight is on v41. That group has this number of suspect and of
+    /// starting instances.
     fn service(suspect: u32, starting: u32, others: &[(&str, GroupState)]) -> ServiceStatus {
         let mut status = catalog();
         status.route.weights = [("v41".to_owned(), 10_000)].into();

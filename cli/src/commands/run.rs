@@ -1,8 +1,8 @@
 //! `trimtab run`: runs a program of any kind as an instance.
 //!
-//! [`supervisor`] makes the decisions, without I/O or a clock. [`executor`] handles processes, signals and timers.
-//! [`registration`] is a task that brings the registration to the desired status. So a slow registry delays neither
-//! checks nor signals.
+//! [`supervisor`] makes the decisions, without I/O or a clock. [`executor`] handles processes,
+//! signals and timers. [`registration`] is a task that brings the registration to the desired
+//! status. So a slow registry delays neither checks nor signals.
 
 mod address;
 mod connections;
@@ -153,11 +153,13 @@ struct CheckFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "End")]
 struct EndFlags {
-    /// Send the stop signal after this time if calls may still be in flight [default: --timeout, or 10s]
+    /// Send the stop signal after this time if calls may still be in flight [default: --timeout, or
+    /// 10s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_timeout: Option<Duration>,
 
-    /// Minimum time between the confirmation of the drain and the stop signal, for callers that cannot confirm
+    /// Minimum time between the confirmation of the drain and the stop signal, for callers that
+    /// cannot confirm
     #[arg(long, value_parser = duration, default_value = "1s", value_name = "DURATION")]
     drain_delay: Duration,
 
@@ -196,7 +198,8 @@ pub(crate) async fn run(
 }
 
 impl RunArgs {
-    /// Creates the plan. It reports all errors that can be found without the registry, before the program is started.
+    /// Creates the plan. It reports all errors that can be found without the registry, before the
+    /// program is started.
     fn plan(&self, global: &GlobalArgs, output: Output) -> Result<Plan, CliError> {
         let invalid = |message: String| CliError::new(ExitCode::InvalidArgument, message);
         let address = match (&self.address, self.port) {

@@ -94,8 +94,8 @@ pub(crate) async fn run(
     Ok(())
 }
 
-/// Runs a replica until it ends. Returns true if it must start again, because it stepped back and returns to an older
-/// cluster.
+/// Runs a replica until it ends. Returns true if it must start again, because it stepped back and
+/// returns to an older cluster.
 async fn run_replica(
     config: Config,
     mut stop: Pin<&mut impl Future<Output = io::Result<()>>>,

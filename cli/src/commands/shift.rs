@@ -29,7 +29,8 @@ pub(crate) struct ShiftArgs {
     #[arg(required = true, value_name = "GROUP=SHARE")]
     weights: Vec<GroupShare>,
 
-    /// How many ready instances each group with a higher share must have [default: enough capacity for its new share]
+    /// How many ready instances each group with a higher share must have [default: enough capacity
+    /// for its new share]
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 

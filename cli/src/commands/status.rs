@@ -1,4 +1,5 @@
-//! `trimtab status`: shows the intended and the observed shares of a service's groups, and its alarms.
+//! `trimtab status`: shows the intended and the observed shares of a service's groups, and its
+//! alarms.
 
 use std::time::Duration;
 

@@ -26,7 +26,8 @@ pub(crate) struct SwitchArgs {
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// How many ready instances the group must have [default: the capacity of the instances that get the calls now]
+    /// How many ready instances the group must have [default: the capacity of the instances that
+    /// get the calls now]
     #[arg(long, value_name = "N")]
     min_ready: Option<u32>,
 

@@ -101,7 +101,8 @@ pub(crate) async fn run(args: &TeardownArgs, context: &Context) -> Result<(), Cl
     retirement.conclude(args, context)
 }
 
-/// Sends the teardown. If the command waits, it repeats the request while the group is still in use.
+/// Sends the teardown. If the command waits, it repeats the request while the group is still in
+/// use.
 async fn send_when_unused(
     args: &TeardownArgs,
     context: &Context,
@@ -129,8 +130,8 @@ async fn send_when_unused(
     }
 }
 
-/// Waits until the registry has deleted the group, at most for the time limit of the command. `waited` is the time until
-/// the registry accepted the teardown.
+/// Waits until the registry has deleted the group, at most for the time limit of the command.
+/// `waited` is the time until the registry accepted the teardown.
 async fn for_retirement(
     args: &TeardownArgs,
     context: &Context,

@@ -1,4 +1,5 @@
-//! `trimtab xds`: prints the configuration with which stock gRPC clients and Envoy follow the registry.
+//! `trimtab xds`: prints the configuration with which stock gRPC clients and Envoy follow the
+//! registry.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -54,7 +55,8 @@ struct BootstrapArgs {
     /// The program that reads the file
     #[arg(long = "for", value_enum, default_value_t = Reader::Grpc)]
     reader: Reader,
-    /// The xDS addresses of the replicas, or one name for all of them [default: the replicas are asked]
+    /// The xDS addresses of the replicas, or one name for all of them [default: the replicas are
+    /// asked]
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     servers: Vec<String>,
     /// The name of this client in `trimtab status` [default: this machine's name]
@@ -63,14 +65,16 @@ struct BootstrapArgs {
     /// The zone it runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
     zone: String,
-    /// The address that Envoy listens on. It routes by the Host of each request (catalog, catalog.trimtab)
+    /// The address that Envoy listens on. It routes by the Host of each request (catalog,
+    /// catalog.trimtab)
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
-    /// Where to write two files that Envoy needs with --tls. They have the paths of the certificate [default: the
-    /// directory of --tls]
+    /// Where to write two files that Envoy needs with --tls. They have the paths of the certificate
+    /// [default: the directory of --tls]
     #[arg(long, value_name = "DIR")]
     secrets: Option<PathBuf>,
-    /// The Unix socket of Envoy's admin interface. At a TCP address, each service could make it reachable for callers
+    /// The Unix socket of Envoy's admin interface. At a TCP address, each service could make it
+    /// reachable for callers
     #[arg(long, value_name = "SOCKET")]
     admin: Option<PathBuf>,
 }

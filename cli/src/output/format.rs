@@ -21,8 +21,8 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Formats a time, for example "2026-12-24T13:05:00Z". `seconds` counts from 1970. Times after the year 9999 are shown as
-/// its end.
+/// Formats a time, for example "2026-12-24T13:05:00Z". `seconds` counts from 1970. Times after the
+/// year 9999 are shown as its end.
 pub(crate) fn format_time(seconds: u64) -> String {
     let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_SECOND));
     humantime::format_rfc3339_seconds(time).to_string()
@@ -40,9 +40,10 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
     }
 }
 
-/// Formats the author of a change, for example " by operator/ann: release 42". If the client named another actor than
-/// its certificate, both are shown: " by operator/ci (says: deploy-17)". If this command uses TLS, an author without a
-/// certificate is shown as such, because it can claim any name.
+/// Formats the author of a change, for example " by operator/ann: release 42". If the client named
+/// another actor than its certificate, both are shown: " by operator/ci (says: deploy-17)". If this
+/// command uses TLS, an author without a certificate is shown as such, because it can claim any
+/// name.
 pub(crate) fn author(uses_tls: bool, identity: Option<&str>, actor: &str, reason: &str) -> String {
     let by = match (identity.map(short_identity), actor) {
         (None, "") => String::new(),

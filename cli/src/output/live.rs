@@ -9,8 +9,8 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Removes the text that was drawn last. `terminal` must not filter control sequences: a filter for colours would
-    /// remove the cursor movement.
+    /// Removes the text that was drawn last. `terminal` must not filter control sequences: a filter
+    /// for colours would remove the cursor movement.
     pub(crate) fn erase(&mut self, mut terminal: impl Write) -> io::Result<()> {
         if self.lines > 0 {
             write!(terminal, "\u{1b}[{}A\u{1b}[J", self.lines)?;

@@ -1,9 +1,11 @@
-//! Queues for stdout and stderr, for commands whose work must continue while a pipe is full or a terminal is stopped.
+//! Queues for stdout and stderr, for commands whose work must continue while a pipe is full or a
+//! terminal is stopped.
 //!
-//! A thread for each stream writes the lines. Lines that do not fit in the queue, or that the stream refuses, are
-//! dropped and counted. A later line has their number.
+//! A thread for each stream writes the lines. Lines that do not fit in the queue, or that the
+//! stream refuses, are dropped and counted. A later line has their number.
 //!
-//! `tracing-appender` does not fit: it limits lines and not bytes, and prints to stdout when its flush times out.
+//! `tracing-appender` does not fit: it limits lines and not bytes, and prints to stdout when its
+//! flush times out.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +27,8 @@ pub(super) static STDERR: OnceLock<Arc<Queue>> = OnceLock::new();
 
 static DROPPED: LazyLock<Arc<AtomicU64>> = LazyLock::new(Arc::default);
 
-/// From now on, no line of this process waits for stdout or stderr. Call it once. `is_json` selects the format of the
-/// line that reports dropped lines.
+/// From now on, no line of this process waits for stdout or stderr. Call it once. `is_json` selects
+/// the format of the line that reports dropped lines.
 ///
 /// # Errors
 /// The system allows no more threads.

@@ -37,7 +37,8 @@ pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<(&'static str,
         .collect()
 }
 
-/// Lists the settings that differ from the defaults: "prefer-zone on, warm-up 30s". Returns `None` if there are none.
+/// Lists the settings that differ from the defaults: "prefer-zone on, warm-up 30s". Returns `None`
+/// if there are none.
 pub(crate) fn unusual(policy: &Policy) -> Option<String> {
     let differences = differences(&Policy::default(), policy).into_iter();
     let said: Vec<String> = differences
@@ -46,8 +47,8 @@ pub(crate) fn unusual(policy: &Policy) -> Option<String> {
     (!said.is_empty()).then(|| said.join(", "))
 }
 
-/// Formats the route before and after a change, each as one line. A line has the weights, unless only the policy
-/// changed, and the settings that differ.
+/// Formats the route before and after a change, each as one line. A line has the weights, unless
+/// only the policy changed, and the settings that differ.
 pub(crate) fn sides(change: &RouteChange) -> (String, String) {
     let after = &change.after;
     let Some(before) = &change.before else {

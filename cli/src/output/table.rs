@@ -80,7 +80,8 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// Shortens the cells of a column so that the lines fit [`WIDTH`]. A cell keeps at least `least` characters.
+    /// Shortens the cells of a column so that the lines fit [`WIDTH`]. A cell keeps at least
+    /// `least` characters.
     pub(crate) fn fit(&mut self, column: usize, least: usize) {
         let columns = self.columns.len();
         let cells: usize = (0..columns).map(|column| self.width(column)).sum();
@@ -92,8 +93,8 @@ impl Table {
         }
     }
 
-    /// Formats the whole table. Each line has a line break at its end. Empty cells at the end of a line leave no
-    /// trailing spaces.
+    /// Formats the whole table. Each line has a line break at its end. Empty cells at the end of a
+    /// line leave no trailing spaces.
     pub(crate) fn render(&self) -> String {
         let widths: Vec<usize> = (0..self.columns.len())
             .map(|column| self.width(column))

@@ -27,13 +27,15 @@ struct Stage {
 
 #[derive(Debug, Default)]
 struct Calls {
-    /// The number of output lines without an error, by program name. A caller prints a line for each call.
+    /// The number of output lines without an error, by program name. A caller prints a line for
+    /// each call.
     succeeded: BTreeMap<String, usize>,
     errors: Vec<String>,
 }
 
 impl Stage {
-    /// Starts three replicas with these flags. `TLS` stands for `--tls` with the certificate of the replica.
+    /// Starts three replicas with these flags. `TLS` stands for `--tls` with the certificate of the
+    /// replica.
     fn start(flags: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mut stage = Self {
@@ -130,8 +132,8 @@ impl Stage {
         run(&arguments)
     }
 
-    /// The clients without TLS, with what they use. `are_connected` selects those that are connected or have
-    /// disconnected.
+    /// The clients without TLS, with what they use. `are_connected` selects those that are
+    /// connected or have disconnected.
     fn plain_text_clients(&self, are_connected: bool) -> String {
         let list = ["auth", "callers", "--plain-text", "--output", "json"];
         let operator = self.certificates.of("operator/ann");
@@ -237,7 +239,8 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
         fs::write(directory.join("new"), contents).unwrap();
         fs::rename(directory.join("new"), directory.join(name)).unwrap();
     };
-    // Step 1: trust both CAs. Step 2: use certificates of the new CA. Step 3: trust only the new CA.
+    // Step 1: trust both CAs. Step 2: use certificates of the new CA. Step 3: trust only the new
+    // CA.
     for directory in &directories {
         replace("ca.crt", &both, directory);
     }

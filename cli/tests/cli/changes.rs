@@ -137,7 +137,8 @@ fn policy_change_is_printed_and_in_history_and_status() {
     );
 }
 
-/// If the route has changed in the meantime, a command reads it again. So no command overwrites another change.
+/// If the route has changed in the meantime, a command reads it again. So no command overwrites
+/// another change.
 #[test]
 fn concurrent_changes_of_different_settings_all_hold() {
     let (registry, _held) = registry();

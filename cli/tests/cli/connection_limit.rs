@@ -15,14 +15,16 @@ use trimtab_tls::connect::connect;
 
 use crate::process::{TRIMTAB, bare, run};
 
-/// Starts `trimtab` with a limit of 96 open files. A replica reserves half of them, so it accepts 48 connections.
+/// Starts `trimtab` with a limit of 96 open files. A replica reserves half of them, so it accepts
+/// 48 connections.
 fn start_with_few_files(arguments: &[&str]) -> Process {
     let script = "ulimit -n 96 && exec \"$0\" \"$@\"";
     let command = bare("sh", &[&["-c", script, TRIMTAB], arguments].concat());
     Process::start_with_lines("replica", command)
 }
 
-/// The HTTP/2 preface and an empty SETTINGS frame. A replica closes a connection without a preface after 5 seconds.
+/// The HTTP/2 preface and an empty SETTINGS frame. A replica closes a connection without a preface
+/// after 5 seconds.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// An HTTP/2 frame.
@@ -67,7 +69,8 @@ fn client_that_leaks_connections_is_refused_before_the_replica_runs_out_of_files
     let refused = here(&["services", "--timeout", "200ms"]);
     assert_eq!(refused.code, Some(6), "{}", refused.stderr);
 
-    // When connections close, the replica accepts new ones at once. `cluster status` shows the limit.
+    // When connections close, the replica accepts new ones at once. `cluster status` shows the
+    // limit.
     leaked.truncate(46);
     let told = here(&["cluster", "status", "--timeout", "30s"]);
     assert_eq!(told.code, Some(0), "{}", told.stderr);
@@ -172,7 +175,8 @@ fn connect_from_elsewhere(address: SocketAddr) -> std::io::Result<TcpStream> {
 #[test]
 fn callers_leave_connections_for_the_other_replicas() {
     let directory = tempfile::tempdir().unwrap();
-    // A replica reserves connections for the hosts of the other members. Here all members use 127.0.0.1.
+    // A replica reserves connections for the hosts of the other members. Here all members use
+    // 127.0.0.1.
     let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = free.map(|listener| listener.local_addr().unwrap().to_string());
     let peers = format!("1={},2={}", addresses[0], addresses[1]);
@@ -202,7 +206,8 @@ fn callers_leave_connections_for_the_other_replicas() {
     }
 }
 
-/// Each request adds an entry to the HPACK table of the replica, and the entry keeps a whole read buffer.
+/// Each request adds an entry to the HPACK table of the replica, and the entry keeps a whole read
+/// buffer.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn replica_near_its_memory_limit_closes_the_connections_of_the_largest_identity() {
@@ -249,7 +254,8 @@ async fn replica_near_its_memory_limit_closes_the_connections_of_the_largest_ide
         .split_whitespace()
         .skip_while(|word| *word != "VmHWM:");
     let peak_kib: usize = words.nth(1).unwrap().parse().unwrap();
-    // Without the limit it is above 350 MiB. The check runs at intervals, so a slow machine needs a margin.
+    // Without the limit it is above 350 MiB. The check runs at intervals, so a slow machine needs a
+    // margin.
     assert!(peak_kib < 256 << 10, "{peak_kib} KiB");
     assert!(
         peak_kib > 128 << 10,

@@ -110,7 +110,8 @@ impl Playground {
         status["route"]["weights"].clone()
     }
 
-    /// Runs the script of docs/shipping.md, with shorter waits. Returns its exit code and its output.
+    /// Runs the script of docs/shipping.md, with shorter waits. Returns its exit code and its
+    /// output.
     fn ship(&self, arguments: &[&str]) -> (Option<i32>, String) {
         let page = include_str!("../../../docs/shipping.md");
         let (_, script) = page.split_once("```sh\n").unwrap();

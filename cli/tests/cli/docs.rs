@@ -1,5 +1,5 @@
-//! Checks README.md and docs/: all subcommands and flags in commands exist, and blocks that begin with "```sh run"
-//! succeed.
+//! Checks README.md and docs/: all subcommands and flags in commands exist, and blocks that begin
+//! with "```sh run" succeed.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -64,7 +64,8 @@ fn variables_in_deployment_files_exist() {
     assert!(checked.len() > 5, "{checked:?}");
 }
 
-/// Runs a script in an empty directory, with `trimtab` on PATH. Then kills all processes that the script started.
+/// Runs a script in an empty directory, with `trimtab` on PATH. Then kills all processes that the
+/// script started.
 fn run_script(page: &str, script: &str) {
     let directory = tempfile::tempdir().unwrap();
     let output = tempfile::NamedTempFile::new().unwrap();

@@ -109,7 +109,8 @@ fn every_command_gives_up_after_its_timeout() {
     let started = Instant::now();
     let held = commands.map(|command| (command, start(&[command, &limits[..]].concat())));
     for (command, mut process) in held {
-        // The first request of these commands is the change itself. So the registry may have made the change.
+        // The first request of these commands is the change itself. So the registry may have made
+        // the change.
         let may_be_made = match command {
             ["cluster", what, ..] => *what != "status",
             _ => command[0] == "register",
@@ -138,8 +139,8 @@ fn forward(
     });
 }
 
-/// Starts a proxy in front of `registry`, and returns its address. After the first request that contains `id`, the
-/// proxy drops all responses.
+/// Starts a proxy in front of `registry`, and returns its address. After the first request that
+/// contains `id`, the proxy drops all responses.
 fn lose_answers_from(id: &'static str, registry: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();

@@ -46,7 +46,8 @@ fn crashing_follower_delays_no_change() {
             client.service("catalog").await.unwrap()
         })
     });
-    // To answer this, a replica asks all replicas for their callers. So it knows that the crashing replica has callers.
+    // To answer this, a replica asks all replicas for their callers. So it knows that the crashing
+    // replica has callers.
     let status = trio.run(&others, &["status", "catalog", "--output", "json"]);
     assert_eq!(status.json()["watchers"], callers.len());
 
@@ -72,7 +73,8 @@ fn changes_succeed_right_after_the_leader_froze() {
         ids.insert(position, frozen);
         trio.freeze(frozen);
         let started = Instant::now();
-        // `--force`, because an instance that used the previously frozen replica may be SUSPECT for a short time.
+        // `--force`, because an instance that used the previously frozen replica may be SUSPECT for
+        // a short time.
         let done = trio.run(&ids, &["switch", "catalog", group, "--wait", "--force"]);
         let took = started.elapsed();
         trio.thaw(frozen);

@@ -1,5 +1,5 @@
-//! Replicas that hang, for example because their machine was suspended. Live instances stay registered, and no replica
-//! shows an old view as current.
+//! Replicas that hang, for example because their machine was suspended. Live instances stay
+//! registered, and no replica shows an old view as current.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use trimtab_tests::process::Process;
 
 use crate::process::{Registry, Trio};
 
-/// How long the replica is stopped. Longer than the TTL (3 s) plus the longest mass-expiry hold (1 s).
+/// How long the replica is stopped. Longer than the TTL (3 s) plus the longest mass-expiry hold (1
+/// s).
 const PAUSE: Duration = Duration::from_secs(5);
 
 #[test]
@@ -51,8 +52,8 @@ fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
     drop(dead);
     registry.pause(PAUSE);
 
-    // The registry removes the dead instance. During the pause, the leases of the other instances could have expired
-    // too.
+    // The registry removes the dead instance. During the pause, the leases of the other instances
+    // could have expired too.
     let after = registry.until(&["status", "catalog"], |status| {
         ready(status).len() == 4 && status["instances"].as_array().unwrap().len() == 4
     });
@@ -143,7 +144,8 @@ async fn result_of_a_change_through_a_follower_is_known_while_the_leader_stands_
     let register = |group: &str| trio.try_register(through, group.to_owned());
     let (first, second, third) = tokio::join!(register("v1"), register("v2"), register("v3"));
     for status in [first, second, third].into_iter().filter_map(Result::err) {
-        // UNAVAILABLE: the change was not made. On a busy machine, an election can take longer than a request waits.
+        // UNAVAILABLE: the change was not made. On a busy machine, an election can take longer than
+        // a request waits.
         assert_eq!(status.code(), Code::Unavailable, "{status}");
     }
     trio.thaw(leader);

@@ -1,4 +1,5 @@
-//! Golden files: the output that scripts depend on. Placeholders replace values that differ between runs.
+//! Golden files: the output that scripts depend on. Placeholders replace values that differ between
+//! runs.
 
 use std::fs;
 use std::path::PathBuf;

@@ -14,8 +14,8 @@ use trimtab_tests::process::Process;
 
 use crate::process::{Registry, run};
 
-/// The timeout of `switch --wait`. An earlier version disconnected a hung caller after 12 seconds. Then the command
-/// succeeded although the caller still used the old route.
+/// The timeout of `switch --wait`. An earlier version disconnected a hung caller after 12 seconds.
+/// Then the command succeeded although the caller still used the old route.
 const HANGS_FOR: &str = "16s";
 
 fn releases(registry: &Registry) -> (Vec<Instance>, Vec<Process>) {
@@ -34,7 +34,8 @@ fn caller(registry: &Registry, name: &str) -> Process {
     registry.start_command(&caller)
 }
 
-/// An xDS client that hangs: its connection is open, but its runtime does not run after this function.
+/// An xDS client that hangs: its connection is open, but its runtime does not run after this
+/// function.
 fn hung_xds_client(registry: &Registry, node_id: &str) -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let request = |kind: &str| DiscoveryRequest {

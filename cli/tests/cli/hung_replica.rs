@@ -1,4 +1,5 @@
-//! A follower that hung processes old requests when it runs again. They must not undo newer changes.
+//! A follower that hung processes old requests when it runs again. They must not undo newer
+//! changes.
 
 use std::future::Future;
 
@@ -100,8 +101,8 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
             |mut client| async move { client.shift(asked).await },
         )
     };
-    // The first attempts of three commands. Two of the commands then succeed at other replicas, with the same request
-    // id. The command `given-up` makes no second attempt.
+    // The first attempts of three commands. Two of the commands then succeed at other replicas,
+    // with the same request id. The command `given-up` makes no second attempt.
     let answered = hangs(switch("v42", options("deploy-42")));
     let given_up = hangs(switch("v42", options("given-up")));
     let drained = drain("a1", options("drain-a1"));

@@ -1,5 +1,5 @@
-//! `trimtab cluster`: adds, promotes and removes replicas, and transfers leadership. Also replicas that lose their
-//! disk.
+//! `trimtab cluster`: adds, promotes and removes replicas, and transfers leadership. Also replicas
+//! that lose their disk.
 
 use std::path::Path;
 
@@ -111,7 +111,8 @@ impl Grown {
         }
     }
 
-    /// The founder loses its disk and starts again while the other members hang. So it founds a second registry.
+    /// The founder loses its disk and starts again while the other members hang. So it founds a
+    /// second registry.
     fn found_second(&mut self) {
         self.others
             .iter()
@@ -150,8 +151,8 @@ fn replica_that_lost_its_disk_founds_no_second_registry() {
     let mut grown = Grown::start();
     let history = grown.history(&grown.addresses[0]);
 
-    // The replica runs the command that founded the registry again. Then it does the same after `cluster remove`, when
-    // the other members no longer contact it.
+    // The replica runs the command that founded the registry again. Then it does the same after
+    // `cluster remove`, when the other members no longer contact it.
     grown.founder.lose_data();
     grown.founder.serve();
     grown.until_noted();

@@ -1,4 +1,5 @@
-//! Replicas that have different data: after a start from an old copy, or after a restore on each machine.
+//! Replicas that have different data: after a start from an old copy, or after a restore on each
+//! machine.
 
 use std::fs;
 use std::path::Path;

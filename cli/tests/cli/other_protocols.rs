@@ -1,4 +1,5 @@
-//! The ports for clients without the Trimtab client: xDS, DNS and metrics. Also `trimtab xds bootstrap`.
+//! The ports for clients without the Trimtab client: xDS, DNS and metrics. Also
+//! `trimtab xds bootstrap`.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
@@ -285,7 +286,8 @@ fn random_bytes_close_no_port() {
     assert_eq!(ports(&told), [9041]);
 }
 
-/// Connects to a port of a replica. Retries, because the xDS port may open shortly after the replica is ready.
+/// Connects to a port of a replica. Retries, because the xDS port may open shortly after the
+/// replica is ready.
 fn connect(address: &str) -> TcpStream {
     let deadline = Instant::now() + PATIENCE;
     loop {

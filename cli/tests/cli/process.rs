@@ -156,7 +156,8 @@ impl Registry {
         self.processes.stop(1)
     }
 
-    /// Registers an instance with `trimtab register`. The returned process renews the lease until it ends.
+    /// Registers an instance with `trimtab register`. The returned process renews the lease until
+    /// it ends.
     pub(crate) fn register(&self, service: &str, group: &str, id: &str, address: &str) -> Process {
         let arguments = ["register", service, group, address, "--id", id];
         let held = start(&self.here(&arguments));
@@ -170,7 +171,8 @@ impl Registry {
         run(&self.here(arguments))
     }
 
-    /// As [`Registry::run`], with `--output json`. Returns the JSON. Panics if the exit code is not 0.
+    /// As [`Registry::run`], with `--output json`. Returns the JSON. Panics if the exit code is
+    /// not 0.
     pub(crate) fn json(&self, arguments: &[&str]) -> Value {
         let mut arguments = arguments.to_vec();
         arguments.extend(["--output", "json"]);
@@ -256,7 +258,8 @@ impl Trio {
         self.processes.others(&[than])
     }
 
-    /// Waits until a replica knows the leader, and returns the leader's id. A replica that was frozen needs some time.
+    /// Waits until a replica knows the leader, and returns the leader's id. A replica that was
+    /// frozen needs some time.
     pub(crate) fn leader(&self) -> u64 {
         wait_until("a leader", || {
             let status = self.run(&[1, 2, 3], &["cluster", "status", "--output", "json"]);

@@ -136,7 +136,8 @@ fn service_without_instances_is_gone_until_it_is_forgotten() {
     assert_eq!(registry.json(&["status"])["services"], json!([]));
 }
 
-/// `trimtab watch` makes no calls. If its terminal is suspended, it does not respond to the registry.
+/// `trimtab watch` makes no calls. If its terminal is suspended, it does not respond to the
+/// registry.
 #[test]
 fn change_does_not_wait_for_a_watch() {
     let (registry, held) = registry();

@@ -1,4 +1,5 @@
-//! A rollback holds: against the deploy script of the docs, and when the other release has no instance.
+//! A rollback holds: against the deploy script of the docs, and when the other release has no
+//! instance.
 
 use std::path::Path;
 

@@ -34,8 +34,8 @@ fn names(directory: &str) -> Vec<String> {
     names
 }
 
-/// Whether a file of a data directory contains registry data: a log or a snapshot. Other files contain state of the
-/// replica.
+/// Whether a file of a data directory contains registry data: a log or a snapshot. Other files
+/// contain state of the replica.
 fn has_registry_data(file: &str) -> bool {
     file.ends_with(".wal") || file.ends_with(".snapshot")
 }
@@ -255,8 +255,8 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     json(&["snapshot", "restore", &file, "--data-dir", &restored]);
     assert_eq!(mode(&restored), 0o700);
     assert!(is_closed(&restored));
-    // At the next start, the replica restricts the mode of its own files. It does not change the mode of the directory,
-    // which may contain other files.
+    // At the next start, the replica restricts the mode of its own files. It does not change the
+    // mode of the directory, which may contain other files.
     let copied = files_in(&data).into_iter();
     for file in copied.filter(|file| has_registry_data(file)) {
         fs::set_permissions(file, PermissionsExt::from_mode(0o644)).unwrap();

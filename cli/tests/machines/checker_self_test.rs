@@ -1,4 +1,5 @@
-//! Tests the checks: they accept a small correct history, and find each violation that is added to it.
+//! Tests the checks: they accept a small correct history, and find each violation that is added to
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,8 @@ pub(crate) fn show() {
     println!("the checks found all {} planted violations", CASES.len());
 }
 
-/// A correct history: a script shifts all traffic from v1 to v2, a caller uses the new route, and instance b is killed.
+/// A correct history: a script shifts all traffic from v1 to v2, a caller uses the new route, and
+/// instance b is killed.
 fn well() -> History {
     let mut history = History {
         begun: 1,

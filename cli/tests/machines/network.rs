@@ -1,7 +1,9 @@
-//! Hosts that are connected to a virtual switch. Scenarios can disconnect a host, and drop or delay its packets.
+//! Hosts that are connected to a virtual switch. Scenarios can disconnect a host, and drop or delay
+//! its packets.
 //!
-//! Each host is a network namespace with an address in 127.0.0.0/8. The setting `route_localnet` lets the kernel send
-//! packets with such addresses to other hosts. All network devices are in the namespaces, and no packet leaves them.
+//! Each host is a network namespace with an address in 127.0.0.0/8. The setting `route_localnet`
+//! lets the kernel send packets with such addresses to other hosts. All network devices are in the
+//! namespaces, and no packet leaves them.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -35,7 +37,8 @@ pub(crate) enum Weather {
 // === impl Network ===
 
 impl Network {
-    /// Creates the switch and these hosts. Each name is also the name of a network interface: at most 15 characters.
+    /// Creates the switch and these hosts. Each name is also the name of a network interface: at
+    /// most 15 characters.
     ///
     /// # Errors
     /// When a command fails. The error contains the command and its stderr.
@@ -100,14 +103,16 @@ impl Network {
         Ipv4Addr::new(127, 77, 0, u8::try_from(number).expect("at most 255 hosts"))
     }
 
-    /// A command that runs `program` on a host. `ip` starts it with `exec`, so the process id is that of the program.
+    /// A command that runs `program` on a host. `ip` starts it with `exec`, so the process id is
+    /// that of the program.
     pub(crate) fn command(&self, host: &str, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.namespace(host), program]);
         command
     }
 
-    /// Disconnects a host from the switch: it receives no packets, and its packets reach no other host.
+    /// Disconnects a host from the switch: it receives no packets, and its packets reach no other
+    /// host.
     pub(crate) fn unplug(&self, host: &str) {
         self.cable(host, "down");
     }
@@ -121,7 +126,8 @@ impl Network {
         ip(&["-n", &switch, "link", "set", "dev", host, to]).expect("the switch port is set");
     }
 
-    /// Drops all packets from `from` to `to`: they go to a MAC address that no host has. The sender gets no error.
+    /// Drops all packets from `from` to `to`: they go to a MAC address that no host has. The sender
+    /// gets no error.
     pub(crate) fn silence(&self, from: &str, to: &str) {
         let (own, to) = (self.namespace(from), self.address(to).to_string());
         let lost = [
@@ -155,8 +161,8 @@ impl Network {
         self.unsilence(other, one);
     }
 
-    /// Drops `percent` percent of the packets of a host. Netem drops sent packets, and delays the others by `delay_ms`
-    /// milliseconds. `iptables` drops received packets.
+    /// Drops `percent` percent of the packets of a host. Netem drops sent packets, and delays the
+    /// others by `delay_ms` milliseconds. `iptables` drops received packets.
     pub(crate) fn spoil(&self, host: &str, weather: Weather, percent: u32, delay_ms: u32) {
         let own = self.namespace(host);
         let spoilt = match weather {
@@ -190,8 +196,8 @@ impl Drop for Network {
 
 // === support by this machine ===
 
-/// The reason why this process cannot create network namespaces. `None` if it can. Also deletes the namespaces of
-/// earlier runs.
+/// The reason why this process cannot create network namespaces. `None` if it can. Also deletes the
+/// namespaces of earlier runs.
 pub(crate) fn forbidden() -> Option<String> {
     sweep();
     let probe = Network::new(&["a", "b"]).map(drop);
@@ -240,8 +246,8 @@ fn netem(namespace: &str, percent: u32, delay_ms: u32) -> io::Result<Output> {
     run(Command::new("tc").args(["-n", namespace]).args(netem))
 }
 
-/// Adds (`-A`) or deletes (`-D`) a rule that drops received packets. If the rule dropped sent packets, the sender would
-/// get an error.
+/// Adds (`-A`) or deletes (`-D`) a rule that drops received packets. If the rule dropped sent
+/// packets, the sender would get an error.
 fn statistic(namespace: &str, verb: &str, percent: u32) -> io::Result<Output> {
     let probability = format!("{}", f64::from(percent) / 100.0);
     let rule = [

@@ -17,7 +17,8 @@ use crate::record::Event;
 /// The maximum number of violations that the failure message shows for each guarantee.
 const TOLD_MAX: usize = 5;
 
-/// The records of a scenario. All times are values of [`clock::now`](crate::clock::now), in microseconds.
+/// The records of a scenario. All times are values of [`clock::now`](crate::clock::now), in
+/// microseconds.
 #[derive(Debug)]
 pub(crate) struct History {
     /// A time at which all instances are registered, and no script has started.

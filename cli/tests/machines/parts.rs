@@ -15,7 +15,8 @@ pub(crate) use instance::Instance;
 pub(crate) use reader::Reader;
 pub(crate) use script::{Script, text as route_text};
 
-/// The first argument of this program when it runs as such a process. The second argument is a [`Part`] as JSON.
+/// The first argument of this program when it runs as such a process. The second argument is a
+/// [`Part`] as JSON.
 pub(crate) const PLAY: &str = "play";
 
 /// The name of the service that the instances serve.

@@ -7,7 +7,8 @@ use trimtab_tests::process;
 
 use crate::record::{Event, Record};
 
-/// A running process and its events. Dropping this value writes the events to a file in the directory of the log.
+/// A running process and its events. Dropping this value writes the events to a file in the
+/// directory of the log.
 #[derive(Debug)]
 pub(crate) struct Process {
     process: process::Process,

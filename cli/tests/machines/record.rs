@@ -71,8 +71,8 @@ pub(crate) struct Question {
     pub(crate) answer: Result<u64, String>,
 }
 
-/// Sends events to the test process, over stdout. It does not use a file: a busy disk would delay this process, and
-/// this would look like a delay of the registry.
+/// Sends events to the test process, over stdout. It does not use a file: a busy disk would delay
+/// this process, and this would look like a delay of the registry.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recorder;
 
@@ -97,7 +97,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// Adds the event in a line. Ignores an invalid line: the last line of a killed process can be incomplete.
+    /// Adds the event in a line. Ignores an invalid line: the last line of a killed process can be
+    /// incomplete.
     pub(crate) fn add(&self, line: &str) {
         if let Ok(event) = serde_json::from_str(line) {
             self.locked().push(event);

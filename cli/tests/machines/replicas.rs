@@ -1,4 +1,5 @@
-//! The replicas: `trimtab serve` processes, each on its own host. Also runs `trimtab` commands against them.
+//! The replicas: `trimtab serve` processes, each on its own host. Also runs `trimtab` commands
+//! against them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,11 +19,13 @@ const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 /// The port of every replica. The replicas can use the same port because each has its own host.
 const PORT: u16 = 7070;
 
-/// The number of log entries between two snapshots. It is small, so that a replica receives a snapshot after an outage.
+/// The number of log entries between two snapshots. It is small, so that a replica receives a
+/// snapshot after an outage.
 const SNAPSHOT_EVERY: &str = "50";
 
-/// Mounts a tmpfs over the data directory, then runs a command. Arguments: the size, the data directory, the command.
-/// Only this process sees the tmpfs, and the tmpfs disappears when the process ends.
+/// Mounts a tmpfs over the data directory, then runs a command. Arguments: the size, the data
+/// directory, the command. Only this process sees the tmpfs, and the tmpfs disappears when the
+/// process ends.
 const ON_A_SMALL_DISK: &str =
     r#"mkdir -p "$2" && mount -t tmpfs -o "size=$1" tmpfs "$2" && shift 2 && exec "$@""#;
 
@@ -30,9 +33,11 @@ const ON_A_SMALL_DISK: &str =
 #[derive(Debug)]
 pub(crate) struct Replicas {
     processes: ReplicaProcesses,
-    /// The size of the tmpfs for the data of each replica. `None`: the data is on the disk of this machine.
+    /// The size of the tmpfs for the data of each replica. `None`: the data is on the disk of this
+    /// machine.
     disk: Option<&'static str>,
-    /// The value of `--mass-expiry-hold`: the delay of removals when many instances stop their keepalives at once.
+    /// The value of `--mass-expiry-hold`: the delay of removals when many instances stop their
+    /// keepalives at once.
     pub(crate) mass_expiry_hold: Duration,
     /// The host on which `trimtab` commands run.
     console: String,
@@ -88,8 +93,8 @@ impl Replicas {
         self.processes.endpoints()
     }
 
-    /// Gives a tmpfs of this size to each replica that starts later. The data is lost when the replica ends. `size` has
-    /// the format of `mount -o size`.
+    /// Gives a tmpfs of this size to each replica that starts later. The data is lost when the
+    /// replica ends. `size` has the format of `mount -o size`.
     pub(crate) fn on_small_disks(&mut self, size: &'static str) {
         self.disk = Some(size);
     }
@@ -166,8 +171,8 @@ impl Replicas {
         }
     }
 
-    /// Runs a `trimtab` command on the console, with the replicas `of` as endpoints. Returns the JSON output. If the
-    /// command fails without output, returns its stderr.
+    /// Runs a `trimtab` command on the console, with the replicas `of` as endpoints. Returns the
+    /// JSON output. If the command fails without output, returns its stderr.
     pub(crate) fn ask(
         &self,
         network: &Network,
@@ -197,7 +202,8 @@ impl Replicas {
         self.ask(network, &[of], &["cluster", "status"]).ok()
     }
 
-    /// Waits until one of these replicas reports a leader that is also one of them. Returns the id of the leader.
+    /// Waits until one of these replicas reports a leader that is also one of them. Returns the id
+    /// of the leader.
     pub(crate) fn leader(&self, network: &Network, of: &[u64]) -> u64 {
         let asked = || {
             let said = of.iter().filter_map(|id| self.status(network, *id));

@@ -14,11 +14,12 @@ use crate::network;
 use crate::scenarios::{ALL, Ended, Scenario};
 use crate::stalls;
 
-/// The number of scenarios that run at the same time. They use little CPU time, because they mostly wait.
+/// The number of scenarios that run at the same time. They use little CPU time, because they mostly
+/// wait.
 const AT_ONCE: usize = 2;
 
-/// If the machine stalls for longer, calls and leases can time out although the registry has no fault. A scenario that
-/// fails with such a stall runs once more.
+/// If the machine stalls for longer, calls and leases can time out although the registry has no
+/// fault. A scenario that fails with such a stall runs once more.
 const STALLED_MAX: Duration = Duration::from_secs(2);
 
 /// The results of the scenarios.
@@ -32,8 +33,8 @@ struct Tally {
 /// Flags of Rust test programs whose value is the next argument.
 const VALUE_FLAGS: [&str; 4] = ["--test-threads", "--color", "--format", "--logfile"];
 
-/// Runs the scenarios that the arguments select: parts of names, `--exact`, `--list` and `--ignored`. Ignores all other
-/// flags of Rust test programs.
+/// Runs the scenarios that the arguments select: parts of names, `--exact`, `--list` and
+/// `--ignored`. Ignores all other flags of Rust test programs.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let mut names = Vec::new();
     let mut rest = arguments.iter();

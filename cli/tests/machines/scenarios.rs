@@ -17,7 +17,8 @@ use std::path::Path;
 #[derive(Debug)]
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    /// Runs the scenario, with its logs and records in this directory. Panics when the scenario fails.
+    /// Runs the scenario, with its logs and records in this directory. Panics when the scenario
+    /// fails.
     pub(crate) play: fn(&Path) -> Ended,
 }
 

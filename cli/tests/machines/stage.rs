@@ -1,4 +1,5 @@
-//! The common setup of all scenarios: replicas, instances in three zones, callers, deploy scripts and a reader.
+//! The common setup of all scenarios: replicas, instances in three zones, callers, deploy scripts
+//! and a reader.
 
 mod end;
 
@@ -52,7 +53,8 @@ impl Default for Setting {
     }
 }
 
-/// A running scenario. Dropping this value ends all processes and deletes the network. Logs and records remain.
+/// A running scenario. Dropping this value ends all processes and deletes the network. Logs and
+/// records remain.
 #[derive(Debug)]
 pub(crate) struct Stage {
     // Rust drops the fields in this order: the processes must end before the network is deleted.
@@ -213,8 +215,8 @@ impl Stage {
         self.killed.insert(id.to_owned(), clock::now());
     }
 
-    /// Waits until the registry answers a change that a script requests after this call starts. A refusal is an answer.
-    /// Returns the time from the start of this call to the first answer.
+    /// Waits until the registry answers a change that a script requests after this call starts. A
+    /// refusal is an answer. Returns the time from the start of this call to the first answer.
     pub(crate) fn changes_go_on(&self) -> Duration {
         let since = clock::now();
         let acknowledged = wait_until("a change to be acknowledged", || {

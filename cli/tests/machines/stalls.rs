@@ -1,4 +1,5 @@
-//! Detects stalls of this machine: the virtual machine is paused, or the machine is too busy to run this process.
+//! Detects stalls of this machine: the virtual machine is paused, or the machine is too busy to run
+//! this process.
 
 use std::time::{Duration, Instant};
 

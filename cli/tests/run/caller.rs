@@ -18,7 +18,8 @@ impl Caller {
         Self(watch)
     }
 
-    /// Waits for a view in which the first instance has this status. `None`: for a view without instances.
+    /// Waits for a view in which the first instance has this status. `None`: for a view without
+    /// instances.
     pub(crate) async fn until(&mut self, wanted: Option<InstanceStatus>) -> View {
         loop {
             let (_, view) = self.0.next_view().await;

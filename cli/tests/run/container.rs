@@ -1,4 +1,5 @@
-//! `trimtab run` as process 1 of a container. The test creates only the PID namespace of a container.
+//! `trimtab run` as process 1 of a container. The test creates only the PID namespace of a
+//! container.
 
 use std::process::Command as Try;
 

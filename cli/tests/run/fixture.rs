@@ -15,7 +15,8 @@ pub(crate) const SERVICE: &str = "catalog";
 
 /// The flags of each `trimtab run`.
 const FLAGS: [&str; 4] = ["--check-interval", "50ms", "--output", "json"];
-/// Flags with these values, unless a test sets them. The TTL is long, so that no lease expires during a test.
+/// Flags with these values, unless a test sets them. The TTL is long, so that no lease expires
+/// during a test.
 const DEFAULTS: [[&str; 2]; 5] = [
     ["--drain-delay", "0s"],
     ["--service", SERVICE],

@@ -1,4 +1,5 @@
-//! The command line of `trimtab run`. If it is invalid, the command reports the reason and does not start the program.
+//! The command line of `trimtab run`. If it is invalid, the command reports the reason and does not
+//! start the program.
 
 use std::process::Stdio;
 

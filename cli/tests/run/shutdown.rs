@@ -26,7 +26,8 @@ async fn program_is_stopped_after_all_callers_acknowledged() {
     assert!(!said.contains(&"signal TERM".to_owned()), "{said:?}");
     caller.confirm(draining.revision).await;
     program.until("signal TERM").await;
-    // The program may still answer calls. So the instance stays in the registry until the program has ended.
+    // The program may still answer calls. So the instance stays in the registry until the program
+    // has ended.
     fixture.until_status(InstanceStatus::Draining).await;
     program.tell("exit 7").await;
     caller.until(None).await;
@@ -164,7 +165,8 @@ async fn a_group_that_is_torn_down_drains_and_ends_its_programs() {
     assert_eq!(supervisor.events[3..], order);
     assert_eq!(fixture.instances().await.len(), 1, "the instance of v0");
 
-    // The registry refuses a new instance while other instances of its group drain for the teardown.
+    // The registry refuses a new instance while other instances of its group drain for the
+    // teardown.
     fixture.cluster.register(1, SERVICE, "v2", "other").await;
     operator.teardown(&teardown, &options).await.unwrap();
     let flags = ["--group", "v2", "--stop-timeout", "100ms"];

@@ -71,7 +71,8 @@ impl Supervisor {
         kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
     }
 
-    /// Sends a signal to the child processes of the command. If the command is `unshare`, its child is the supervisor.
+    /// Sends a signal to the child processes of the command. If the command is `unshare`, its child
+    /// is the supervisor.
     pub(crate) fn signal_child(&self, signal: Signal) {
         let id = self.child.id().expect("a running process");
         let children = format!("/proc/{id}/task/{id}/children");

@@ -1,5 +1,5 @@
-//! The program that `trimtab run` supervises in these tests. It receives orders from a test over a connection. Over the
-//! same connection, it reports events such as signals.
+//! The program that `trimtab run` supervises in these tests. It receives orders from a test over a
+//! connection. Over the same connection, it reports events such as signals.
 //!
 //! The program is this test binary, so that no other binary must be built.
 
@@ -27,7 +27,8 @@ use trimtab_tls::credentials::GRACE_MAX;
 /// The environment variable with the address to which a test program connects.
 const CONTROL: &str = "TEST_PROGRAM_CONTROL";
 
-/// The name of a service in the gRPC health checks of a test program. Tests watch it to have an open stream.
+/// The name of a service in the gRPC health checks of a test program. Tests watch it to have an
+/// open stream.
 pub(crate) const STREAM: &str = "stream";
 
 /// The command line of a test program.
@@ -103,7 +104,8 @@ impl TestProgram {
         self.line().await
     }
 
-    /// Returns the lines that the program has sent until now. Waits for the answer to a ping, so no line is missing.
+    /// Returns the lines that the program has sent until now. Waits for the answer to a ping, so no
+    /// line is missing.
     pub(crate) async fn said(&mut self) -> Vec<String> {
         self.tell("ping").await;
         let mut said = Vec::new();
@@ -122,7 +124,8 @@ impl TestProgram {
     }
 }
 
-/// Not a test, but the main function of the test program. Without the variable [`CONTROL`], it does nothing.
+/// Not a test, but the main function of the test program. Without the variable [`CONTROL`], it does
+/// nothing.
 #[test]
 #[ignore = "plays the supervised program"]
 fn play() {
@@ -245,7 +248,8 @@ async fn serve(
     });
 }
 
-/// Answers one request, and reports it as `asked`. The status is 503 between the orders `ill` and `well`, otherwise 200.
+/// Answers one request, and reports it as `asked`. The status is 503 between the orders `ill` and
+/// `well`, otherwise 200.
 async fn answer(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     is_well: &AtomicBool,

@@ -21,7 +21,8 @@ const CALLERS: usize = 4;
 /// The number of programs that are replaced, one after another.
 const RELEASES: usize = 4;
 
-/// Callers that each make one call after another. The client must not retry a call that an instance has received.
+/// Callers that each make one call after another. The client must not retry a call that an instance
+/// has received.
 struct Traffic {
     answered: Vec<Arc<AtomicU64>>,
     is_over: Arc<AtomicBool>,
@@ -106,7 +107,8 @@ async fn start(fixture: &Fixture, id: usize, group: &str) -> (Supervisor, TestPr
     (supervisor, program)
 }
 
-/// Makes a rolling update under load, and checks that no call fails. `group_of` returns the group of each program.
+/// Makes a rolling update under load, and checks that no call fails. `group_of` returns the group
+/// of each program.
 async fn replace_one_by_one(group_of: impl Fn(usize) -> String) -> Fixture {
     let fixture = Fixture::open().await;
     let (mut old, mut old_program) = start(&fixture, 0, &group_of(0)).await;

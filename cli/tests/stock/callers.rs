@@ -1,4 +1,5 @@
-//! The callers of the service. Each kind calls at a steady rate, and is a column of the conformance table.
+//! The callers of the service. Each kind calls at a steady rate, and is a column of the conformance
+//! table.
 
 mod dns;
 pub(crate) mod edge;

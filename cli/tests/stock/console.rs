@@ -66,8 +66,8 @@ impl Console {
         self.shift(ShiftTarget::SwitchTo(group.to_owned()));
     }
 
-    /// Sets the balancing policy of the service to round robin, and waits for the acks. Stock clients ignore this
-    /// policy.
+    /// Sets the balancing policy of the service to round robin, and waits for the acks. Stock
+    /// clients ignore this policy.
     pub(crate) fn take_turns(&self) {
         let policy = Policy {
             balancing: Balancing::RoundRobin,
@@ -85,8 +85,8 @@ impl Console {
 
     fn change(&self, shift: ServiceShift) {
         let shift = [shift];
-        // Some calls may have failed while replicas or instances were down. Then the registry refuses a shift without
-        // `force`.
+        // Some calls may have failed while replicas or instances were down. Then the registry
+        // refuses a shift without `force`.
         let options = ChangeOptions {
             force: true,
             ..ChangeOptions::default()
@@ -128,14 +128,15 @@ impl Console {
         });
     }
 
-    /// Waits until all callers except DNS clients have acknowledged the revision. `--wait` also waits for DNS clients,
-    /// until the TTL of earlier answers has passed.
+    /// Waits until all callers except DNS clients have acknowledged the revision. `--wait` also
+    /// waits for DNS clients, until the TTL of earlier answers has passed.
     fn confirmed(&self, revision: u64) {
         let mut acks = self.operator.acks(&[SERVICE.to_owned()], revision);
         let mut last = None;
         let all = async {
             while let Some(progress) = acks.next().await? {
-                // Without laggards, only `complete` counts: a replica may not have reported its callers yet.
+                // Without laggards, only `complete` counts: a replica may not have reported its
+                // callers yet.
                 let laggards = &progress.laggards;
                 let is_told =
                     !laggards.is_empty() && laggards.iter().all(|laggard| laggard.kind == DNS);

@@ -1,5 +1,5 @@
-//! The instances of the service: `trimtab demo server` processes, which serve gRPC and HTTP/1.1. The headers of each
-//! response name the release and the instance.
+//! The instances of the service: `trimtab demo server` processes, which serve gRPC and HTTP/1.1.
+//! The headers of each response name the release and the instance.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
@@ -15,8 +15,8 @@ use crate::registry::{Registry, TRIMTAB};
 /// The name of the service.
 pub(crate) const SERVICE: &str = "catalog";
 
-/// The instances of the service. All use the same port, because A records contain no port. So each instance has its own
-/// loopback address.
+/// The instances of the service. All use the same port, because A records contain no port. So each
+/// instance has its own loopback address.
 #[derive(Debug)]
 pub(crate) struct Instances {
     port: u16,
@@ -42,7 +42,8 @@ impl Instances {
         self.port
     }
 
-    /// Starts an instance, and waits until it is READY. `arguments` are further flags of `trimtab demo server`.
+    /// Starts an instance, and waits until it is READY. `arguments` are further flags of
+    /// `trimtab demo server`.
     pub(crate) fn start(&mut self, console: &Console, group: &str, id: &str, arguments: &[&str]) {
         self.started += 1;
         let listen = format!("127.0.1.{}:{}", self.started, self.port);

@@ -1,8 +1,8 @@
-//! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, Envoy and `dig`. The client crate of Trimtab
-//! runs beside them.
+//! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, Envoy and `dig`. The
+//! client crate of Trimtab runs beside them.
 //!
-//! `cli/tests/stock/install` installs the clients. If one is missing, this program reports it and skips all scenarios.
-//! The scenario `conformance` prints the table in docs/xds.md.
+//! `cli/tests/stock/install` installs the clients. If one is missing, this program reports it and
+//! skips all scenarios. The scenario `conformance` prints the table in docs/xds.md.
 //!
 //! `cargo test -p trimtab --test stock [NAME]` runs the scenarios whose names contain NAME.
 

@@ -18,7 +18,8 @@ pub(crate) struct Registry {
     xds: BTreeMap<u64, String>,
     dns: BTreeMap<u64, String>,
     directory: PathBuf,
-    /// The directory with the certificate of the replicas. All commands use it too. Empty without TLS.
+    /// The directory with the certificate of the replicas. All commands use it too. Empty without
+    /// TLS.
     pub(crate) tls: PathBuf,
 }
 
@@ -77,7 +78,8 @@ impl Registry {
         self.processes.ids()
     }
 
-    /// Starts replicas, and waits until each replica serves. Replicas that ran before keep their data.
+    /// Starts replicas, and waits until each replica serves. Replicas that ran before keep their
+    /// data.
     pub(crate) fn start_those(&mut self, ids: &[u64]) {
         for id in ids {
             let mut trimtab = command(TRIMTAB);

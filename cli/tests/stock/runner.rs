@@ -11,8 +11,8 @@ use trimtab_tests::time_limit;
 use crate::installs::Installs;
 use crate::scenarios::{ALL, Scenario};
 
-/// Runs the scenarios whose names contain one of the arguments. Supports `--list`, `--exact` and `--ignored`. Other
-/// flags of test programs have no effect.
+/// Runs the scenarios whose names contain one of the arguments. Supports `--list`, `--exact` and
+/// `--ignored`. Other flags of test programs have no effect.
 pub(crate) fn run(arguments: &[String]) -> ExitCode {
     let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
     let names: Vec<&String> = arguments

@@ -11,7 +11,8 @@ use crate::installs::Installs;
 use crate::instances::Instances;
 use crate::registry::Registry;
 
-/// A caller has applied a change when its newest calls are all as expected. This is the number of these calls.
+/// A caller has applied a change when its newest calls are all as expected. This is the number of
+/// these calls.
 const TURNED: usize = 50;
 
 /// A running registry, with its instances and callers.
@@ -42,7 +43,8 @@ impl Stage {
         self.instances.start(&self.console, group, id, &[]);
     }
 
-    /// Starts a caller of each of these kinds, and waits for its first 50 calls. None of them may fail.
+    /// Starts a caller of each of these kinds, and waits for its first 50 calls. None of them may
+    /// fail.
     pub(crate) fn call(&mut self, kinds: &[Kind], installs: &Installs) {
         let ground = Ground {
             installs,
@@ -67,8 +69,8 @@ impl Stage {
         self.callers.retain(|caller| caller.kind != kind);
     }
 
-    /// Waits until the newest calls of a caller are all as expected. Returns the start of the last unexpected call, in
-    /// seconds after `since`.
+    /// Waits until the newest calls of a caller are all as expected. Returns the start of the last
+    /// unexpected call, in seconds after `since`.
     pub(crate) fn turned(
         &self,
         caller: &Caller,
@@ -86,8 +88,8 @@ impl Stage {
     }
 }
 
-/// The time in 0.3 seconds, in the unit of [`Call::began`]. Until then, callers have applied the changes that they
-/// acknowledged: a client may send its ack shortly before it applies a change.
+/// The time in 0.3 seconds, in the unit of [`Call::began`]. Until then, callers have applied the
+/// changes that they acknowledged: a client may send its ack shortly before it applies a change.
 pub(crate) fn soon() -> f64 {
     now() + 0.3
 }

@@ -28,7 +28,8 @@ pub(crate) const IDLE: &str = "cart";
 
 const WRITE_PAUSE: Duration = Duration::from_millis(100);
 const READ_PAUSE: Duration = Duration::from_millis(50);
-/// The TTL of the leases. After two thirds of this time without a keepalive, an instance is SUSPECT.
+/// The TTL of the leases. After two thirds of this time without a keepalive, an instance is
+/// SUSPECT.
 const TTL: Duration = Duration::from_secs(6);
 
 /// Instances, callers, an operator, and a reader of each replica.
@@ -92,8 +93,8 @@ impl Load {
         }
     }
 
-    /// Checks that calls and writes continue, and that no acknowledged write is lost. Also checks that all replicas
-    /// have the same state, and that the callers use the newest view.
+    /// Checks that calls and writes continue, and that no acknowledged write is lost. Also checks
+    /// that all replicas have the same state, and that the callers use the newest view.
     pub(crate) async fn check(&self, replicas: &Replicas) {
         let shifts = self.written.lock().await.shifts.len();
         let more = async || self.written.lock().await.shifts.len();
@@ -177,7 +178,8 @@ async fn write(
     }
 }
 
-/// Reads the views of one replica. Checks that the revision never decreases, and that no instance disappears.
+/// Reads the views of one replica. Checks that the revision never decreases, and that no instance
+/// disappears.
 async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
     let mut last: BTreeMap<&str, (u64, BTreeSet<String>)> = BTreeMap::new();
     while !stop.is_cancelled() {

@@ -96,8 +96,8 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     load.end().await;
 }
 
-/// Checks that these replicas refuse the new command and the new field, also in a dry run. The error must name a
-/// solution.
+/// Checks that these replicas refuse the new command and the new field, also in a dry run. The
+/// error must name a solution.
 async fn check_held_back(replicas: &Replicas, ids: &[u64]) {
     for id in ids {
         for dry_run in [true, false] {
@@ -124,8 +124,8 @@ async fn check_tickets(replicas: &Replicas) {
     }
 }
 
-/// Sends a change that needs the new command to a replica of the next release. The change gives weight to a group that
-/// is not ready, without `force`.
+/// Sends a change that needs the new command to a replica of the next release. The change gives
+/// weight to a group that is not ready, without `force`.
 async fn use_command(replicas: &Replicas, id: u64, dry_run: bool) -> Result<u64, Error> {
     let options = ChangeOptions {
         reason: "force".to_owned(),

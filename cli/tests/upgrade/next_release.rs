@@ -1,10 +1,12 @@
 //! Builds the next release of Trimtab: this source tree with one more field and one more command.
 //!
-//! - `Change` gets a `ticket`, which the history stores. A shift has one if its reason is `ticket NAME`.
-//! - `Command::ForceShift` is a shift that no safety check refuses. A shift with the reason `force` becomes one.
+//! - `Change` gets a `ticket`, which the history stores. A shift has one if its reason is
+//!   `ticket NAME`.
+//! - `Command::ForceShift` is a shift that no safety check refuses. A shift with the reason `force`
+//!   becomes one.
 //!
-//! The copy uses the target directory of this workspace. Only the changed packages have another version, so cargo
-//! compiles only these.
+//! The copy uses the target directory of this workspace. Only the changed packages have another
+//! version, so cargo compiles only these.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -161,8 +163,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("trimtab", "cli/Cargo.toml"),
 ];
 
-/// The path and the content of an empty test. Cargo enables the features of dev-dependencies only if it builds a test.
-/// Without these features, it would compile most dependencies again.
+/// The path and the content of an empty test. Cargo enables the features of dev-dependencies only
+/// if it builds a test. Without these features, it would compile most dependencies again.
 const EMPTY_TEST: (&str, &str) = ("proto/tests/empty.rs", "//! Empty.\n");
 
 /// Builds the next release, and returns the path of the binary.
@@ -221,8 +223,8 @@ pub(crate) fn build() -> PathBuf {
     directory.join(PROGRAM)
 }
 
-/// Copies the source tree. Files and directories keep their modification times, because cargo uses these to decide what
-/// to compile.
+/// Copies the source tree. Files and directories keep their modification times, because cargo uses
+/// these to decide what to compile.
 fn copy_sources(root: &Path, copy: &Path) {
     let _absent = fs::remove_dir_all(copy);
     fs::create_dir_all(copy).expect("created");
@@ -244,7 +246,8 @@ fn replace(path: &Path, old: &str, new: &str, changed: SystemTime) {
     write(path, &text.replace(old, new), changed.max(modified(path)));
 }
 
-/// Writes a file, and sets its modification time to `at`. With the current time, each test run would compile it again.
+/// Writes a file, and sets its modification time to `at`. With the current time, each test run
+/// would compile it again.
 fn write(path: &Path, text: &str, at: SystemTime) {
     fs::write(path, text).expect("written");
     let file = File::options().append(true).open(path).expect("opened");

@@ -18,7 +18,8 @@ use trimtab_tests::replica_processes::ReplicaProcesses;
 
 pub(crate) const IDS: [u64; 3] = [1, 2, 3];
 
-/// The number of log entries per snapshot. It is low, so that replicas start from snapshots and send snapshots.
+/// The number of log entries per snapshot. It is low, so that replicas start from snapshots and
+/// send snapshots.
 const ENTRIES_PER_SNAPSHOT: &str = "100";
 
 /// The deadline of a request to one replica. It is longer than an election.
@@ -65,7 +66,8 @@ impl Replicas {
         assert_eq!(code, Some(0), "replica {id}");
     }
 
-    /// Starts a stopped replica with a program that must refuse its data. Returns the log of the replica.
+    /// Starts a stopped replica with a program that must refuse its data. Returns the log of the
+    /// replica.
     pub(crate) fn refused(&mut self, id: u64, program: &Path) -> String {
         self.serve(id, program);
         let status = block_in_place(|| self.processes.wait(id));
@@ -150,7 +152,8 @@ impl Replicas {
         assert_eq!(led, Ok(id));
     }
 
-    /// Checks that the replicas have the same state, byte for byte. The caller must prevent writes during the check.
+    /// Checks that the replicas have the same state, byte for byte. The caller must prevent writes
+    /// during the check.
     pub(crate) async fn check_equal(&self) {
         let checksums = async || {
             let mut checksums = Vec::new();

@@ -13,7 +13,8 @@ use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
 pub use crate::progress::{AckProgress, Laggard};
 
-/// A replica sends the state at least once a second. After this time without a message, another replica is used.
+/// A replica sends the state at least once a second. After this time without a message, another
+/// replica is used.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The pause before a broken stream is opened again.
@@ -45,12 +46,12 @@ impl Acks {
         }
     }
 
-    /// Returns the next progress: at once, after each change, and at least once a second. Returns `None` after all
-    /// callers have acknowledged the revision.
+    /// Returns the next progress: at once, after each change, and at least once a second. Returns
+    /// `None` after all callers have acknowledged the revision.
     ///
     /// # Errors
-    /// The errors of [`AdminClient`](crate::AdminClient). [`Error::Deadline`]: no replica answered before the deadline.
-    /// It may be called again after an error.
+    /// The errors of [`AdminClient`](crate::AdminClient). [`Error::Deadline`]: no replica answered
+    /// before the deadline. It may be called again after an error.
     pub async fn next(&mut self) -> Result<Option<AckProgress>, Error> {
         if self.complete {
             return Ok(None);

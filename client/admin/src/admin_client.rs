@@ -25,15 +25,16 @@ use trimtab_client::registry::{DEFAULT_DEADLINE, ReplicaChannel, Replicas, Retry
 /// The maximum page size of the registry.
 const PAGE_SERVICES: u32 = 1_000;
 
-/// The maximum number of pages to read. A registry holds at most 100,000 services. The same number again is for
-/// services that are added during the reading.
+/// The maximum number of pages to read. A registry holds at most 100,000 services. The same number
+/// again is for services that are added during the reading.
 const PAGES_MAX: usize = 200;
 
 /// Sends admin requests to a registry. Cheap to clone.
 ///
-/// Each method sends its request to one replica. If that fails, it tries the next replicas, until the deadline. A
-/// change is sent again with the same request id, so it is made once. A read returns the answer of a replica without a
-/// leader only if it finds no other. The result then has `possibly_stale` set.
+/// Each method sends its request to one replica. If that fails, it tries the next replicas, until
+/// the deadline. A change is sent again with the same request id, so it is made once. A read
+/// returns the answer of a replica without a leader only if it finds no other. The result then has
+/// `possibly_stale` set.
 ///
 /// # Errors
 /// After these errors, nothing changed:
@@ -41,8 +42,8 @@ const PAGES_MAX: usize = 200;
 /// - [`Error::Invalid`]: the message names the field, its value and the rule.
 /// - [`Error::NotFound`]: the service, group or instance does not exist.
 /// - [`Error::Refused`]: a safety check refused the change. The message has the numbers.
-/// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or a group is
-///   still in use.
+/// - [`Error::NotReady`]: a safety check refused the change, because too few instances are ready or
+///   a group is still in use.
 /// - [`Error::Conflict`]: another request changed the route or the instance first.
 /// - [`Error::Unavailable`]: no replica processed the request in time.
 ///
@@ -63,7 +64,8 @@ pub struct AdminClient {
 }
 
 impl AdminClient {
-    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`]; 16 seconds for a change of the replicas.
+    /// Creates a client. The deadline of a request is [`DEFAULT_DEADLINE`]; 16 seconds for a change
+    /// of the replicas.
     pub fn new(cluster: Replicas) -> Self {
         Self {
             cluster,
@@ -89,7 +91,8 @@ impl AdminClient {
         self
     }
 
-    /// Calls `tell` when no replica has answered a change for a second. The change is sent again until its deadline.
+    /// Calls `tell` when no replica has answered a change for a second. The change is sent again
+    /// until its deadline.
     #[must_use]
     pub fn on_retry(mut self, tell: fn(&Error)) -> Self {
         self.on_retry = tell;
@@ -140,8 +143,9 @@ impl AdminClient {
 
     /// Takes all weight from groups, or restores earlier routes: for all targets or none.
     ///
-    /// If another request changes a route at the same time, the rollback is sent again until the deadline. With an
-    /// expected revision or [`Undo::LastChange`], it is not sent again, because it would then undo another change.
+    /// If another request changes a route at the same time, the rollback is sent again until the
+    /// deadline. With an expected revision or [`Undo::LastChange`], it is not sent again, because
+    /// it would then undo another change.
     pub async fn rollback(
         &self,
         targets: &[RollbackTarget],
@@ -219,8 +223,8 @@ impl AdminClient {
         Ok(convert::adjustment_outcome(answer, options.dry_run))
     }
 
-    /// Deletes services that have no instances, with their routes and histories: all or none, at most 64. Returns the
-    /// services that were deleted.
+    /// Deletes services that have no instances, with their routes and histories: all or none, at
+    /// most 64. Returns the services that were deleted.
     pub async fn forget(
         &self,
         services: &[String],
@@ -242,7 +246,8 @@ impl AdminClient {
     pub fn acks(&self, services: &[String], revision: u64) -> Acks {
         Acks::new(
             self.cluster.clone(),
-            // An attempt at a replica that hangs takes half of the deadline, so the deadline must be short.
+            // An attempt at a replica that hangs takes half of the deadline, so the deadline must
+            // be short.
             self.patience().min(DEFAULT_DEADLINE),
             services.to_vec(),
             revision,
@@ -295,7 +300,8 @@ impl AdminClient {
         Ok(all)
     }
 
-    /// The changes of a service, newest first. Without a limit, these are all changes that the registry keeps.
+    /// The changes of a service, newest first. Without a limit, these are all changes that the
+    /// registry keeps.
     pub async fn history(&self, service: &str, limit: Option<u32>) -> Result<History, Error> {
         let answer = self
             .read_fresh("History", |channel| {
@@ -356,8 +362,8 @@ impl AdminClient {
         .await
     }
 
-    /// The view of a service that callers receive. With `linearizable`, the view contains every change that was
-    /// acknowledged before. A registry without a quorum then does not answer.
+    /// The view of a service that callers receive. With `linearizable`, the view contains every
+    /// change that was acknowledged before. A registry without a quorum then does not answer.
     pub async fn resolve(&self, service: &str, linearizable: bool) -> Result<ServiceView, Error> {
         let answer = self
             .read_fresh("Resolve", |channel| {
@@ -377,7 +383,8 @@ impl AdminClient {
         Ok(convert::service_view(view, answer.possibly_stale))
     }
 
-    /// Watches the view of a service that callers receive. `name` is the name of this process for operators.
+    /// Watches the view of a service that callers receive. `name` is the name of this process for
+    /// operators.
     pub fn watch(&self, service: &str, name: &str) -> ServiceWatch {
         ServiceWatch::new(
             self.cluster.clone(),
@@ -397,9 +404,9 @@ impl AdminClient {
         Ok(convert::cluster::cluster_status(answer))
     }
 
-    /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a quorum confirms.
-    /// With `allow_stale`, it comes from the first replica that answers. The file records whether a quorum confirmed
-    /// it.
+    /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a
+    /// quorum confirms. With `allow_stale`, it comes from the first replica that answers. The file
+    /// records whether a quorum confirmed it.
     pub async fn save_snapshot(&self, allow_stale: bool) -> Result<SnapshotDownload, Error> {
         let request = wire::SaveSnapshotRequest { allow_stale };
         let parts = self

@@ -15,9 +15,9 @@ use trimtab_client::registry::{ReplicaChannel, Retry};
 impl AdminClient {
     /// Sends a change until a replica answers.
     ///
-    /// Each attempt has the same request id, so the change is made once. It also has the revision at which the first
-    /// attempt started. A hanging replica may process an old attempt later. That attempt is refused if another request
-    /// was answered since.
+    /// Each attempt has the same request id, so the change is made once. It also has the revision
+    /// at which the first attempt started. A hanging replica may process an old attempt later. That
+    /// attempt is refused if another request was answered since.
     pub(crate) async fn change<T, F, Fut>(
         &self,
         request: &'static str,

@@ -25,8 +25,8 @@ pub struct ChangeOptions {
     pub force: bool,
     /// Let a shift give weight to groups that were rolled back. `force` does not.
     pub retry: bool,
-    /// An id of at most 64 bytes. A change that is sent again with the same id is made once. The change is refused if
-    /// another change had the same id. Default: a random id for each call.
+    /// An id of at most 64 bytes. A change that is sent again with the same id is made once. The
+    /// change is refused if another change had the same id. Default: a random id for each call.
     pub request_id: Option<String>,
 }
 
@@ -66,8 +66,8 @@ pub struct ServiceShift {
     pub target: ShiftTarget,
     /// Refuse the change if the route has another revision.
     pub expected_route_revision: Option<u64>,
-    /// The minimum number of ready instances of each group that gains weight. `None`: as much ready capacity as the
-    /// groups with weight have now.
+    /// The minimum number of ready instances of each group that gains weight. `None`: as much ready
+    /// capacity as the groups with weight have now.
     pub min_ready: Option<u32>,
     /// A new policy. `None`: the policy does not change.
     pub policy: Option<Policy>,
@@ -111,13 +111,15 @@ impl RollbackTarget {
 /// What a rollback undoes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Undo {
-    /// Like [`Group`](Undo::Group), for the group that a canary, shift or switch last raised from 0. Refused if that
-    /// group had traffic before.
+    /// Like [`Group`](Undo::Group), for the group that a canary, shift or switch last raised
+    /// from 0. Refused if that group had traffic before.
     LastGroup,
-    /// Restores the weights of the last route in which this group had no weight, but keeps later changes of other
-    /// groups. The policy does not change. The group is then rolled back, unless it is a standby group.
+    /// Restores the weights of the last route in which this group had no weight, but keeps later
+    /// changes of other groups. The policy does not change. The group is then rolled back, unless
+    /// it is a standby group.
     Group(String),
-    /// Undoes the last change of weights or policy. If it is repeated, it undoes the change before that.
+    /// Undoes the last change of weights or policy. If it is repeated, it undoes the change before
+    /// that.
     LastChange,
     /// Restores the route of this revision.
     Since(u64),
@@ -130,10 +132,11 @@ pub struct Teardown {
     pub service: String,
     /// The group to remove.
     pub group: String,
-    /// The group must have had no calls for this time. `None`: 30 seconds, or 0 with `end_streams_after`.
+    /// The group must have had no calls for this time. `None`: 30 seconds, or 0 with
+    /// `end_streams_after`.
     pub quiet: Option<Duration>,
-    /// Ask the instances to shut down when no call is in flight, but at the latest after this time. `None`: refuse the
-    /// teardown while calls are in flight.
+    /// Ask the instances to shut down when no call is in flight, but at the latest after this time.
+    /// `None`: refuse the teardown while calls are in flight.
     pub end_streams_after: Option<Duration>,
     /// Refuse the teardown unless the route still has this revision.
     pub expected_route_revision: Option<u64>,
@@ -234,7 +237,8 @@ pub struct RouteChange {
     /// The changed group or instance; `None` for a change of the route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// The previous route. `None` for the first route of a service, and if the route did not change.
+    /// The previous route. `None` for the first route of a service, and if the route did not
+    /// change.
     pub before: Option<Route>,
     /// The route after the change.
     pub after: Route,
@@ -247,8 +251,8 @@ pub struct RouteChange {
 /// The result of a shift or rollback.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct ShiftOutcome {
-    /// The revision at which it took effect. For a dry run, or if nothing had to change: the revision of the newest of
-    /// these routes.
+    /// The revision at which it took effect. For a dry run, or if nothing had to change: the
+    /// revision of the newest of these routes.
     pub revision: u64,
     /// Whether it was a dry run.
     pub dry_run: bool,

@@ -44,8 +44,8 @@ pub struct ClusterStatus {
     pub answered_by: u64,
     /// Whether that replica has no leader. The list of replicas and the changes may then be old.
     pub possibly_stale: bool,
-    /// The version of the log format that the replicas write. It rises when all replicas run a release that supports
-    /// the next version.
+    /// The version of the log format that the replicas write. It rises when all replicas run a
+    /// release that supports the next version.
     pub cluster_version: u32,
     /// All members, sorted by id.
     pub replicas: Vec<ReplicaStatus>,
@@ -147,6 +147,7 @@ pub struct ReplicaStatus {
     pub certificate_ends: Option<SystemTime>,
     /// Whether other machines can connect to it without TLS. Then they have all rights.
     pub accepts_plain_text: bool,
-    /// Active mass-expiry protection, if it is the leader. The largest come first, and the list may be incomplete.
+    /// Active mass-expiry protection, if it is the leader. The largest come first, and the list may
+    /// be incomplete.
     pub mass_expiries: Vec<MassExpiry>,
 }

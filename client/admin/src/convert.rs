@@ -25,7 +25,8 @@ const LAST_SECOND: i64 = 253_402_300_800;
 
 // === requests ===
 
-/// Converts the options of a change for all its attempts. `started` is the revision at which the change started.
+/// Converts the options of a change for all its attempts. `started` is the revision at which the
+/// change started.
 pub(crate) fn options_to_wire(options: &ChangeOptions, started: u64) -> wire::ChangeOptions {
     let random_id = || format!("{:032x}", rand::random::<u128>());
     wire::ChangeOptions {

@@ -10,7 +10,8 @@ use trimtab_proto::v1 as wire;
 
 use crate::AdminClient;
 
-/// Limits of the search for a better answer. Without a quorum there is none, and a person waits for the stale answer.
+/// Limits of the search for a better answer. Without a quorum there is none, and a person waits for
+/// the stale answer.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 const SEARCH_ANSWERS: usize = 4;
 
@@ -40,8 +41,8 @@ maybe_stale!(
 );
 
 impl AdminClient {
-    /// Sends a request that only reads. After a stale answer it asks other replicas. It returns a stale answer only if
-    /// it finds no other.
+    /// Sends a request that only reads. After a stale answer it asks other replicas. It returns a
+    /// stale answer only if it finds no other.
     pub(crate) async fn read_fresh<T, F, Fut>(
         &self,
         request: &'static str,

@@ -1,8 +1,9 @@
-//! An admin client of the registry for deploy scripts: changes weights, rolls back, waits for callers, reads the
-//! status.
+//! An admin client of the registry for deploy scripts: changes weights, rolls back, waits for
+//! callers, reads the status.
 //!
-//! [`AdminClient`] has a method for each request. The other modules are plain data. The data serializes with serde, and
-//! `trimtab --output json` prints it in that form. Weights are in basis points, parts per 10,000.
+//! [`AdminClient`] has a method for each request. The other modules are plain data. The data
+//! serializes with serde, and `trimtab --output json` prints it in that form. Weights are in basis
+//! points, parts per 10,000.
 //!
 //! ```no_run
 //! use trimtab_admin::AdminClient;
@@ -16,8 +17,9 @@
 //! # }
 //! ```
 //!
-//! Each change has a request id. If an answer is lost, the client sends the change again with the same id until the
-//! deadline. The registry then repeats its first answer, so the change is made once.
+//! Each change has a request id. If an answer is lost, the client sends the change again with the
+//! same id until the deadline. The registry then repeats its first answer, so the change is made
+//! once.
 
 mod admin_client;
 mod attempts;

@@ -6,8 +6,8 @@ use serde::Serialize;
 
 use crate::serde_helpers;
 
-/// Many instances stopped their keepalives together. They stay SUSPECT until they send keepalives again or the time is
-/// over.
+/// Many instances stopped their keepalives together. They stay SUSPECT until they send keepalives
+/// again or the time is over.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct MassExpiry {
     /// The name of the service.
@@ -18,8 +18,8 @@ pub struct MassExpiry {
     pub via_replica: Option<u64>,
     /// The number of instances whose removal is delayed.
     pub delayed: u32,
-    /// The number of instances in this scope that stopped their keepalives. Includes instances whose lease has not
-    /// expired yet.
+    /// The number of instances in this scope that stopped their keepalives. Includes instances
+    /// whose lease has not expired yet.
     pub suspect: u32,
     /// The number of all instances in this scope, except draining instances.
     pub leases: u32,

@@ -48,7 +48,8 @@ pub struct Leadership {
 }
 
 impl AdminClient {
-    /// Adds the replica at `address` as a learner. It must run with `--join` and an empty data directory.
+    /// Adds the replica at `address` as a learner. It must run with `--join` and an empty data
+    /// directory.
     pub async fn add_replica(&self, address: &str) -> Result<AddedReplica, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
@@ -70,7 +71,8 @@ impl AdminClient {
         })
     }
 
-    /// Makes a replica a voter as soon as it has caught up. With `replacing`, removes that voter in the same step.
+    /// Makes a replica a voter as soon as it has caught up. With `replacing`, removes that voter in
+    /// the same step.
     pub async fn promote_replica(
         &self,
         id: u64,
@@ -104,8 +106,8 @@ impl AdminClient {
         }
     }
 
-    /// Removes a replica. With `force`, it is removed even if too few of the other replicas can be reached for a
-    /// quorum.
+    /// Removes a replica. With `force`, it is removed even if too few of the other replicas can be
+    /// reached for a quorum.
     pub async fn remove_replica(&self, id: u64, force: bool) -> Result<MembersChange, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::RemoveReplicaRequest {

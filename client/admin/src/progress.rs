@@ -13,7 +13,8 @@ pub struct AckProgress {
     pub laggards: Vec<Laggard>,
     /// Replicas whose watchers are not counted.
     pub unreachable_replicas: Vec<u64>,
-    /// The number of callers that lost their replica and are not connected again. They are not counted in `watchers`.
+    /// The number of callers that lost their replica and are not connected again. They are not
+    /// counted in `watchers`.
     pub absent: u32,
     /// Whether all callers have acknowledged the revision.
     pub complete: bool,

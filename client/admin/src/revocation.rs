@@ -35,8 +35,9 @@ pub struct Revoked {
 }
 
 impl AdminClient {
-    /// Revokes an identity, for example `spiffe://trimtab/service/cart`. All replicas close its connections, and refuse
-    /// new ones. The instances that it registered are removed. If a service then has no ready instance, this needs `force`.
+    /// Revokes an identity, for example `spiffe://trimtab/service/cart`. All replicas close its
+    /// connections, and refuse new ones. The instances that it registered are removed. If a service
+    /// then has no ready instance, this needs `force`.
     pub async fn revoke(&self, identity: &str, force: bool) -> Result<Revoked, Error> {
         let answer = self.set_revoked(identity, false, force).await?;
         Ok(Revoked {

@@ -204,8 +204,8 @@ pub struct GroupStatus {
     pub ready_capacity: u64,
     /// The weight in basis points.
     pub intended_basis_points: u32,
-    /// The observed share of calls in the window; `None` without calls, and while [`ServiceStatus::settles_within`] is
-    /// set.
+    /// The observed share of calls in the window; `None` without calls, and while
+    /// [`ServiceStatus::settles_within`] is set.
     pub observed_basis_points: Option<u32>,
     /// The number of calls in the window.
     pub calls: u64,
@@ -237,8 +237,8 @@ pub struct GroupStatus {
     pub last_call_age: Option<Duration>,
     /// The number of calls in flight.
     pub in_flight: u64,
-    /// During a teardown with `end_streams_after`: the time until the instances must shut down, even if calls are in
-    /// flight.
+    /// During a teardown with `end_streams_after`: the time until the instances must shut down,
+    /// even if calls are in flight.
     #[serde(
         rename = "streams_end_within_ms",
         serialize_with = "serde_helpers::milliseconds_or_null"
@@ -259,8 +259,8 @@ impl GroupStatus {
     }
 }
 
-/// A caller that does not use this client library: a gRPC client or Envoy that watches a service by xDS, or all DNS
-/// clients of one replica.
+/// A caller that does not use this client library: a gRPC client or Envoy that watches a service by
+/// xDS, or all DNS clients of one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StockCaller {
     /// Unique for each connection to the registry.
@@ -290,8 +290,8 @@ pub struct CallerBehind {
     pub replica_id: u64,
     /// The newest revision that it has acknowledged; 0: none.
     pub revision: u64,
-    /// The time since the first route change that it has not acknowledged. `None`: it has not acknowledged any revision
-    /// yet.
+    /// The time since the first route change that it has not acknowledged. `None`: it has not
+    /// acknowledged any revision yet.
     #[serde(
         rename = "behind_for_ms",
         serialize_with = "serde_helpers::milliseconds_or_null"
@@ -302,8 +302,8 @@ pub struct CallerBehind {
 /// The state of all services.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Overview {
-    /// Sorted by name. Only [`AdminClient::describe`] returns the instances, the names of callers, and the calls in
-    /// flight.
+    /// Sorted by name. Only [`AdminClient::describe`] returns the instances, the names of callers,
+    /// and the calls in flight.
     ///
     /// [`AdminClient::describe`]: crate::AdminClient::describe
     pub services: Vec<ServiceStatus>,
@@ -326,8 +326,8 @@ pub struct ServiceStatus {
     pub route_revision: u64,
     /// The weights and the policy.
     pub route: Route,
-    /// The route that callers follow instead of `route`: the newest route that instances reported. It is set while
-    /// `route` is a restored route and names a group without a ready instance.
+    /// The route that callers follow instead of `route`: the newest route that instances reported.
+    /// It is set while `route` is a restored route and names a group without a ready instance.
     pub fallback_route: Option<Route>,
     /// After a restore: the remaining time for instances to register.
     #[serde(
@@ -354,21 +354,23 @@ pub struct ServiceStatus {
     pub warnings: Vec<String>,
     /// Delayed removals. The alarms describe them.
     pub mass_expiries: Vec<MassExpiry>,
-    /// Callers that do not use this client library, at most 100. Callers that refused an update come first, then
-    /// callers that are behind.
+    /// Callers that do not use this client library, at most 100. Callers that refused an update
+    /// come first, then callers that are behind.
     pub stock_callers: Vec<StockCaller>,
     /// The number of all callers that do not use this client library.
     pub stock_callers_total: u32,
-    /// The number of calls in the window that found no instance. All of them failed. They are not counted for any
-    /// group.
+    /// The number of calls in the window that found no instance. All of them failed. They are not
+    /// counted for any group.
     pub no_instance_calls: u64,
-    /// The time until the observed shares are known, because the route changed recently. `None`: they are known.
+    /// The time until the observed shares are known, because the route changed recently. `None`:
+    /// they are known.
     #[serde(
         rename = "settles_within_ms",
         serialize_with = "serde_helpers::milliseconds_or_null"
     )]
     pub settles_within: Option<Duration>,
-    /// Callers that do not use the current route yet, at most 100. The callers that are furthest behind come first.
+    /// Callers that do not use the current route yet, at most 100. The callers that are furthest
+    /// behind come first.
     pub callers_behind: Vec<CallerBehind>,
     /// Instances that operators have drained. Includes instances that are not registered now.
     pub drained: Vec<DrainedInstance>,
@@ -386,7 +388,8 @@ impl ServiceStatus {
         weighted.any(|group| group.ready > 0)
     }
 
-    /// The time since the last instance of the service left. `None` while there are instances or callers.
+    /// The time since the last instance of the service left. `None` while there are instances or
+    /// callers.
     pub fn gone_for(&self) -> Option<Duration> {
         let gone_for = self.groups.iter().map(|group| group.gone_for);
         let gone_for: Option<Vec<Duration>> = gone_for.collect();

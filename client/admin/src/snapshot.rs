@@ -49,11 +49,12 @@ impl SnapshotDownload {
         }
     }
 
-    /// Returns the next chunk, or `None` after a complete and undamaged file. Do not use the file before that.
+    /// Returns the next chunk, or `None` after a complete and undamaged file. Do not use the file
+    /// before that.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: chunks are missing or damaged. [`Error::Deadline`]: no chunk arrived in time. Other
-    /// errors: the stream broke.
+    /// [`Error::Malformed`]: chunks are missing or damaged. [`Error::Deadline`]: no chunk arrived
+    /// in time. Other errors: the stream broke.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
         if self.received.is_whole {
             return Ok(None);

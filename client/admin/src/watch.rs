@@ -19,7 +19,8 @@ use crate::stubs::discovery;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
 
-/// The maximum number of queued requests: hello, subscribe, and another subscribe after a change of the registry.
+/// The maximum number of queued requests: hello, subscribe, and another subscribe after a change of
+/// the registry.
 const REQUESTS_QUEUED_MAX: usize = 4;
 
 /// How long to use a replica without a leader before the other replicas are tried again.
@@ -107,11 +108,12 @@ impl ServiceWatch {
         }
     }
 
-    /// Returns the next change. The first call returns the current state. Fails over to other replicas.
+    /// Returns the next change. The first call returns the current state. Fails over to other
+    /// replicas.
     ///
     /// # Errors
-    /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the deadline. It may be called
-    /// again after an error.
+    /// The errors of [`AdminClient`](crate::AdminClient), if no replica answered before the
+    /// deadline. It may be called again after an error.
     pub async fn next(&mut self) -> Result<WatchEvent, Error> {
         loop {
             if self.is_stale != self.reported_stale {

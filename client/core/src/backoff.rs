@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use rand::{Rng, RngExt};
 
-/// Exponential backoff from `first` to `most`. Each wait is random, between half of the step and the whole step. So the
-/// clients of a lost peer do not reconnect together.
+/// Exponential backoff from `first` to `most`. Each wait is random, between half of the step and
+/// the whole step. So the clients of a lost peer do not reconnect together.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     first: Duration,

@@ -11,17 +11,18 @@ const NAME_BYTES_MAX: usize = 128;
 /// Identity and settings of a calling process.
 #[derive(Debug, Clone)]
 pub struct CallerInfo {
-    /// The id of the caller: 1 to 253 characters of `[A-Za-z0-9._-]`, unique among all processes. It decides the subset of
-    /// endpoints.
+    /// The id of the caller: 1 to 253 characters of `[A-Za-z0-9._-]`, unique among all processes.
+    /// It decides the subset of endpoints.
     pub id: Arc<str>,
-    /// A random number. The registry does not show it, so no other process can acknowledge a route for this caller.
+    /// A random number. The registry does not show it, so no other process can acknowledge a route
+    /// for this caller.
     pub secret: u64,
     /// A name for people, at most 128 bytes.
     pub name: String,
     /// The zone of the caller. Empty if it is not known.
     pub zone: Arc<str>,
-    /// The maximum number of instances of a service to connect to, even if its policy allows more. A process may open only
-    /// some files. Each group has at least one.
+    /// The maximum number of instances of a service to connect to, even if its policy allows more.
+    /// A process may open only some files. Each group has at least one.
     pub connections_max: usize,
     /// Whether calls are also counted for each instance.
     pub instance_metrics: bool,

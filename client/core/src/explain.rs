@@ -1,7 +1,7 @@
 //! Which instances of a service take calls, and why the others do not.
 //!
-//! `Balancer::explain` of `trimtab-client` returns the current state. Print it as a table, or serialize it for
-//! programs.
+//! `Balancer::explain` of `trimtab-client` returns the current state. Print it as a table, or
+//! serialize it for programs.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -82,7 +82,8 @@ pub struct InstanceExplanation {
     pub status: &'static str,
     /// The capacity relative to other instances.
     pub capacity: u32,
-    /// The state of the connection. `None`: the instance is not in the subset that this process connects to.
+    /// The state of the connection. `None`: the instance is not in the subset that this process
+    /// connects to.
     pub connection: Option<ConnectionState>,
     /// Whether this process ejected the instance because calls to it failed.
     pub ejected: bool,

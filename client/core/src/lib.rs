@@ -1,10 +1,11 @@
 //! The parts of `trimtab-client` that do no I/O: load balancing and the watch protocol.
 //!
-//! Programs use `trimtab-client`, which re-exports what they need. This crate is for `trimtab-client`, the simulation
-//! and benchmarks.
+//! Programs use `trimtab-client`, which re-exports what they need. This crate is for
+//! `trimtab-client`, the simulation and benchmarks.
 //!
-//! It opens no sockets and starts no tasks. Time and random numbers are parameters, so one seed determines a simulated
-//! run of the production code. Logs and metrics go to the facades of `tracing` and `metrics`.
+//! It opens no sockets and starts no tasks. Time and random numbers are parameters, so one seed
+//! determines a simulated run of the production code. Logs and metrics go to the facades of
+//! `tracing` and `metrics`.
 
 #![cfg_attr(
     test,

@@ -30,7 +30,8 @@ struct Counts {
     /// Calls that have started and not ended. A streaming call counts until its response body ends.
     in_flight: u32,
     last_call: Option<Instant>,
-    /// Whether anything changed since the last report. The fields below also count from the last report.
+    /// Whether anything changed since the last report. The fields below also count from the last
+    /// report.
     has_changed: bool,
     errors: u64,
     latency_total: Duration,
@@ -54,7 +55,8 @@ pub(crate) struct GroupReport {
     pub(crate) in_flight: u32,
 }
 
-/// A call that waits for its first instance. If it is dropped without an instance, it counts as an error.
+/// A call that waits for its first instance. If it is dropped without an instance, it counts as an
+/// error.
 #[derive(Debug)]
 pub struct WaitingCall<'a>(Option<&'a Loads>);
 
@@ -74,7 +76,8 @@ impl Loads {
         &self.service
     }
 
-    /// Records that a call waits for an instance. `is_first`: the call was not sent to any instance before.
+    /// Records that a call waits for an instance. `is_first`: the call was not sent to any instance
+    /// before.
     pub fn wait(&self, is_first: bool) -> WaitingCall<'_> {
         WaitingCall(is_first.then_some(self))
     }
@@ -99,8 +102,8 @@ impl Loads {
         counts.filter(|(_, in_flight)| *in_flight > 0).collect()
     }
 
-    /// Returns the calls since the last report. With `all`, it includes unchanged groups, for a replica that has no
-    /// report yet. Removes groups without endpoints after their last report.
+    /// Returns the calls since the last report. With `all`, it includes unchanged groups, for a
+    /// replica that has no report yet. Removes groups without endpoints after their last report.
     pub(crate) fn report(&self, now: Instant, all: bool) -> Vec<GroupReport> {
         let mut groups = self.groups();
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.counts().has_changed);
@@ -133,7 +136,8 @@ impl Loads {
 // === impl GroupLoad ===
 
 impl GroupLoad {
-    /// Records the start of a call. [`GroupLoad::call_ended`] or [`GroupLoad::call_not_sent`] must follow.
+    /// Records the start of a call. [`GroupLoad::call_ended`] or [`GroupLoad::call_not_sent`] must
+    /// follow.
     pub(crate) fn call_started(&self, now: Instant) {
         let mut counts = self.counts();
         counts.in_flight += 1;

@@ -1,6 +1,7 @@
 //! Metrics of calls and endpoints. `docs/rust.md` lists them.
 //!
-//! Handles that calls use are created once. A recorder that is installed later does not receive them.
+//! Handles that calls use are created once. A recorder that is installed later does not receive
+//! them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,7 +7,8 @@ pub enum Outcome {
     Success,
     /// The endpoint did not answer, or the response is a failure of the endpoint.
     Failure,
-    /// The connection broke. The endpoint needs no ejection: it takes no calls while it is disconnected.
+    /// The connection broke. The endpoint needs no ejection: it takes no calls while it is
+    /// disconnected.
     ConnectionLost,
     /// The endpoint reported that it is overloaded.
     Overloaded,

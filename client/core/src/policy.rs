@@ -1,6 +1,7 @@
 //! The balancing policy of a route: what callers do beyond the weights.
 //!
-//! Operators change it with `trimtab policy`. Callers receive it with the next view and apply it from the next call on.
+//! Operators change it with `trimtab policy`. Callers receive it with the next view and apply it
+//! from the next call on.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -27,20 +28,22 @@ pub struct Policy {
     pub fallback: FallbackPolicy,
     /// How a caller picks an endpoint within a group. Default: [`Balancing::LeastLoaded`].
     pub balancing: Balancing,
-    /// Whether callers prefer instances of their own zone, as far as these have capacity. Default: false.
+    /// Whether callers prefer instances of their own zone, as far as these have capacity. Default:
+    /// false.
     pub prefer_zone: bool,
-    /// The number of instances of each group that a caller connects to, at most [`SUBSET_SIZE_MAX`]. Default: `None`,
-    /// which means all instances.
+    /// The number of instances of each group that a caller connects to, at most
+    /// [`SUBSET_SIZE_MAX`]. Default: `None`, which means all instances.
     pub subset_size: Option<NonZeroU32>,
-    /// The time in which a group without earlier traffic rises to its full share, at most [`WARM_UP_MAX`]. Default: 0.
+    /// The time in which a group without earlier traffic rises to its full share, at most
+    /// [`WARM_UP_MAX`]. Default: 0.
     #[serde(rename = "warm_up_ms", serialize_with = "serde_helpers::milliseconds")]
     pub warm_up: Duration,
     /// When a caller ejects an instance that fails its calls.
     pub outliers: OutlierPolicy,
 }
 
-/// The groups without weight that get calls if no group with weight can be reached. A group that was rolled back never
-/// does.
+/// The groups without weight that get calls if no group with weight can be reached. A group that
+/// was rolled back never does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum FallbackPolicy {
@@ -73,7 +76,8 @@ pub enum Balancing {
     LeastLoaded,
     /// Each endpoint in turn.
     RoundRobin,
-    /// The endpoint that the hash of the call's key selects. Calls without a key are balanced as with `LeastLoaded`.
+    /// The endpoint that the hash of the call's key selects. Calls without a key are balanced as
+    /// with `LeastLoaded`.
     ConsistentHash,
 }
 
@@ -92,13 +96,14 @@ impl fmt::Display for Balancing {
 pub struct OutlierPolicy {
     /// Whether instances are ejected. Default: true.
     pub enabled: bool,
-    /// The number of failed calls in a row that ejects an instance, 1 to [`CONSECUTIVE_FAILURES_MAX`]. Default: 5.
+    /// The number of failed calls in a row that ejects an instance, 1 to
+    /// [`CONSECUTIVE_FAILURES_MAX`]. Default: 5.
     pub consecutive_failures: u32,
-    /// The percentage of a group's instances that may be ejected at a time, 1 to 100. One instance may always be
-    /// ejected. Default: 10.
+    /// The percentage of a group's instances that may be ejected at a time, 1 to 100. One instance
+    /// may always be ejected. Default: 10.
     pub max_ejected_percent: u32,
-    /// The duration of the first ejection, at most [`BASE_EJECTION_MAX`]. Each further ejection is longer by this
-    /// duration. Default: 30 seconds.
+    /// The duration of the first ejection, at most [`BASE_EJECTION_MAX`]. Each further ejection is
+    /// longer by this duration. Default: 30 seconds.
     #[serde(
         rename = "base_ejection_ms",
         serialize_with = "serde_helpers::milliseconds"

@@ -44,8 +44,8 @@ impl StickyKey {
         }
     }
 
-    /// The bucket in a rollout with this salt: XXH3 (64 bits) of the bytes with the salt as the seed, modulo
-    /// [`BUCKETS`].
+    /// The bucket in a rollout with this salt: XXH3 (64 bits) of the bytes with the salt as the
+    /// seed, modulo [`BUCKETS`].
     pub fn bucket(&self, salt: u64) -> Bucket {
         Bucket((self.hash(salt) % u64::from(BUCKETS)) as u16)
     }
@@ -93,7 +93,8 @@ impl Bucket {
 // === impl Affinity ===
 
 impl Affinity {
-    /// Reads the bucket and the key from the extensions of a request. Without a bucket there, it reads the header.
+    /// Reads the bucket and the key from the extensions of a request. Without a bucket there, it
+    /// reads the header.
     pub fn of(request: &request::Parts) -> Self {
         let extensions: &Extensions = &request.extensions;
         let carried = || Bucket::from_headers(&request.headers);

@@ -15,7 +15,8 @@ pub struct View {
     pub(crate) policy: Policy,
     /// The seed for the hashes of sticky keys; 0 while one group has all calls.
     pub(crate) salt: u64,
-    /// The last revision at which an instance was removed because another process had registered its address.
+    /// The last revision at which an instance was removed because another process had registered
+    /// its address.
     pub(crate) address_reuse: u64,
 }
 
@@ -68,8 +69,9 @@ pub(crate) enum InstanceStatus {
     Suspect,
     /// Takes no new calls.
     Draining,
-    /// The newest view dropped it, and it is still connected. Takes calls when no instance of its group is READY and
-    /// connected. The registry does not send this status; see [`crate::balance::retained_endpoints`].
+    /// The newest view dropped it, and it is still connected. Takes calls when no instance of its
+    /// group is READY and connected. The registry does not send this status; see
+    /// [`crate::balance::retained_endpoints`].
     Retained,
 }
 

@@ -128,8 +128,8 @@ impl Attempts {
         Poll::Pending
     }
 
-    /// Ends all attempts, because another attempt got its response. An endpoint that had more time and did not respond
-    /// has failed.
+    /// Ends all attempts, because another attempt got its response. An endpoint that had more time
+    /// and did not respond has failed.
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
         for Attempt { in_flight, .. } in self.0.drain(..) {
             let had_more_time = in_flight.context().started < winner.context().started;
@@ -141,8 +141,8 @@ impl Attempts {
         }
     }
 
-    /// Ends all attempts, because the deadline of the call was exceeded. Records a failure for the endpoint of the
-    /// oldest attempt, and returns that endpoint.
+    /// Ends all attempts, because the deadline of the call was exceeded. Records a failure for the
+    /// endpoint of the oldest attempt, and returns that endpoint.
     pub(crate) fn deadline_exceeded(&mut self) -> Option<Arc<Endpoint>> {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
         let oldest = attempts.next()?;

@@ -37,9 +37,9 @@ pub(crate) fn grpc_code(headers: &HeaderMap) -> Option<Code> {
         .map(|value| Code::from_bytes(value.as_bytes()))
 }
 
-/// Replaces CANCELLED by DEADLINE_EXCEEDED if the deadline was reached. Some servers, for example tonic's, end a call
-/// with CANCELLED when its deadline is exceeded. This can happen shortly before this process notices the deadline. gRPC
-/// defines DEADLINE_EXCEEDED for that.
+/// Replaces CANCELLED by DEADLINE_EXCEEDED if the deadline was reached. Some servers, for example
+/// tonic's, end a call with CANCELLED when its deadline is exceeded. This can happen shortly before
+/// this process notices the deadline. gRPC defines DEADLINE_EXCEEDED for that.
 pub(crate) fn correct_late_status(headers: &mut HeaderMap, limit: Option<Limit>) {
     if let Some(limit) = limit
         && grpc_code(headers) == Some(Code::Cancelled)
@@ -94,8 +94,8 @@ pub(crate) fn outcome_of_error(error: &hyper::Error) -> Outcome {
         };
     };
     match cause.reason() {
-        // The server did not process this request (RFC 9113, section 8.7), or any request after an earlier stream
-        // (section 6.8).
+        // The server did not process this request (RFC 9113, section 8.7), or any request after an
+        // earlier stream (section 6.8).
         Some(Reason::REFUSED_STREAM) if cause.is_reset() && cause.is_remote() => Outcome::NotSent,
         Some(Reason::NO_ERROR) if cause.is_go_away() && cause.is_remote() => Outcome::NotSent,
         Some(_) if cause.is_reset() => Outcome::Failure,

@@ -20,7 +20,8 @@ use crate::endpoint::{Connection, InFlight, Outcome};
 use crate::error::Error;
 use crate::service::ServiceChannel;
 
-/// The response body of a `Balancer`. The call counts as in flight until the body has ended or is dropped.
+/// The response body of a `Balancer`. The call counts as in flight until the body has ended or is
+/// dropped.
 pub(crate) struct ResponseBody {
     inner: Incoming,
     /// Keeps the load reports running until the call has ended.
@@ -80,8 +81,8 @@ impl ResponseBody {
         })
     }
 
-    /// Whether the deadline was exceeded. The process may still wait for the body, or the caller may read more slowly
-    /// than the data arrives.
+    /// Whether the deadline was exceeded. The process may still wait for the body, or the caller
+    /// may read more slowly than the data arrives.
     fn is_late(&mut self, polled: &Poll<Option<PolledFrame>>, cx: &mut Context<'_>) -> bool {
         let Some(limit) = self.limit else {
             return false;
@@ -163,7 +164,8 @@ impl Body for ResponseBody {
                 };
                 Some(Err(this.broken(outcome, with_causes(&error))))
             }
-            // If the server breaks off without an error, hyper ends the body as if it were complete.
+            // If the server breaks off without an error, hyper ends the body as if it were
+            // complete.
             None if this.is_grpc && this.in_flight.is_some() && this.outcome.is_none() => {
                 let reason = "the response ended without a status".to_owned();
                 Some(Err(this.broken(Outcome::Failure, reason)))

@@ -10,11 +10,12 @@ use tower::retry::budget::{Budget, TpsBudget};
 use crate::call::classify::grpc_code;
 
 /// How idempotent calls are retried. Calls are marked as idempotent by
-/// [`BalancerBuilder::idempotent`](crate::BalancerBuilder::idempotent) or [`Idempotent`](crate::call::Idempotent).
+/// [`BalancerBuilder::idempotent`](crate::BalancerBuilder::idempotent) or
+/// [`Idempotent`](crate::call::Idempotent).
 ///
-/// As in gRPC (proposal A6), a call is retried if its connection breaks or the instance answers with one of the
-/// [`codes`](Self::codes). After the headers of a response have arrived, there are no more retries. Each retry goes to
-/// another instance if possible.
+/// As in gRPC (proposal A6), a call is retried if its connection breaks or the instance answers
+/// with one of the [`codes`](Self::codes). After the headers of a response have arrived, there are
+/// no more retries. Each retry goes to another instance if possible.
 ///
 /// A balancer and its clones share one retry budget.
 #[derive(Debug, Clone)]
@@ -43,7 +44,8 @@ impl Default for RetryPolicy {
 }
 
 impl RetryPolicy {
-    /// The maximum number of attempts of a call, including the first. The default is 3; 1 means no retries.
+    /// The maximum number of attempts of a call, including the first. The default is 3; 1 means no
+    /// retries.
     #[must_use]
     pub fn max_attempts(self, max_attempts: usize) -> Self {
         Self {
@@ -52,8 +54,9 @@ impl RetryPolicy {
         }
     }
 
-    /// The status codes to retry. The default is `UNAVAILABLE`, `INTERNAL`, `UNKNOWN` and `DATA_LOSS`. Without gRPC,
-    /// the HTTP status codes 502, 503 and 504 count as `UNAVAILABLE`, and 500 counts as `INTERNAL`.
+    /// The status codes to retry. The default is `UNAVAILABLE`, `INTERNAL`, `UNKNOWN` and
+    /// `DATA_LOSS`. Without gRPC, the HTTP status codes 502, 503 and 504 count as `UNAVAILABLE`,
+    /// and 500 counts as `INTERNAL`.
     #[must_use]
     pub fn codes(self, codes: impl IntoIterator<Item = Code>) -> Self {
         Self {
@@ -62,8 +65,8 @@ impl RetryPolicy {
         }
     }
 
-    /// Ends an attempt that has no response after this time. Default: no limit. To keep the first attempt, use
-    /// [`hedge_after`](crate::BalancerBuilder::hedge_after).
+    /// Ends an attempt that has no response after this time. Default: no limit. To keep the first
+    /// attempt, use [`hedge_after`](crate::BalancerBuilder::hedge_after).
     #[must_use]
     pub fn attempt_timeout(self, timeout: Duration) -> Self {
         Self {
@@ -72,8 +75,8 @@ impl RetryPolicy {
         }
     }
 
-    /// Limits retries and hedges to this percentage of all calls, plus this number per second. Both are measured over
-    /// the last 10 seconds. The default is 20 percent and 10 per second.
+    /// Limits retries and hedges to this percentage of all calls, plus this number per second. Both
+    /// are measured over the last 10 seconds. The default is 20 percent and 10 per second.
     #[must_use]
     pub fn budget(self, percent: u16, per_second: u16) -> Self {
         let part = f32::from(percent) / 100.0;

@@ -8,7 +8,8 @@ use crate::endpoint::InFlight;
 use crate::endpoint::http2::PendingResponse;
 
 impl Call {
-    /// Sends the request. Returns `None` if the endpoint's address is not valid, or the body was sent before.
+    /// Sends the request. Returns `None` if the endpoint's address is not valid, or the body was
+    /// sent before.
     pub(super) fn send(&mut self, in_flight: &mut InFlight) -> Option<PendingResponse> {
         let uri = self.uri_at(in_flight)?;
         let mut request = Request::new(self.body.take()?);

@@ -8,8 +8,8 @@ const DETAILS: HeaderName = HeaderName::from_static("grpc-status-details-bin");
 
 /// Removes details that tonic cannot read. The status itself does not change.
 ///
-/// tonic 0.14 panics on unreadable details, in the task that waits for the response (grpc/grpc-rust, pull request
-/// 2618).
+/// tonic 0.14 panics on unreadable details, in the task that waits for the response
+/// (grpc/grpc-rust, pull request 2618).
 pub(crate) fn drop_unreadable(headers: &mut HeaderMap) {
     if headers.contains_key(&DETAILS) && !are_readable(headers) {
         headers.remove(&DETAILS);

@@ -1,8 +1,9 @@
 //! The HTTP/2 connections to one endpoint, and how many calls they can take.
 //!
-//! A server limits the number of concurrent calls on one connection, usually to 100 or 200. hyper lets further calls
-//! wait. To send these calls to other endpoints, an endpoint whose connections are full is not picked. Another
-//! connection is then opened, up to a maximum number. Otherwise, long streams would block all other calls.
+//! A server limits the number of concurrent calls on one connection, usually to 100 or 200. hyper
+//! lets further calls wait. To send these calls to other endpoints, an endpoint whose connections
+//! are full is not picked. Another connection is then opened, up to a maximum number. Otherwise,
+//! long streams would block all other calls.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -23,15 +24,15 @@ use crate::endpoint::open_connections::{Counted, are_too_many};
 /// The maximum number of connections from one process to one endpoint that take calls.
 const CONNECTIONS_MAX: usize = 8;
 
-/// While this process has too many connections: the maximum number of connections to one endpoint that only finish their
-/// calls. A server that limits the age of its connections rarely has more.
+/// While this process has too many connections: the maximum number of connections to one endpoint
+/// that only finish their calls. A server that limits the age of its connections rarely has more.
 const RETIRED_MAX: usize = 2;
 
 /// An additional connection is closed after this many seconds without a call.
 const IDLE_SECONDS_MAX: u32 = 60;
 
-/// How often to read the number of streams that a server allows. hyper does not report when it changes. It is also read
-/// with each request.
+/// How often to read the number of streams that a server allows. hyper does not report when it
+/// changes. It is also read with each request.
 const LIMIT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connections to one endpoint.
@@ -42,8 +43,8 @@ pub(crate) struct ConnectionSet {
     stats: Arc<EndpointStats>,
     /// Notified when the endpoint has no free stream, or no connection.
     exhausted: Notify,
-    /// Notified when the endpoint has a free stream again. All endpoints of a service share it. Calls that found no
-    /// free stream wait for it.
+    /// Notified when the endpoint has a free stream again. All endpoints of a service share it.
+    /// Calls that found no free stream wait for it.
     stream_freed: Arc<Notify>,
 }
 
@@ -191,8 +192,8 @@ impl ConnectionSet {
         self.state().open().next().is_some()
     }
 
-    /// Waits until the endpoint needs another connection. Returns the reason why the last connection ended. Returns
-    /// `None` if there are connections and all their streams are in use.
+    /// Waits until the endpoint needs another connection. Returns the reason why the last
+    /// connection ended. Returns `None` if there are connections and all their streams are in use.
     pub(crate) async fn connection_needed(&self) -> Option<String> {
         loop {
             let need = self.state().need();
@@ -230,8 +231,8 @@ impl ConnectionSet {
         });
     }
 
-    /// Closes additional connections that were idle for too long. Call it once a second. Returns whether there were
-    /// calls since the last time.
+    /// Closes additional connections that were idle for too long. Call it once a second. Returns
+    /// whether there were calls since the last time.
     pub(crate) fn tick(&self) -> bool {
         self.change(|state| {
             let has_calls = state
@@ -301,9 +302,9 @@ impl State {
         connections.filter(|connection| connection.sender.is_some())
     }
 
-    /// Ends connections that take no more calls, with their last calls, except the newest [`RETIRED_MAX`]. A server could
-    /// otherwise use up the files of this process: it closes each connection for new calls, and never answers the calls
-    /// on it.
+    /// Ends connections that take no more calls, with their last calls, except the newest
+    /// [`RETIRED_MAX`]. A server could otherwise use up the files of this process: it closes each
+    /// connection for new calls, and never answers the calls on it.
     fn abort_retired(&self) {
         let retired = self
             .connections

@@ -46,8 +46,8 @@ pub(crate) struct Spawner {
 
 /// Opens a connection. Sets `heard` to true at each read from the server.
 ///
-/// Returns when the server has sent data. The kernel accepts connections for a process that hangs, but an HTTP/2 server
-/// sends its SETTINGS at once.
+/// Returns when the server has sent data. The kernel accepts connections for a process that hangs,
+/// but an HTTP/2 server sends its SETTINGS at once.
 pub(crate) async fn open(
     stream: ClientStream,
     keepalive: Option<Duration>,
@@ -107,8 +107,8 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     fn execute(&self, task: F) {
-        // hyper's type has room for a whole connection, also when the task is only for one request. `spawn` moves it
-        // several times.
+        // hyper's type has room for a whole connection, also when the task is only for one request.
+        // `spawn` moves it several times.
         let task = tokio::spawn(Box::pin(task));
         self.transport.get_or_init(|| task.abort_handle());
     }

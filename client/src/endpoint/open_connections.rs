@@ -1,4 +1,5 @@
-//! Counts the connections of this process to instances. Each needs a file descriptor, and the process has a limited number.
+//! Counts the connections of this process to instances. Each needs a file descriptor, and the
+//! process has a limited number.
 
 use std::collections::VecDeque;
 use std::sync::LazyLock;
@@ -11,8 +12,8 @@ use crate::open_files::FILES;
 
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
-/// The number of connections above which endpoints get no additional ones: a quarter of [`FILES`]. The other services
-/// and the callers of this process need files too.
+/// The number of connections above which endpoints get no additional ones: a quarter of [`FILES`].
+/// The other services and the callers of this process need files too.
 pub(crate) static CONNECTIONS_MAX: LazyLock<usize> = LazyLock::new(|| (*FILES / 4).max(1));
 
 /// Whether this process has so many connections that additional ones could use up its files.
@@ -37,8 +38,9 @@ impl Drop for Counted {
     }
 }
 
-/// The endpoints of a service that take no more calls, and wait for their last answers. A service could otherwise use up
-/// the files of its callers: it answers no call, and registers ever new addresses.
+/// The endpoints of a service that take no more calls, and wait for their last answers. A service
+/// could otherwise use up the files of its callers: it answers no call, and registers ever new
+/// addresses.
 #[derive(Debug)]
 pub(crate) struct ClosedEndpoints {
     max: usize,
@@ -52,7 +54,8 @@ impl ClosedEndpoints {
         Self { max, waiting }
     }
 
-    /// Adds an endpoint. The receiver returns when it must end its calls, because too many newer endpoints wait.
+    /// Adds an endpoint. The receiver returns when it must end its calls, because too many newer
+    /// endpoints wait.
     pub(crate) fn add(&self) -> oneshot::Receiver<()> {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= self.max.min(waiting.capacity()) {

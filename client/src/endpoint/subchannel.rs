@@ -1,4 +1,5 @@
-//! The connections to one endpoint. They are opened before they are needed, monitored, and reopened.
+//! The connections to one endpoint. They are opened before they are needed, monitored, and
+//! reopened.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -40,8 +41,8 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(5);
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If calls wait and the server has sent nothing for this many seconds, a new connection tests whether the server's
-/// process hangs.
+/// If calls wait and the server has sent nothing for this many seconds, a new connection tests
+/// whether the server's process hangs.
 const QUIET_SECONDS: u32 = 5;
 
 /// While the server sends nothing, the time between such tests doubles, up to this maximum.
@@ -162,7 +163,8 @@ impl Subchannel {
         &self.scheme
     }
 
-    /// Takes a stream for one call. Returns `None` if all streams are in use, or there is no HTTP/2 connection.
+    /// Takes a stream for one call. Returns `None` if all streams are in use, or there is no HTTP/2
+    /// connection.
     pub(crate) fn acquire_stream(&self) -> Option<StreamPermit> {
         self.connections.acquire()
     }
@@ -241,8 +243,8 @@ impl Subchannel {
         found.await?
     }
 
-    /// Waits until another connection is needed. Returns the reason. Returns `None` if there are connections and all
-    /// their streams are in use.
+    /// Waits until another connection is needed. Returns the reason. Returns `None` if there are
+    /// connections and all their streams are in use.
     async fn connection_needed(&self, protocol: Protocol) -> Option<String> {
         if protocol != Protocol::Tcp {
             return self.connections.connection_needed().await;
@@ -253,8 +255,9 @@ impl Subchannel {
         Some("a caller could not reach it".to_owned())
     }
 
-    /// Whether the server sends nothing on a new connection. A refused or reset connection is an answer of the server's
-    /// machine. A server that stops accepts no new connections, but may still answer its calls.
+    /// Whether the server sends nothing on a new connection. A refused or reset connection is an
+    /// answer of the server's machine. A server that stops accepts no new connections, but may
+    /// still answer its calls.
     async fn is_silent(&self, context: &ConnectionContext) -> bool {
         let _permit = context.attempts.acquire().await;
         let heard = Arc::default();
@@ -327,8 +330,8 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
     }
 }
 
-/// Opens the first connection. Opens an additional connection when all streams are in use, and a new connection when
-/// the last connection is lost. Never returns.
+/// Opens the first connection. Opens an additional connection when all streams are in use, and a
+/// new connection when the last connection is lost. Never returns.
 async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
     // Calls wait for the first attempt, and for the first attempt after a connection broke.
@@ -374,11 +377,11 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
     }
 }
 
-/// Ends the connections and their calls when the server's process hangs. TCP does not detect that, because the kernel
-/// still answers. Never returns.
+/// Ends the connections and their calls when the server's process hangs. TCP does not detect that,
+/// because the kernel still answers. Never returns.
 ///
-/// It counts seconds in which this process ran. So it does not mistake a pause of this process for a pause of the
-/// server.
+/// It counts seconds in which this process ran. So it does not mistake a pause of this process for
+/// a pause of the server.
 async fn end_when_it_hangs(subchannel: &Subchannel, context: &ConnectionContext) {
     let (mut quiet, mut next_probe) = (0, QUIET_SECONDS);
     loop {
@@ -419,8 +422,8 @@ async fn connect_tcp(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Sleeps in eight steps. A pause of this process counts as one step. So the process can read data that arrived during
-/// the pause before the time is over.
+/// Sleeps in eight steps. A pause of this process counts as one step. So the process can read data
+/// that arrived during the pause before the time is over.
 pub(crate) async fn sleep_in_steps(time: Duration) {
     const STEPS: u32 = 8;
     for _ in 0..STEPS {

@@ -12,8 +12,8 @@ use trimtab_tls::{CaFile, Credentials, Expected};
 
 use crate::error::Error;
 
-/// How long to wait for the first data of an instance. Most servers send data at once, or say why they refuse the
-/// connection. Envoy waits for the client.
+/// How long to wait for the first data of an instance. Most servers send data at once, or say why
+/// they refuse the connection. Envoy waits for the client.
 const FIRST_DATA_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// What all instances of a service must prove, whatever the registry says.
@@ -41,7 +41,8 @@ pub(crate) struct InstanceTls {
 
 impl InstanceTls {
     /// # Errors
-    /// [`Error::Invalid`]: the file of the CA cannot be used, or this process has no certificate and needs one.
+    /// [`Error::Invalid`]: the file of the CA cannot be used, or this process has no certificate
+    /// and needs one.
     pub(crate) fn new(
         credentials: Option<Credentials>,
         proof: Option<&Proof>,
@@ -67,7 +68,8 @@ impl InstanceTls {
         Ok(tls)
     }
 
-    /// Returns when the identity of an instance is revoked. Never returns for an instance without an identity.
+    /// Returns when the identity of an instance is revoked. Never returns for an instance without
+    /// an identity.
     pub(crate) async fn revoked(&self, identity: Option<&str>) {
         if let Some((credentials, identity)) = self.credentials.as_ref().zip(identity) {
             let (mut changes, identity) = (credentials.revoked(), identity.into());
@@ -80,15 +82,17 @@ impl InstanceTls {
         std::future::pending().await
     }
 
-    /// Whether connections to an instance use TLS. `identity` is the one that it must prove, if it serves TLS. Without a
-    /// certificate, this process tries it without TLS: while a cluster moves to TLS, instances accept both.
+    /// Whether connections to an instance use TLS. `identity` is the one that it must prove, if it
+    /// serves TLS. Without a certificate, this process tries it without TLS: while a cluster moves
+    /// to TLS, instances accept both.
     pub(crate) fn applies_to(&self, identity: Option<&Arc<str>>) -> bool {
         self.own_ca.is_some()
             || self.identity.is_some()
             || (identity.is_some() && self.credentials.is_some())
     }
 
-    /// Starts TLS on a connection, if it applies to the instance. `host` is the host of its address.
+    /// Starts TLS on a connection, if it applies to the instance. `host` is the host of its
+    /// address.
     ///
     /// # Errors
     /// The reason why the instance must get no calls.

@@ -8,14 +8,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Other tasks run after this number of received bytes.
 ///
-/// HTTP/2 has no flow control for 1xx responses. They take 60 times their size in memory, until the task of the call
-/// drops them. Without this limit, an instance could use 120 MB of its caller on each connection.
+/// HTTP/2 has no flow control for 1xx responses. They take 60 times their size in memory, until the
+/// task of the call drops them. Without this limit, an instance could use 120 MB of its caller on
+/// each connection.
 const READ_BYTES_PER_TURN: usize = 32 << 10;
 
 pub(crate) struct YieldingStream<S> {
     stream: S,
-    /// Whether other tasks had a turn since the last write. hyper sends the headers and the message of a request from two
-    /// tasks. Without the turn, these are two writes.
+    /// Whether other tasks had a turn since the last write. hyper sends the headers and the message
+    /// of a request from two tasks. Without the turn, these are two writes.
     has_yielded: bool,
     /// Received bytes since the last turn of other tasks.
     read_bytes: usize,

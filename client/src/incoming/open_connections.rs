@@ -1,4 +1,5 @@
-//! Limits the connections of callers with a certificate. Otherwise one identity could use up the files of an instance.
+//! Limits the connections of callers with a certificate. Otherwise one identity could use up the
+//! files of an instance.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ const LOWERED_FOR: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct OpenConnections {
     max: usize,
-    /// A lower limit, and since when. The process needs more files for other uses than `max` leaves.
+    /// A lower limit, and since when. The process needs more files for other uses than `max`
+    /// leaves.
     lowered: Option<(usize, Instant)>,
     /// The oldest first. A sender ends its connection. Some connections have ended already.
     open: Vec<(Identity, oneshot::Sender<()>)>,
@@ -30,7 +32,8 @@ impl OpenConnections {
         }
     }
 
-    /// Whether a new connection may stay. At the limit, the identity with most connections loses its newest connection.
+    /// Whether a new connection may stay. At the limit, the identity with most connections loses
+    /// its newest connection.
     pub(super) fn admit(&mut self, identity: &Identity, close: oneshot::Sender<()>) -> bool {
         let lowered = self.lowered.filter(|(_, at)| at.elapsed() < LOWERED_FOR);
         let max = lowered.map_or(self.max, |(max, _)| max);
@@ -51,7 +54,8 @@ impl OpenConnections {
         true
     }
 
-    /// Call it when the process has no free file. Ends connections of identities that have more than `kept`.
+    /// Call it when the process has no free file. Ends connections of identities that have more
+    /// than `kept`.
     pub(super) fn free_files(&mut self, kept: usize) {
         self.open.retain(|(_, close)| !close.is_closed());
         if (0..FREED).take_while(|_| self.end_newest(kept)).count() > 0 {
@@ -59,7 +63,8 @@ impl OpenConnections {
         }
     }
 
-    /// Ends the newest connection of the identity with most connections, if it has more than `kept`.
+    /// Ends the newest connection of the identity with most connections, if it has more than
+    /// `kept`.
     fn end_newest(&mut self, kept: usize) -> bool {
         // The number of connections of each identity, and the position of the newest.
         let mut found: HashMap<&Identity, (usize, usize)> = HashMap::new();

@@ -12,7 +12,8 @@ use crate::registration::Drained;
 use crate::registry::failed_attempt::Retry;
 use crate::registry::replicas::{DEFAULT_DEADLINE, Replicas};
 
-/// A replica sends the state at least once a second. After this time without a message, the stream is opened again.
+/// A replica sends the state at least once a second. After this time without a message, the stream
+/// is opened again.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The pause before a broken stream is opened again.

@@ -27,7 +27,8 @@ pub(crate) const NO_LIMIT: Duration = Duration::from_secs(100 * 365 * 86_400);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(5);
 
-/// After a lease that lasted this long, the backoff starts again. Each registration is a write to the registry's log.
+/// After a lease that lasted this long, the backoff starts again. Each registration is a write to
+/// the registry's log.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// An instance with its lease and its desired status.
@@ -64,7 +65,8 @@ impl RegisteredInstance {
         }
     }
 
-    /// Prevents new registrations, and waits for a registration in progress, so that its lease can be removed.
+    /// Prevents new registrations, and waits for a registration in progress, so that its lease can
+    /// be removed.
     pub(crate) async fn stop_registering(&self) {
         self.set_desired_status(InstanceStatus::Draining);
         // The maximum duration of an attempt.
@@ -163,7 +165,8 @@ impl RegisteredInstance {
         Ok(())
     }
 
-    /// Changes the status of the registered instance. Returns the revision, or `None` if the lease is lost.
+    /// Changes the status of the registered instance. Returns the revision, or `None` if the lease
+    /// is lost.
     pub(crate) async fn set_status(
         &self,
         status: InstanceStatus,

@@ -19,11 +19,12 @@ use crate::registry::failed_attempt::describe;
 use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::Replicas;
 
-/// The first wait after a stream broke. It is short, because instances turn SUSPECT if they do not renew through
-/// another replica within half a second.
+/// The first wait after a stream broke. It is short, because instances turn SUSPECT if they do not
+/// renew through another replica within half a second.
 const RECONNECT_FIRST: Duration = Duration::from_millis(50);
-/// Bounds of the longest wait between two rounds over all endpoints. Within them, it is a third of the shortest TTL.
-/// After a longer wait, a new leader or a restored registry would remove live instances.
+/// Bounds of the longest wait between two rounds over all endpoints. Within them, it is a third of
+/// the shortest TTL. After a longer wait, a new leader or a restored registry would remove live
+/// instances.
 const RECONNECT_MAX_MIN: Duration = Duration::from_secs(1);
 const RECONNECT_MAX_MAX: Duration = Duration::from_secs(5);
 

@@ -83,8 +83,8 @@ impl Leases {
     /// Adds a lease.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: this process has registered the instance already, or has the maximum number of
-    /// registrations.
+    /// [`Error::Invalid`]: this process has registered the instance already, or has the maximum
+    /// number of registrations.
     pub(crate) fn add(&self, lease: &Arc<Lease>) -> Result<(), Error> {
         let mut leases = self.lock();
         if leases.contains_key(&lease.key) {
@@ -190,16 +190,16 @@ impl Leases {
         })
     }
 
-    /// Records that an instance has reported the known route to this cluster. The route is kept until the cluster sends
-    /// a newer route, because the cluster may lose its data before that.
+    /// Records that an instance has reported the known route to this cluster. The route is kept
+    /// until the cluster sends a newer route, because the cluster may lose its data before that.
     pub(super) fn route_reported(&self, service: &str, cluster: u64) {
         if let Some(known) = self.known_routes().get_mut(service) {
             known.reported_to = cluster;
         }
     }
 
-    /// Stores a route. If the registry was restored from a backup, its route can be older than the known route. Then
-    /// the instances of the service register again, and report the known route.
+    /// Stores a route. If the registry was restored from a backup, its route can be older than the
+    /// known route. Then the instances of the service register again, and report the known route.
     pub(super) fn route_received(&self, route: wire::KnownRoute, restored_from: u64) {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
@@ -286,7 +286,8 @@ impl Lease {
         };
     }
 
-    /// Call it when the registry does not have the lease with this number. It has no effect on a newer lease.
+    /// Call it when the registry does not have the lease with this number. It has no effect on a
+    /// newer lease.
     pub(super) fn lose(&self, number: u64) {
         let mut grant = self.grant();
         if number != 0 && grant.number == number {

@@ -1,7 +1,9 @@
-//! Keeps the last view of each service on disk, so that a process can start while the registry is unavailable.
+//! Keeps the last view of each service on disk, so that a process can start while the registry is
+//! unavailable.
 //!
-//! There is one file for each service and registry cluster. Processes may share the directory: a file is written under
-//! a temporary name and renamed, so readers see either the old view or the new one.
+//! There is one file for each service and registry cluster. Processes may share the directory: a
+//! file is written under a temporary name and renamed, so readers see either the old view or the
+//! new one.
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -42,15 +44,16 @@ struct CachedView {
     /// The registry cluster that sent the view.
     #[prost(fixed64, tag = "1")]
     cluster: u64,
-    /// The replicas of that cluster. They distinguish two registries whose clients share the directory.
+    /// The replicas of that cluster. They distinguish two registries whose clients share the
+    /// directory.
     #[prost(string, repeated, tag = "2")]
     endpoints: Vec<String>,
     #[prost(message, required, tag = "3")]
     update: wire::ViewUpdate,
 }
 
-/// Reads the cached view if the registry does not answer. Then writes each new view of the service, until `stop` or
-/// until the service is no longer watched.
+/// Reads the cached view if the registry does not answer. Then writes each new view of the service,
+/// until `stop` or until the service is no longer watched.
 pub(crate) async fn run(
     cache: Arc<Cache>,
     subscriptions: Arc<SharedSubscriptions>,
@@ -170,7 +173,8 @@ impl Cache {
         })
     }
 
-    /// Writes a view that came from the registry. Removes the file of a service that the registry has removed.
+    /// Writes a view that came from the registry. Removes the file of a service that the registry
+    /// has removed.
     fn write(&self, service: &str, state: &ViewState) -> io::Result<()> {
         let file = |cluster: u64| {
             self.directory

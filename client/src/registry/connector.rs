@@ -37,8 +37,8 @@ impl Connector {
         }
     }
 
-    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `turn` start at consecutive
-    /// addresses.
+    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `turn` start at
+    /// consecutive addresses.
     pub(super) async fn connect(&self, turn: usize) -> Result<ClientStream, ConnectError> {
         let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
         for address in in_turn(self.addresses().await?, turn) {
@@ -90,7 +90,8 @@ impl Connector {
     }
 }
 
-/// The addresses in the order in which they are tried. They are sorted, because DNS servers change their order.
+/// The addresses in the order in which they are tried. They are sorted, because DNS servers change
+/// their order.
 fn in_turn(mut addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
     addresses.sort_unstable();
     addresses.dedup();

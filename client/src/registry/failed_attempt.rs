@@ -63,8 +63,8 @@ pub(crate) fn classify(status: &Status, retry: Retry) -> Disposition {
     }
 }
 
-/// Whether the replica reports that it has not processed the request, or was closing the connection before the request
-/// was sent.
+/// Whether the replica reports that it has not processed the request, or was closing the connection
+/// before the request was sent.
 pub(crate) fn was_not_processed(status: &Status) -> bool {
     let was_not_sent = |error: &(dyn StdError + 'static)| {
         let error = error.downcast_ref::<hyper::Error>();
@@ -82,7 +82,8 @@ fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
     )
 }
 
-/// Whether the replica and this process did not accept each other's certificates, or only one of them uses TLS.
+/// Whether the replica and this process did not accept each other's certificates, or only one of
+/// them uses TLS.
 pub(crate) fn is_unauthenticated(status: &Status) -> bool {
     has_cause(status, |error| {
         let refused = matches!(

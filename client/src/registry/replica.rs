@@ -13,16 +13,18 @@ use trimtab_tls::Credentials;
 use crate::registry::connector::Connector;
 use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
 
-/// The maximum number of requests that wait for a replica. After a much larger burst, the replica may close the connection.
+/// The maximum number of requests that wait for a replica. After a much larger burst, the replica
+/// may close the connection.
 const REQUESTS_MAX: usize = 512;
 
-/// A replica that disappears without closing its connections is noticed within the sum of these two times. The replicas
-/// rely on it: they wait 8 seconds for the callers of a lost replica (`CLIENTS_RETURN_WITHIN` in the server). That
-/// leaves 4 seconds to find another replica.
+/// A replica that disappears without closing its connections is noticed within the sum of these two
+/// times. The replicas rely on it: they wait 8 seconds for the callers of a lost replica
+/// (`CLIENTS_RETURN_WITHIN` in the server). That leaves 4 seconds to find another replica.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// An endpoint of the registry. Behind a load balancer or a name, each connection can lead to another replica.
+/// An endpoint of the registry. Behind a load balancer or a name, each connection can lead to
+/// another replica.
 #[derive(Debug)]
 pub(super) struct Replica {
     settings: Endpoint,
@@ -79,8 +81,9 @@ impl Replica {
         self.current().clone()
     }
 
-    /// Replaces the channel of `turn`, so that the next request opens a new connection. The old connection closes when
-    /// its requests have ended. Returns false if that channel was replaced before.
+    /// Replaces the channel of `turn`, so that the next request opens a new connection. The old
+    /// connection closes when its requests have ended. Returns false if that channel was replaced
+    /// before.
     pub(super) fn replace_channel(&self, turn: usize) -> bool {
         let mut current = self.current();
         let is_current = current.0 == turn;

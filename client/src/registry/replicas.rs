@@ -1,4 +1,5 @@
-//! Sends requests to the replicas of the registry, with failover. Repeats only requests that are safe to repeat.
+//! Sends requests to the replicas of the registry, with failover. Repeats only requests that are
+//! safe to repeat.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,7 +22,8 @@ use crate::registry::replica_channel::ReplicaChannel;
 /// The endpoint of a replica that was started with default settings.
 pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:7070";
 
-/// The maximum size of a response. A view of 20,000 instances with 16 MiB of metadata fits, the maximum of a service.
+/// The maximum size of a response. A view of 20,000 instances with 16 MiB of metadata fits, the
+/// maximum of a service.
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The default deadline of a request, including all attempts. It is longer than an election.
@@ -30,29 +32,32 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 /// The maximum number of endpoints.
 const ENDPOINTS_MAX: usize = 64;
 
-/// The pause between two rounds over all replicas. It grows, so that waiting clients do not overload a registry that is
-/// starting.
+/// The pause between two rounds over all replicas. It grows, so that waiting clients do not
+/// overload a registry that is starting.
 const ROUND_PAUSE_FIRST: Duration = Duration::from_millis(100);
 const ROUND_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// How long to try while all endpoints refuse connections. It is long enough for a restart, and short enough to report
-/// a wrong address soon.
+/// How long to try while all endpoints refuse connections. It is long enough for a restart, and
+/// short enough to report a wrong address soon.
 const REFUSED_PATIENCE: Duration = Duration::from_millis(1_000);
 
 /// The minimum time for an attempt of a request that only reads.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
 
-/// The minimum time for an attempt of a change. A replica without a leader waits for the election before it answers. A
-/// shorter time would turn "not done" into "may have been done".
+/// The minimum time for an attempt of a change. A replica without a leader waits for the election
+/// before it answers. A shorter time would turn "not done" into "may have been done".
 const CHANGE_ATTEMPT_MIN: Duration = Duration::from_millis(2_500);
 
-/// If no replica answers for this time, the list of revoked identities is dropped. The next replica sends it again.
+/// If no replica answers for this time, the list of revoked identities is dropped. The next replica
+/// sends it again.
 const FORGET_REVOKED_AFTER: Duration = Duration::from_secs(30);
 
-/// The replicas of one registry. Cheap to clone; clones share the connections and the current replica.
+/// The replicas of one registry. Cheap to clone; clones share the connections and the current
+/// replica.
 ///
-/// Connects with the first request. Each failover opens a new connection, to the next address of a name. So one
-/// endpoint can stand for all replicas: a name with several addresses, or a TCP load balancer.
+/// Connects with the first request. Each failover opens a new connection, to the next address of a
+/// name. So one endpoint can stand for all replicas: a name with several addresses, or a TCP load
+/// balancer.
 #[derive(Debug, Clone)]
 pub struct Replicas {
     inner: Arc<Inner>,
@@ -64,8 +69,8 @@ pub struct Replicas {
 struct Inner {
     replicas: Box<[Replica]>,
     current: AtomicUsize,
-    /// Whether all endpoints refused connections for the last request. The next request then gives up after one round,
-    /// because instances and callers repeat their requests with a backoff.
+    /// Whether all endpoints refused connections for the last request. The next request then gives
+    /// up after one round, because instances and callers repeat their requests with a backoff.
     is_away: AtomicBool,
     /// `None`: connections have no TLS.
     credentials: Option<Credentials>,
@@ -96,8 +101,8 @@ struct Request {
 // === impl Replicas ===
 
 impl Replicas {
-    /// Reads a comma separated list of endpoints, each `host:port` or `http://host:port`. Opens no connection. Call it
-    /// within a Tokio runtime.
+    /// Reads a comma separated list of endpoints, each `host:port` or `http://host:port`. Opens no
+    /// connection. Call it within a Tokio runtime.
     ///
     /// # Errors
     /// [`Error::Invalid`]: the message names the endpoint that cannot be read.
@@ -113,7 +118,8 @@ impl Replicas {
     /// Like [`Replicas::parse`], from a list.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: there is no endpoint, there are more than 64, or an endpoint cannot be read.
+    /// [`Error::Invalid`]: there is no endpoint, there are more than 64, or an endpoint cannot be
+    /// read.
     pub fn new<I>(endpoints: I) -> Result<Self, Error>
     where
         I: IntoIterator,
@@ -147,8 +153,8 @@ impl Replicas {
         })
     }
 
-    /// Tries until the deadline, even while all endpoints refuse connections. Calls `on_retry` once when no replica has
-    /// answered for a second.
+    /// Tries until the deadline, even while all endpoints refuse connections. Calls `on_retry` once
+    /// when no replica has answered for a second.
     #[must_use]
     pub fn persistent(mut self, on_retry: fn(&Error)) -> Self {
         self.on_retry = Some(on_retry);
@@ -197,8 +203,8 @@ impl Replicas {
         self.inner.replicas.iter().map(Replica::endpoint)
     }
 
-    /// Starts with the replica at this position of the list. Processes with the same list should use different
-    /// positions.
+    /// Starts with the replica at this position of the list. Processes with the same list should
+    /// use different positions.
     #[must_use]
     pub fn starting_at(self, position: usize) -> Self {
         self.inner
@@ -207,15 +213,16 @@ impl Replicas {
         self
     }
 
-    /// Sends a request to the current replica. If that fails, it tries the next replicas, until `deadline`.
+    /// Sends a request to the current replica. If that fails, it tries the next replicas, until
+    /// `deadline`.
     ///
-    /// `attempt` makes the request on a channel. `request` is its name in errors. If a replica cannot be reached,
-    /// answers `UNAVAILABLE` or is overloaded, it has not processed the request. Then the next replica is always tried.
-    /// If a response is lost, `retry` decides.
+    /// `attempt` makes the request on a channel. `request` is its name in errors. If a replica
+    /// cannot be reached, answers `UNAVAILABLE` or is overloaded, it has not processed the request.
+    /// Then the next replica is always tried. If a response is lost, `retry` decides.
     ///
     /// # Errors
-    /// [`Error::Unavailable`]: no replica processed the request. [`Error::UnknownOutcome`]: a replica may have
-    /// processed it. For other errors, see [`Error::from_status`].
+    /// [`Error::Unavailable`]: no replica processed the request. [`Error::UnknownOutcome`]: a
+    /// replica may have processed it. For other errors, see [`Error::from_status`].
     pub async fn call<T, F, Fut>(
         &self,
         request: &'static str,
@@ -231,8 +238,8 @@ impl Replicas {
         answer.map(|(response, _)| response)
     }
 
-    /// Like [`Replicas::call`], and also returns the connection that answered. Pass it to [`Replicas::fail_over`] when
-    /// the response is stale, or is a stream that breaks.
+    /// Like [`Replicas::call`], and also returns the connection that answered. Pass it to
+    /// [`Replicas::fail_over`] when the response is stale, or is a stream that breaks.
     ///
     /// # Errors
     /// As [`Replicas::call`].
@@ -350,8 +357,8 @@ impl Replicas {
         (ConnectionId { position, turn }, channel)
     }
 
-    /// Sends no more requests on a connection, and makes the next endpoint the current one. Does nothing if another
-    /// request has left this connection already. Call it within a Tokio runtime.
+    /// Sends no more requests on a connection, and makes the next endpoint the current one. Does
+    /// nothing if another request has left this connection already. Call it within a Tokio runtime.
     pub fn fail_over(&self, from: ConnectionId) {
         let since = *self.away_since().get_or_insert_with(Instant::now);
         if since.elapsed() >= FORGET_REVOKED_AFTER {
@@ -388,7 +395,8 @@ impl Replicas {
         self.inner.replicas.len()
     }
 
-    /// The number of attempts after which all replicas count as tried. One endpoint can lead to several replicas.
+    /// The number of attempts after which all replicas count as tried. One endpoint can lead to
+    /// several replicas.
     pub(crate) fn attempts_for_all(&self) -> usize {
         self.len().max(3)
     }

@@ -19,7 +19,8 @@ pub(crate) struct SharedSubscriptions {
     state: Mutex<State>,
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
-    /// Set while TLS prevents a connection to the registry. It is sent again after each failed attempt.
+    /// Set while TLS prevents a connection to the registry. It is sent again after each failed
+    /// attempt.
     untrusted: watch::Sender<Option<AttemptErrors>>,
 }
 
@@ -30,7 +31,8 @@ struct State {
     published: BTreeMap<Arc<str>, watch::Sender<ViewState>>,
 }
 
-/// The subscription of one balancer. Dropping it ends the watch if no other balancer has a subscription.
+/// The subscription of one balancer. Dropping it ends the watch if no other balancer has a
+/// subscription.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     all: Arc<SharedSubscriptions>,
@@ -70,8 +72,8 @@ impl SharedSubscriptions {
         read(&self.lock().subscriptions)
     }
 
-    /// Passes a response to the protocol, and publishes the view that it changes. Returns the interval of load reports
-    /// if the response sets it.
+    /// Passes a response to the protocol, and publishes the view that it changes. Returns the
+    /// interval of load reports if the response sets it.
     pub(crate) fn on_response(
         &self,
         protocol: &mut WatchProtocol,
@@ -130,7 +132,8 @@ impl Subscription {
         &self.service
     }
 
-    /// The known state of the service. The channel closes when the last balancer of the service is dropped.
+    /// The known state of the service. The channel closes when the last balancer of the service is
+    /// dropped.
     pub(crate) fn view_state(&self) -> watch::Receiver<ViewState> {
         self.view_state.clone()
     }
@@ -142,7 +145,8 @@ impl Subscription {
         Some(Error::Unauthenticated { request, errors })
     }
 
-    /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the files may have changed.
+    /// Waits until an attempt to connect fails because of TLS. Earlier attempts do not count: the
+    /// files may have changed.
     pub(crate) async fn until_untrusted(&self) -> Error {
         let mut attempts = self.all.untrusted.subscribe();
         while attempts.changed().await.is_ok() {

@@ -20,7 +20,8 @@ use crate::registry::replica_channel::ReplicaChannel;
 use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
 use crate::registry::subscriptions::SharedSubscriptions;
 
-/// The maximum number of messages that the transport has received but not sent. Further messages wait in order.
+/// The maximum number of messages that the transport has received but not sent. Further messages
+/// wait in order.
 const UNSENT_MAX: usize = 64;
 
 /// The maximum number of responses that are read before they are applied.
@@ -136,7 +137,8 @@ async fn next_responses<S: Stream + Unpin>(
     responses.next().await
 }
 
-/// The first report comes at a random time within the interval, because many processes may start together.
+/// The first report comes at a random time within the interval, because many processes may start
+/// together.
 fn reports_every(interval: Duration) -> Interval {
     let first = interval.mul_f64(rand::random_range(0.1..=1.0));
     let mut reports = interval_at(Instant::now() + first, interval);

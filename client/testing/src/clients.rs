@@ -24,7 +24,8 @@ pub struct Watcher {
     pub name: String,
     /// The zone. May be empty.
     pub zone: String,
-    /// The watched services. Each has the newest revision that the caller has acknowledged; 0 before the first ack.
+    /// The watched services. Each has the newest revision that the caller has acknowledged; 0
+    /// before the first ack.
     pub services: BTreeMap<String, u64>,
 }
 
@@ -53,7 +54,8 @@ pub struct ReportedLoad {
 }
 
 impl Clients {
-    /// The revision that all watchers of a service have acknowledged; `None` if there is no watcher.
+    /// The revision that all watchers of a service have acknowledged; `None` if there is no
+    /// watcher.
     pub fn acknowledged(&self, service: &str) -> Option<u64> {
         let of = |watcher: &Watcher| watcher.services.get(service).copied();
         self.watchers.iter().filter_map(of).min()

@@ -68,13 +68,14 @@ impl FakeRegistry {
         })
     }
 
-    /// The address, for [`Client::new`](trimtab_client::Client::new). It stays the same after a restart.
+    /// The address, for [`Client::new`](trimtab_client::Client::new). It stays the same after a
+    /// restart.
     pub fn endpoint(&self) -> String {
         self.address.to_string()
     }
 
-    /// Creates or replaces a service, and returns the revision. A group that had weight before counts as a group that
-    /// had traffic.
+    /// Creates or replaces a service, and returns the revision. A group that had weight before
+    /// counts as a group that had traffic.
     ///
     /// # Errors
     /// [`Error::Invalid`]: the weights do not sum to 10,000.
@@ -85,7 +86,8 @@ impl FakeRegistry {
     /// Changes a service, and returns the revision.
     ///
     /// # Errors
-    /// [`Error::NotFound`]: there is no such service. [`Error::Invalid`]: its weights no longer sum to 10,000.
+    /// [`Error::NotFound`]: there is no such service. [`Error::Invalid`]: its weights no longer sum
+    /// to 10,000.
     pub fn change(
         &self,
         service: &str,
@@ -101,7 +103,8 @@ impl FakeRegistry {
         })
     }
 
-    /// Removes a service, and returns the revision. Callers receive the state that it is not registered.
+    /// Removes a service, and returns the revision. Callers receive the state that it is not
+    /// registered.
     pub fn remove(&self, service: &str) -> u64 {
         self.shared.update(|state| state.remove(service))
     }
@@ -114,7 +117,8 @@ impl FakeRegistry {
     /// Waits until `condition` is true.
     ///
     /// # Errors
-    /// [`Error::Deadline`]: the condition was not true within a minute. The message contains `what`.
+    /// [`Error::Deadline`]: the condition was not true within a minute. The message contains
+    /// `what`.
     pub async fn until(
         &self,
         what: &str,
@@ -157,14 +161,15 @@ impl FakeRegistry {
             .update(|state| state.refusal = reason.map(str::to_owned));
     }
 
-    /// Sets the keepalive interval of instances that register from now on. Default: a third of their TTL.
+    /// Sets the keepalive interval of instances that register from now on. Default: a third of
+    /// their TTL.
     pub fn renew_every(&self, interval: Duration) {
         self.shared
             .update(|state| state.keepalive_interval = Some(interval));
     }
 
-    /// Removes all data, like a new registry on empty disks: it has another cluster id, and its revisions start again.
-    /// Restart it to let callers notice.
+    /// Removes all data, like a new registry on empty disks: it has another cluster id, and its
+    /// revisions start again. Restart it to let callers notice.
     pub fn found_anew(&self) {
         self.shared.update(|state| {
             let next = state.cluster + 1;
@@ -172,8 +177,8 @@ impl FakeRegistry {
         });
     }
 
-    /// Stops like a killed process: connections are reset and new connections are refused. The data is kept for a
-    /// restart.
+    /// Stops like a killed process: connections are reset and new connections are refused. The data
+    /// is kept for a restart.
     pub async fn stop(&mut self) {
         if let Some(running) = self.running.take() {
             running.stop().await;
@@ -198,7 +203,8 @@ impl FakeRegistry {
         Ok(())
     }
 
-    /// With `true`, the registry accepts connections but sends and reads nothing, like a hanging machine.
+    /// With `true`, the registry accepts connections but sends and reads nothing, like a hanging
+    /// machine.
     pub fn set_silent(&self, silent: bool) {
         if let Some(running) = &self.running {
             let mode = if silent { Mode::Silent } else { Mode::Open };
@@ -215,7 +221,8 @@ impl Running {
         let accepting = tokio::spawn(async move {
             loop {
                 let Ok((stream, _)) = listener.accept().await else {
-                    // No connection could be accepted. This may work again when another connection ends.
+                    // No connection could be accepted. This may work again when another connection
+                    // ends.
                     sleep(BIND_PAUSE).await;
                     continue;
                 };

@@ -126,7 +126,8 @@ impl FakeService {
         self.instances.values()
     }
 
-    /// Works as in a real registry: the group of the first READY instance gets all calls, later groups get none.
+    /// Works as in a real registry: the group of the first READY instance gets all calls, later
+    /// groups get none.
     pub(crate) fn welcome(&mut self, id: &str) {
         if self.carried.is_empty()
             && self.weights.is_empty()

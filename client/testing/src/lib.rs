@@ -1,7 +1,8 @@
 //! A fake Trimtab registry for tests of callers and instances.
 //!
-//! It runs in the process of the test and speaks the real protocol, so the program under test needs no changes. The
-//! test publishes services, checks the state of callers and instances, and lets the registry fail.
+//! It runs in the process of the test and speaks the real protocol, so the program under test needs
+//! no changes. The test publishes services, checks the state of callers and instances, and lets the
+//! registry fail.
 //!
 //! To test a caller, start servers and publish them:
 //!
@@ -61,8 +62,9 @@
 //!
 //! # Limits
 //!
-//! Leases do not expire by themselves, and nothing becomes SUSPECT. Of the admin API it answers only requests for acks.
-//! Registration works as in a real registry: the first group of a service gets all calls, later groups none.
+//! Leases do not expire by themselves, and nothing becomes SUSPECT. Of the admin API it answers
+//! only requests for acks. Registration works as in a real registry: the first group of a service
+//! gets all calls, later groups none.
 
 mod clients;
 mod connection;

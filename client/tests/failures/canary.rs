@@ -1,4 +1,5 @@
-//! A canary release whose instances all fail: which calls fail, and the share that the canary keeps.
+//! A canary release whose instances all fail: which calls fail, and the share that the canary
+//! keeps.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,8 @@ struct Scene {
     client: Client,
 }
 
-/// Starts three instances of v1, and this many instances of the canary v2. All instances of the canary have the fault.
+/// Starts three instances of v1, and this many instances of the canary v2. All instances of the
+/// canary have the fault.
 async fn failing_canary(instances: usize, fault: Fault) -> Scene {
     let cluster = Cluster::start(1).await;
     let old = Instance::registered(&cluster, "v1", 3).await;
@@ -99,8 +101,8 @@ async fn no_idempotent_call_fails_when_all_four_canary_instances_fail() {
     no_retry_safe_call_fails(4).await;
 }
 
-/// The canary keeps the share that the operator set. Its only instance is not ejected, so the operator sees the
-/// failures.
+/// The canary keeps the share that the operator set. Its only instance is not ejected, so the
+/// operator sees the failures.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_instance_of_a_canary_keeps_its_share_when_it_fails() {
     let scene = failing_canary(1, Fault::Errs(Code::Internal)).await;

@@ -33,7 +33,8 @@ async fn until_stuck(catalog: &Catalog, stuck: &Instance) -> Duration {
     }
 }
 
-/// Whether the call reached its deadline. A tonic server also enforces the deadline, with CANCELLED, and may be faster.
+/// Whether the call reached its deadline. A tonic server also enforces the deadline, with
+/// CANCELLED, and may be faster.
 fn is_late(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
 }
@@ -88,7 +89,8 @@ async fn hedge_goes_to_an_instance_that_connects_later() {
     assert_eq!(answered_by.unwrap().instance_id, "v1-1");
 }
 
-/// The process of the instance hangs. The client detects this with a second connection, and ends the call.
+/// The process of the instance hangs. The client detects this with a second connection, and ends
+/// the call.
 #[tokio::test(flavor = "multi_thread")]
 async fn call_without_deadline_to_frozen_instance_ends() {
     let cluster = Cluster::start(1).await;

@@ -14,7 +14,8 @@ use crate::wire::{Passage, Wire};
 pub enum Fault {
     /// The process has ended: its connections are closed, and nothing listens at its address.
     Dead,
-    /// The host has no power, or the process was stopped (SIGSTOP): connections stay open, but no data arrives.
+    /// The host has no power, or the process was stopped (SIGSTOP): connections stay open, but no
+    /// data arrives.
     Frozen,
     /// The instance accepts connections and calls, but does not respond until [`Instance::heal`].
     Stuck,
@@ -85,7 +86,8 @@ impl Instance {
             Fault::Dead => (Behaviour::Responds, Passage::Closed),
             Fault::Frozen => (Behaviour::Responds, Passage::Blocked),
             Fault::Stuck => (Behaviour::Hangs, Passage::Clear),
-            // SETTINGS and WINDOW_UPDATE have about 55 bytes. The first response headers end after 84 bytes or more.
+            // SETTINGS and WINDOW_UPDATE have about 55 bytes. The first response headers end after
+            // 84 bytes or more.
             Fault::Resets => (Behaviour::Responds, Passage::ResetAfter(75)),
             Fault::Slow(millis) => {
                 let time = Duration::from_millis(millis);

@@ -1,4 +1,5 @@
-//! Callers with a real registry, and instances that end, hang, reset connections, are slow, or return errors.
+//! Callers with a real registry, and instances that end, hang, reset connections, are slow, or
+//! return errors.
 
 #![allow(missing_docs, unreachable_pub)]
 #![allow(

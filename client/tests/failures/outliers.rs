@@ -40,7 +40,8 @@ async fn plain(client: &Client) -> Catalog {
     CatalogClient::new(client.service("catalog").await.unwrap())
 }
 
-/// Makes calls until `instance` has received at least 5, and none of the last 500. Returns the number of failed calls.
+/// Makes calls until `instance` has received at least 5, and none of the last 500. Returns the
+/// number of failed calls.
 async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
     let begun = Instant::now();
     let (at_first, mut failed) = (instance.calls(), 0);
@@ -72,7 +73,8 @@ async fn an_instance_that_fails_five_calls_in_a_row_gets_no_more() {
     assert!((5..=10).contains(&failed), "{failed} calls failed");
 }
 
-/// One of three instances hangs. Repeats `call`, which must have a time limit, until that instance is ejected.
+/// One of three instances hangs. Repeats `call`, which must have a time limit, until that instance
+/// is ejected.
 async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 3).await;
@@ -114,8 +116,8 @@ async fn is_left_out_when_it_hangs(call: impl AsyncFn(Catalog)) {
 
 const LIMIT: Duration = Duration::from_millis(200);
 
-/// The time after which callers drop a call. A dropped call counts as a failure after 8 times the usual latency. This
-/// is longer, also on a busy machine.
+/// The time after which callers drop a call. A dropped call counts as a failure after 8 times the
+/// usual latency. This is longer, also on a busy machine.
 const PATIENCE_OF_CALLERS: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,7 +182,8 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
     let client = Client::new(&cluster.endpoints()).unwrap();
     let traffic = Traffic::start(&retry_safe(&client).await, 8);
     traffic.goes_on(500).await;
-    // The instances fail one after another. If three failed at once, all three attempts of a call could fail.
+    // The instances fail one after another. If three failed at once, all three attempts of a call
+    // could fail.
     for instance in &instances[..3] {
         instance.fail(Fault::Errs(Code::Internal));
         traffic.goes_on(1_000).await;

@@ -13,7 +13,8 @@ use crate::instance::{Fault, Instance};
 /// The time limit of a call. Longer than a caller needs to detect a hung instance.
 const TIMEOUT: Duration = Duration::from_secs(9);
 
-/// How long an instance hangs. Longer than a caller needs to detect it. The first calls detect other faults.
+/// How long an instance hangs. Longer than a caller needs to detect it. The first calls detect
+/// other faults.
 const HANG_TIME: Duration = Duration::from_secs(9);
 
 const CALLERS: usize = 16;
@@ -29,7 +30,8 @@ async fn without_limits(client: &Client) -> Catalog {
     CatalogClient::new(client.service("catalog").idempotent(true).await.unwrap())
 }
 
-/// Makes calls while the instances `sick` have a fault, and after they recovered. Panics if a call fails.
+/// Makes calls while the instances `sick` have a fault, and after they recovered. Panics if a call
+/// fails.
 async fn survives(
     caller: impl AsyncFn(&Client) -> Catalog,
     fault: Fault,
@@ -121,7 +123,8 @@ async fn no_call_fails_when_each_of_five_fails_in_turn() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    // The delay before a hedge. It is short, so that a call to a hung instance succeeds before the next fault.
+    // The delay before a hedge. It is short, so that a call to a hung instance succeeds before the
+    // next fault.
     let attempt = Duration::from_millis(200);
     let service = client.service("catalog").idempotent(true).timeout(TIMEOUT);
     let catalog = CatalogClient::new(service.hedge_after(attempt).await.unwrap());

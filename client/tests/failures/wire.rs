@@ -15,8 +15,8 @@ use tokio::time::{Duration, sleep};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Passage {
     Clear,
-    /// No bytes arrive in either direction, and no connection is closed. This is like a host without power, or a
-    /// process that was stopped (SIGSTOP).
+    /// No bytes arrive in either direction, and no connection is closed. This is like a host
+    /// without power, or a process that was stopped (SIGSTOP).
     Blocked,
     /// A connection is reset after this many bytes of responses.
     ResetAfter(usize),

@@ -44,8 +44,8 @@ fn whole(revision: u64) -> Answer {
     })
 }
 
-/// Processes a response, and uses its view. `None` stands for the next timeout. Returns the revisions that the caller
-/// acknowledges.
+/// Processes a response, and uses its view. `None` stands for the next timeout. Returns the
+/// revisions that the caller acknowledges.
 fn take(caller: &mut Caller, at_ms: u64, answer: Option<Answer>) -> Vec<u64> {
     let mut rng = SmallRng::seed_from_u64(1);
     let now = Duration::from_millis(at_ms);

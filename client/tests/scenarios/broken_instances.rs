@@ -1,5 +1,5 @@
-//! Instances that violate HTTP/2 or gRPC, hang, or allow few streams. Calls to them end in time. If it is safe, another
-//! instance gets the call.
+//! Instances that violate HTTP/2 or gRPC, hang, or allow few streams. Calls to them end in time. If
+//! it is safe, another instance gets the call.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -138,7 +138,8 @@ where
     address
 }
 
-/// Serves an HTTP/2 connection that allows `streams` concurrent streams. `answer` responds to the requests.
+/// Serves an HTTP/2 connection that allows `streams` concurrent streams. `answer` responds to the
+/// requests.
 async fn serve<F>(
     stream: TcpStream,
     streams: u32,
@@ -240,7 +241,8 @@ async fn call_to_instance_that_breaks_the_protocol_ends_with_an_error() {
 #[tokio::test]
 async fn idempotent_call_to_instance_that_breaks_the_protocol_is_answered_by_another() {
     let other = Instance::start("v1", "other");
-    // The first five responses have no valid headers. After the headers of a response, the client does not retry.
+    // The first five responses have no valid headers. After the headers of a response, the client
+    // does not retry.
     for (name, response) in broken_responses().into_iter().take(5) {
         let broken = BrokenInstance::start(response).await;
         let (_registry, client) = client_of(&[&broken.address, &other.address()]).await;
@@ -270,8 +272,8 @@ async fn request_that_the_instance_did_not_process_goes_to_another() {
 /// The request body is a stream, so the client has no copy of it for a retry.
 #[tokio::test]
 async fn stream_that_was_not_sent_goes_to_another_instance() {
-    // On its first connection, the instance starts a response and sends GOAWAY. It does not respond on later
-    // connections.
+    // On its first connection, the instance starts a response and sends GOAWAY. It does not respond
+    // on later connections.
     let leaving = listen(|number, stream| async move {
         let response = [response_headers(), go_away(1)].concat();
         match number {

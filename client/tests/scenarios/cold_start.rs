@@ -1,4 +1,5 @@
-//! Clients that start while the registry is unavailable. They use the views that an earlier client cached on disk.
+//! Clients that start while the registry is unavailable. They use the views that an earlier client
+//! cached on disk.
 
 use std::fs;
 use std::future::IntoFuture;
@@ -33,7 +34,8 @@ fn is_kept(dir: &Path) -> bool {
         .any(|name| name.ends_with(".view"))
 }
 
-/// Starts a registry with cluster id 7, and a client that caches revision 10 of `catalog`. Then stops both.
+/// Starts a registry with cluster id 7, and a client that caches revision 10 of `catalog`. Then
+/// stops both.
 async fn earlier_life(dir: &Path, instances: &[Instance]) -> Registry {
     let mut registry = Registry::start();
     registry.state.cluster.store(7, Ordering::SeqCst);
@@ -141,8 +143,8 @@ async fn lagging_replica_does_not_replace_a_newer_cached_view() {
     assert!(!registry.state.acks("catalog").contains(&9));
 }
 
-/// The registry lost its data, so its revisions start at 1 again. A client that starts now uses the new views, as it
-/// would without a cache.
+/// The registry lost its data, so its revisions start at 1 again. A client that starts now uses the
+/// new views, as it would without a cache.
 #[tokio::test]
 async fn cached_view_of_another_cluster_is_replaced_by_a_lower_revision() {
     let dir = TempDir::new().unwrap();

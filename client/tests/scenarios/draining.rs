@@ -14,7 +14,8 @@ use trimtab_tests::instance::{Behaviour, Instance};
 
 use crate::watching::call;
 
-/// Many callers make calls that are not idempotent. Meanwhile, instances drain and stop, one after another.
+/// Many callers make calls that are not idempotent. Meanwhile, instances drain and stop, one after
+/// another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_call_fails_when_instances_leave_in_order() {
     let registry = FakeRegistry::start().await.unwrap();

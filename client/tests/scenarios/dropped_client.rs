@@ -16,7 +16,8 @@ fn tasks() -> usize {
     Handle::current().metrics().num_alive_tasks()
 }
 
-/// Starts a registry in another runtime. So all tasks in the runtime of the test belong to the client.
+/// Starts a registry in another runtime. So all tasks in the runtime of the test belong to the
+/// client.
 async fn registry_elsewhere() -> (FakeRegistry, Runtime) {
     let runtime = Runtime::new().unwrap();
     let registry = runtime.spawn(FakeRegistry::start());

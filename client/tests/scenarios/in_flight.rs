@@ -22,7 +22,8 @@ use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 use trimtab_tests::instance::Instance;
 
-/// A registry with one instance of `catalog`. The instance sends response headers at once, and the body after `finish`.
+/// A registry with one instance of `catalog`. The instance sends response headers at once, and the
+/// body after `finish`.
 struct Download {
     cluster: Cluster,
     client: Client,

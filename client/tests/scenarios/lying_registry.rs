@@ -33,7 +33,8 @@ struct Liar {
     hangs_up: AtomicBool,
     /// Each keepalive response asks the instance with this lease to shut down. 0: none.
     retires: AtomicU64,
-    /// A response to `Register` or `Deregister` takes a permit. Without a permit, the request waits.
+    /// A response to `Register` or `Deregister` takes a permit. Without a permit, the request
+    /// waits.
     registers: Semaphore,
     deregisters: Semaphore,
 }
@@ -228,7 +229,8 @@ async fn slow_deregistration_does_not_end_the_next_registration() {
     let patience = liar.deregisters.available_permits();
     liar.deregisters.forget_permits(patience);
     let leaving = tokio::spawn(first.deregister());
-    // The client accepts the same instance id again before the registry has responded to the deregistration.
+    // The client accepts the same instance id again before the registry has responded to the
+    // deregistration.
     let second = async {
         loop {
             match next.clone().start().await {
@@ -244,8 +246,8 @@ async fn slow_deregistration_does_not_end_the_next_registration() {
     liar.renews(2).await;
 }
 
-/// Calls `leave` while the client registers a lost instance again and the registry delays its response. Then no lease
-/// may remain.
+/// Calls `leave` while the client registers a lost instance again and the registry delays its
+/// response. Then no lease may remain.
 async fn leaves_while_it_registers<F, Fut>(leave: F)
 where
     F: FnOnce(Registered) -> Fut,

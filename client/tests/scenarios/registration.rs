@@ -144,7 +144,8 @@ async fn registry_that_is_away_is_tried_every_few_seconds_and_told_when_it_is_ba
     tokio::time::sleep(Duration::from_secs(300)).await;
     tokio::time::resume();
     let tries = tries.load(Ordering::SeqCst);
-    // The longest step of the backoff is a third of the TTL, which is 5 seconds. Each wait is at least half of a step.
+    // The longest step of the backoff is a third of the TTL, which is 5 seconds. Each wait is at
+    // least half of a step.
     assert!((50..=130).contains(&tries), "{tries} in 5 minutes");
 
     counting.abort();

@@ -1,5 +1,5 @@
-//! A fake registry that lets a test control each watch response. Where possible, use [`trimtab_testing::FakeRegistry`]
-//! instead.
+//! A fake registry that lets a test control each watch response. Where possible, use
+//! [`trimtab_testing::FakeRegistry`] instead.
 
 use std::collections::HashMap;
 use std::pin::Pin;

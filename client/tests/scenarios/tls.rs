@@ -133,7 +133,8 @@ async fn caller_without_certificate_is_told_what_to_set() {
     assert!(failed.message().contains("set TRIMTAB_TLS"), "{failed}");
 }
 
-/// Whether the TLS handshake between the instance and a client with the certificate in `directory` succeeds.
+/// Whether the TLS handshake between the instance and a client with the certificate in `directory`
+/// succeeds.
 async fn accepts(instance: &SecureInstance, directory: &Path) -> bool {
     let credentials = Credentials::load(directory, GRACE_MAX).unwrap();
     let stream = TcpStream::connect(instance.server.address()).await.unwrap();
@@ -141,8 +142,8 @@ async fn accepts(instance: &SecureInstance, directory: &Path) -> bool {
     connected.await.is_ok()
 }
 
-/// Replaces the certificates of the registry, an instance and a caller by certificates of another CA, in three steps.
-/// After each step, a new instance gets calls, which needs a new connection.
+/// Replaces the certificates of the registry, an instance and a caller by certificates of another
+/// CA, in three steps. After each step, a new instance gets calls, which needs a new connection.
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_and_their_ca_change_without_a_failed_call() {
     let cluster = Cluster::start_secure(1).await;
@@ -197,7 +198,8 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     traffic.end_without_failure().await;
 }
 
-/// The certificate of the instance is from a CA of the service. A proxy in front of the instance terminates TLS.
+/// The certificate of the instance is from a CA of the service. A proxy in front of the instance
+/// terminates TLS.
 #[tokio::test(flavor = "multi_thread")]
 async fn service_with_its_own_ca_proves_its_host_name() {
     let registry = Registry::start();

@@ -23,7 +23,8 @@ async fn vanished_instances_get_calls_until_enough_others_are_connected() {
     let balancer = client.service("catalog").idempotent(true).await.unwrap();
     all_called(&balancer, &v1).await;
 
-    // The view lists one of five connected instances. That is less than half, so all five still take calls.
+    // The view lists one of five connected instances. That is less than half, so all five still
+    // take calls.
     registry.state.publish(plain(11, &v1[..1]));
     until("revision 11", || balancer.revision() == 11).await;
     let before = calls(&v1[1..]);

@@ -1,5 +1,5 @@
-//! Random and invalid responses of a registry. A caller must not panic, its queue must stay short, and its revision
-//! must not decrease.
+//! Random and invalid responses of a registry. A caller must not panic, its queue must stay short,
+//! and its revision must not decrease.
 
 use std::time::Duration;
 
@@ -183,7 +183,8 @@ fn answer() -> impl Strategy<Value = wire::WatchResponse> {
     prop_oneof![20 => said, 1 => garbled]
 }
 
-/// A simulated caller. It processes each response as the client does: it connects, makes calls and reports its load.
+/// A simulated caller. It processes each response as the client does: it connects, makes calls and
+/// reports its load.
 struct Victim {
     caller: Caller,
     rng: SmallRng,
@@ -213,7 +214,8 @@ impl Victim {
         self.now += step;
         self.open_for += step;
         if matches!(answer.kind, Some(Kind::Welcome(_))) {
-            // After a welcome, the caller may switch to another registry. The revisions of that registry may be lower.
+            // After a welcome, the caller may switch to another registry. The revisions of that
+            // registry may be lower.
             self.may_move = true;
         }
         let heard = self

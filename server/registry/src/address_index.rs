@@ -1,4 +1,5 @@
-//! An index of registrations by address. It finds instances whose address another process registered later.
+//! An index of registrations by address. It finds instances whose address another process
+//! registered later.
 //!
 //! An address belongs to the process that registered it last. A process that
 //! only registers again after it lost its lease does not take the address.
@@ -8,12 +9,13 @@
 //! [`Registry::address_conflicts`] lists them.
 //!
 //! A service must not end the instances of another one by registering their addresses:
-//! - An instance that serves TLS loses its address only to its own identity. Callers verify the identity, so a call
-//!   cannot reach another service.
+//! - An instance that serves TLS loses its address only to its own identity. Callers verify the
+//!   identity, so a call cannot reach another service.
 //! - Other instances lose it only to their own service, or to a client that may take it: see
 //!   [`InstanceSpec::may_take_address`](crate::instance::InstanceSpec::may_take_address).
 //!
-//! Where these rules keep both registrations, an operator must decide: see [`Registry::unproven_claims`].
+//! Where these rules keep both registrations, an operator must decide: see
+//! [`Registry::unproven_claims`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +54,8 @@ pub struct AddressConflict {
     pub instances: Vec<(ServiceName, Arc<Instance>)>,
 }
 
-/// A registration that did not take its address from an earlier one of another service, because it had no proof.
+/// A registration that did not take its address from an earlier one of another service, because it
+/// had no proof.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnprovenClaim {
     /// The earlier instance, with its service. It is SUSPECT, or has no proof either.
@@ -62,7 +65,8 @@ pub struct UnprovenClaim {
 }
 
 impl AddressConflict {
-    /// The instance that has the address, with its service. A later one has it only if it may take it.
+    /// The instance that has the address, with its service. A later one has it only if it may take
+    /// it.
     pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
         self.instances.iter().reduce(|holder, later| {
             if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
@@ -131,8 +135,8 @@ fn takes_address(
 }
 
 impl Registry {
-    /// The address conflicts that involve instances of `service`. Ignores instances that are SUSPECT or leaving,
-    /// because they get no calls.
+    /// The address conflicts that involve instances of `service`. Ignores instances that are
+    /// SUSPECT or leaving, because they get no calls.
     pub fn address_conflicts(&self, service: &ServiceName) -> Vec<AddressConflict> {
         let own = self.service(service).into_iter();
         let instances = own.flat_map(Service::instances);
@@ -148,7 +152,8 @@ impl Registry {
                 .filter(|(name, instance)| is_called(name, instance))
                 .collect();
             let own: Vec<_> = called.iter().filter(|(name, _)| *name == service).collect();
-            // A service may register the address of another one, but callers of the other one need not care.
+            // A service may register the address of another one, but callers of the other one need
+            // not care.
             let concerns = |other: &&(&ServiceName, &Arc<Instance>)| {
                 other.0 == service || own.iter().any(|own| takes_address(**other, **own))
             };
@@ -171,8 +176,8 @@ impl Registry {
 
     /// The unproven claims that involve instances of `service`, at most one for each instance.
     ///
-    /// A claim does not count against an instance that sends keepalives and has a proof. Otherwise each service could
-    /// raise alarms for all others.
+    /// A claim does not count against an instance that sends keepalives and has a proof. Otherwise
+    /// each service could raise alarms for all others.
     pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
         type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
         let stays = |(name, instance): Registered<'_>| {
@@ -236,8 +241,8 @@ impl Registry {
         found
     }
 
-    /// The instances that lose their address to a newly registered instance. Returns the SUSPECT instances first, then
-    /// the others.
+    /// The instances that lose their address to a newly registered instance. Returns the SUSPECT
+    /// instances first, then the others.
     pub(crate) fn lose_address_to(
         &self,
         service: &ServiceName,
@@ -248,7 +253,8 @@ impl Registry {
             self.registered_at(instance.address(), Revision(0), since)
                 .rev()
         };
-        // If the same process made the last registration, it already took the address from the others.
+        // If the same process made the last registration, it already took the address from the
+        // others.
         let has_it = |(_, last): (_, &Arc<Instance>)| {
             instance.process_id.is_some() && last.has_process_of(instance)
         };
@@ -297,8 +303,8 @@ impl Registry {
         Some((service.name(), service.instance(instance)?))
     }
 
-    /// The instances that registered `address` at revision `from` or later, and before revision `before`. Oldest
-    /// registration first.
+    /// The instances that registered `address` at revision `from` or later, and before revision
+    /// `before`. Oldest registration first.
     pub(crate) fn registered_at(
         &self,
         address: &Address,

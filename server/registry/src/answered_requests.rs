@@ -1,9 +1,10 @@
-//! Remembers the answered requests of operators, so that a late attempt of an old request changes nothing.
+//! Remembers the answered requests of operators, so that a late attempt of an old request changes
+//! nothing.
 //!
-//! An attempt can reach the log minutes after its command has ended: a replica that hangs can hold the attempt while
-//! another replica answers the next one. By then an operator may have undone the change. So each service remembers the
-//! newest requests about its route and its instances. This includes requests that changed nothing and requests that
-//! were refused.
+//! An attempt can reach the log minutes after its command has ended: a replica that hangs can hold
+//! the attempt while another replica answers the next one. By then an operator may have undone the
+//! change. So each service remembers the newest requests about its route and its instances. This
+//! includes requests that changed nothing and requests that were refused.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use crate::service::Service;
 use crate::state::{Done, Registry};
 use crate::text::{Author, RequestId};
 
-/// The content of a request for one service. It is the same in all attempts of a request. The expected revision,
-/// guards, author and reason may differ.
+/// The content of a request for one service. It is the same in all attempts of a request. The
+/// expected revision, guards, author and reason may differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
     Shift(Target, Option<RoutePolicy>),
@@ -48,7 +49,8 @@ pub(crate) struct AnsweredRequest {
 }
 
 impl Registry {
-    /// Answers an operator's request. Calls `repeat` if the request was answered before, and `carry_out` otherwise.
+    /// Answers an operator's request. Calls `repeat` if the request was answered before, and
+    /// `carry_out` otherwise.
     ///
     /// # Errors
     /// - `carry_out` refuses this attempt, or refused an earlier one.
@@ -142,8 +144,8 @@ impl Registry {
 }
 
 impl Service {
-    /// Refuses a request if another request about the same route or instance was answered after this one started. Also
-    /// refuses it if the registry does not know all requests since then.
+    /// Refuses a request if another request about the same route or instance was answered after
+    /// this one started. Also refuses it if the registry does not know all requests since then.
     fn check_started(
         &self,
         at: Revision,
@@ -170,7 +172,8 @@ impl Service {
         }
     }
 
-    /// The requests about the same route or instance that were carried out after `revision`, newest first.
+    /// The requests about the same route or instance that were carried out after `revision`, newest
+    /// first.
     fn newer(&self, revision: Revision, asked: &Asked) -> impl Iterator<Item = &AnsweredRequest> {
         let requests = self.requests.iter().rev().map(Arc::as_ref);
         requests.filter(move |request| {
@@ -203,8 +206,8 @@ impl Service {
         }
     }
 
-    /// Stores a request, and drops the oldest one if there are too many. Replaces earlier requests with the same id:
-    /// they were refused.
+    /// Stores a request, and drops the oldest one if there are too many. Replaces earlier requests
+    /// with the same id: they were refused.
     fn remember(&mut self, request: AnsweredRequest) {
         if !request.request_id.is_empty() {
             self.requests

@@ -123,8 +123,8 @@ impl<'a> CapacityGuard<'a> {
 }
 
 impl Service {
-    /// Groups that have less than three quarters of the ready capacity that their share needs. Groups without ready
-    /// capacity are left out.
+    /// Groups that have less than three quarters of the ready capacity that their share needs.
+    /// Groups without ready capacity are left out.
     pub fn too_small_groups(&self) -> Vec<TooFewReady> {
         let Some(route) = self.route() else {
             return Vec::new();

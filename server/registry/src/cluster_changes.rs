@@ -51,8 +51,8 @@ impl Registry {
         &self.cluster.revoked
     }
 
-    /// Refuses a change by a revoked identity. The connections of such a client end only when a replica has applied the
-    /// revocation. A replica that starts or was paused applies it late.
+    /// Refuses a change by a revoked identity. The connections of such a client end only when a
+    /// replica has applied the revocation. A replica that starts or was paused applies it late.
     ///
     /// # Errors
     /// The identity is revoked.
@@ -136,8 +136,9 @@ impl Registry {
         })
     }
 
-    /// Checks identities that are not revoked yet. If the list is full, returns the entries to replace: the newest ones by
-    /// operators that are revoked. Otherwise a thief could fill the list, and could not be revoked.
+    /// Checks identities that are not revoked yet. If the list is full, returns the entries to
+    /// replace: the newest ones by operators that are revoked. Otherwise a thief could fill the
+    /// list, and could not be revoked.
     fn check_revocation(
         &self,
         identities: &BTreeSet<&Identity>,

@@ -1,15 +1,16 @@
 //! The cluster version. It decides which commands and fields replicas may write
 //! to the log.
 //!
-//! Replicas of several releases form one cluster during an upgrade. An older release ignores fields that it does not
-//! know, and cannot apply commands that it does not know. So the cluster has a version: the highest that all members
-//! support. It is part of the replicated state. It rises when the leader writes [`Command::SetClusterVersion`]. From
-//! then on older releases refuse to start.
+//! Replicas of several releases form one cluster during an upgrade. An older release ignores fields
+//! that it does not know, and cannot apply commands that it does not know. So the cluster has a
+//! version: the highest that all members support. It is part of the replicated state. It rises when
+//! the leader writes [`Command::SetClusterVersion`]. From then on older releases refuse to start.
 //!
-//! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last release. Return the
-//! new version from [`Command::cluster_version`]. Check [`Registry::cluster_version`] where an existing command is
-//! applied in a new way, or where older releases would misunderstand a message from another replica.
-//! `cli/tests/upgrade/next_release.rs` has an example of a new command and a new field.
+//! To add a command or a field, increment [`SUPPORTED`], unless it was incremented since the last
+//! release. Return the new version from [`Command::cluster_version`]. Check
+//! [`Registry::cluster_version`] where an existing command is applied in a new way, or where older
+//! releases would misunderstand a message from another replica. `cli/tests/upgrade/next_release.rs`
+//! has an example of a new command and a new field.
 
 use crate::command::Command;
 use crate::outcome::Outcome;
@@ -19,7 +20,8 @@ use crate::state::{Done, Registry};
 /// The highest cluster version that this release supports.
 pub const SUPPORTED: u32 = 1;
 
-/// The version of a new cluster. The leader soon raises it to the highest version that all members support.
+/// The version of a new cluster. The leader soon raises it to the highest version that all members
+/// support.
 pub(crate) const FIRST: u32 = 1;
 
 impl Command {

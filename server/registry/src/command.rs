@@ -9,11 +9,12 @@ use crate::text::{Author, Identity, Reason, RequestId};
 
 /// The maximum number of services in one shift, rollback or forget command.
 pub const SERVICES_PER_CHANGE_MAX: usize = 64;
-/// The maximum number of leases in one [`ExpireLeases`]. It keeps the log entry far below the size limit of a message.
+/// The maximum number of leases in one [`ExpireLeases`]. It keeps the log entry far below the size
+/// limit of a message.
 pub const LEASES_PER_EXPIRY_MAX: usize = 4_096;
 
-/// A request to change the registry. Its values are valid. The registry decides whether the current state allows it
-/// when it applies the command.
+/// A request to change the registry. Its values are valid. The registry decides whether the current
+/// state allows it when it applies the command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Register an instance.
@@ -43,8 +44,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// What the certificate of the client proves that requests the command. `None` for decisions of a leader, and for
-    /// reports about a lease, which ends with the revocation.
+    /// What the certificate of the client proves that requests the command. `None` for decisions of
+    /// a leader, and for reports about a lease, which ends with the revocation.
     pub(crate) fn identity(&self) -> Option<&Identity> {
         match self {
             Self::Register(asked) => Some(&asked.instance.registered_by),
@@ -96,7 +97,8 @@ pub struct KnownRoute {
     pub first_registration_at_ms: Option<u64>,
 }
 
-/// Registers several instances with the same attributes, all or none. This costs a fraction of separate commands.
+/// Registers several instances with the same attributes, all or none. This costs a fraction of
+/// separate commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegisterBatch {
     /// The first instance, with the attributes of all.
@@ -127,7 +129,8 @@ pub struct SetStatus {
     /// instance reports under one lease. All attempts to send a report have the
     /// same number. 0: unknown.
     pub sequence: u32,
-    /// The time of the report, in milliseconds since the Unix epoch. The history has it if the report creates the route.
+    /// The time of the report, in milliseconds since the Unix epoch. The history has it if the
+    /// report creates the route.
     pub at_ms: u64,
 }
 
@@ -142,8 +145,8 @@ pub struct Deregister {
     pub identity: Identity,
 }
 
-/// The leader's decisions about leases. Applied only in the term of that leader. A lease that has changed since the
-/// decision is skipped.
+/// The leader's decisions about leases. Applied only in the term of that leader. A lease that has
+/// changed since the decision is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExpireLeases {
     /// The term of the leader.
@@ -194,7 +197,8 @@ pub struct Change {
     pub request_id: RequestId,
     /// Whether to override the guards that can be overridden.
     pub force: bool,
-    /// Whether a shift may give weight to groups that were rolled back. `force` does not allow this.
+    /// Whether a shift may give weight to groups that were rolled back. `force` does not allow
+    /// this.
     pub retry: bool,
     /// The registry's revision when the command started, before its first
     /// attempt. The change is refused if another request about the same route
@@ -282,9 +286,9 @@ pub struct RollbackTarget {
 /// What a rollback undoes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Undo {
-    /// All changes that gave a group traffic. Restores the weights of the last route in which the group had no weight,
-    /// but keeps later decisions about other groups. The group is then rolled back. The policy stays.
-    /// `None`: the group that a canary, shift or switch last raised from 0.
+    /// All changes that gave a group traffic. Restores the weights of the last route in which the
+    /// group had no weight, but keeps later decisions about other groups. The group is then rolled
+    /// back. The policy stays. `None`: the group that a canary, shift or switch last raised from 0.
     Group(Option<GroupName>),
     /// The last change of the route, even if it only changed the policy. The
     /// next rollback of this kind undoes the change before that.
@@ -307,8 +311,8 @@ pub struct Teardown {
     /// The expected revision of the route. The change is refused if the route
     /// has another revision.
     pub expected: Option<Revision>,
-    /// Author, reason, time and request id. `force` allows the teardown of a service's only group while it has weight.
-    /// This ends the service.
+    /// Author, reason, time and request id. `force` allows the teardown of a service's only group
+    /// while it has weight. This ends the service.
     pub change: Change,
 }
 

@@ -1,5 +1,5 @@
-//! Drains of instances by operators. A drain belongs to an instance id, and stays when that id registers again in the
-//! same group.
+//! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
+//! registers again in the same group.
 
 use crate::command::{AdjustInstance, Adjustment, Change};
 use crate::history::ChangeKind;
@@ -22,7 +22,8 @@ pub struct Drain {
     pub author: Author,
     /// The reason for the drain.
     pub reason: Reason,
-    /// The end of the drain, in milliseconds since the Unix epoch. `None`: the drain lasts until an undrain.
+    /// The end of the drain, in milliseconds since the Unix epoch. `None`: the drain lasts until an
+    /// undrain.
     pub until_ms: Option<u64>,
 }
 
@@ -74,8 +75,9 @@ impl Service {
         Ok(true)
     }
 
-    /// Applies the drain of its id to an instance that registers. Ends the drain if the instance has another group: a
-    /// new release must not start without calls because the old one was drained.
+    /// Applies the drain of its id to an instance that registers. Ends the drain if the instance
+    /// has another group: a new release must not start without calls because the old one was
+    /// drained.
     pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at_ms: u64) {
         let Some(drain) = self.drains.get(&instance.id) else {
             return;
@@ -97,8 +99,9 @@ impl Service {
 }
 
 impl Registry {
-    /// The command that ends a drain whose time is over. It is refused if an operator drains the instance again after this
-    /// state. So call it on the state in which the drain was found to be over.
+    /// The command that ends a drain whose time is over. It is refused if an operator drains the
+    /// instance again after this state. So call it on the state in which the drain was found to be
+    /// over.
     pub fn undrain(
         &self,
         service: ServiceName,

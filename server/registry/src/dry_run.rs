@@ -11,8 +11,8 @@ use crate::service::Service;
 use crate::state::Registry;
 
 impl Registry {
-    /// The outcome that `command` would have now. Its revision is that of the newest change so far. Revisions that do
-    /// not exist yet are 0.
+    /// The outcome that `command` would have now. Its revision is that of the newest change so far.
+    /// Revisions that do not exist yet are 0.
     ///
     /// # Errors
     /// The rejection that the command would get.

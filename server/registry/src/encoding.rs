@@ -80,8 +80,8 @@ impl Snapshot {
             services: Vec::new(),
             cluster: self.cluster.to_wire(),
         };
-        // Each service is a separate message: one message with all services would take as much memory as the buffer. A
-        // decoder merges the messages.
+        // Each service is a separate message: one message with all services would take as much
+        // memory as the buffer. A decoder merges the messages.
         let services = self.services.iter().map(|service| Wire::<Self> {
             services: vec![service.to_wire()],
             ..Default::default()
@@ -95,7 +95,8 @@ impl Snapshot {
     /// Decodes a snapshot. [`crate::state::Registry::restore`] checks it further.
     ///
     /// # Errors
-    /// The bytes are damaged or inconsistent, or this release does not support their cluster version.
+    /// The bytes are damaged or inconsistent, or this release does not support their cluster
+    /// version.
     pub fn decode(bytes: Bytes) -> Result<Self, DecodeError> {
         let wire = <Wire<Self> as prost::Message>::decode(bytes)?;
         check_version(wire.cluster_version)?;

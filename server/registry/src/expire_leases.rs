@@ -1,4 +1,5 @@
-//! Applies the leader's decisions about leases. A lease that has changed since the decision is skipped.
+//! Applies the leader's decisions about leases. A lease that has changed since the decision is
+//! skipped.
 
 use std::collections::BTreeMap;
 
@@ -111,7 +112,8 @@ impl Registry {
     }
 }
 
-/// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new view of a service.
+/// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new
+/// view of a service.
 pub(crate) fn announce_once(events: Vec<Event>) -> Vec<Event> {
     let mut changed = std::collections::BTreeSet::new();
     let mut kept = Vec::with_capacity(events.len());

@@ -10,8 +10,8 @@ use crate::state::{Done, Registry};
 use crate::validation_error::Invalid;
 
 impl Registry {
-    /// Removes all of the services or none. Services that are not registered are skipped, so that the request may be
-    /// repeated.
+    /// Removes all of the services or none. Services that are not registered are skipped, so that
+    /// the request may be repeated.
     pub(crate) fn forget(&mut self, at: Position, asked: &Forget) -> Result<Done, Rejection> {
         let count = asked.services.len();
         if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {

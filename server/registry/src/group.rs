@@ -18,7 +18,8 @@ pub enum GroupState {
     Active,
     /// Had traffic before. A rollback can return to it.
     Standby,
-    /// A rollback took it back. It gets no calls, also not as a fallback, until an operator retries it.
+    /// A rollback took it back. It gets no calls, also not as a fallback, until an operator retries
+    /// it.
     RolledBack,
     /// Being torn down.
     Retiring,
@@ -41,8 +42,8 @@ impl fmt::Display for GroupState {
 pub struct Group {
     /// Its name, unique within the service.
     pub name: GroupName,
-    /// The revision at which its first instance registered. A group that was removed and registers again counts as a
-    /// new group with the same name.
+    /// The revision at which its first instance registered. A group that was removed and registers
+    /// again counts as a new group with the same name.
     pub created: Revision,
     /// Whether the group has or had weight.
     pub had_weight: bool,
@@ -54,14 +55,15 @@ pub struct Group {
     pub(crate) was_replaced: bool,
     /// The canary, shift or switch that last raised its weight from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
-    /// The weights of the other groups, scaled to the whole, after the last change of their proportions since `raise`.
-    /// `None` if there was no such change.
+    /// The weights of the other groups, scaled to the whole, after the last change of their
+    /// proportions since `raise`. `None` if there was no such change.
     pub(crate) other_weights: Option<Weights>,
     /// The rollback that took the group back. `None` again when the group gets weight.
     pub rolled_back_by: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
-    /// How long its instances may stay to finish calls in flight during a teardown, in milliseconds.
+    /// How long its instances may stay to finish calls in flight during a teardown, in
+    /// milliseconds.
     pub end_streams_after_ms: u64,
     /// The number of instances.
     pub instances: u32,
@@ -91,7 +93,8 @@ impl Group {
 
     /// Whether the rollback of another group may give traffic to this group.
     pub(crate) fn can_be_restored(&self) -> bool {
-        // A new group may have the name of a group that was torn down. The new group had no traffic yet.
+        // A new group may have the name of a group that was torn down. The new group had no traffic
+        // yet.
         self.had_weight && !self.retiring && self.rolled_back_by.is_none()
     }
 }

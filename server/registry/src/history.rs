@@ -61,8 +61,8 @@ pub struct RouteChange {
     pub request_id: RequestId,
     /// The kind of the change.
     pub kind: ChangeKind,
-    /// The group or the instance that was changed. For a change of the capacity, also the new capacity. `None` for a
-    /// change of the route.
+    /// The group or the instance that was changed. For a change of the capacity, also the new
+    /// capacity. `None` for a change of the route.
     pub subject: Option<String>,
     /// The route before the change. `None` for the first route of a service,
     /// and if the change left the route as it was.

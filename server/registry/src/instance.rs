@@ -20,8 +20,9 @@ pub use crate::metadata::{
 pub const CAPACITY_MAX: u32 = 10_000;
 /// The capacity of an instance that registers without a capacity.
 pub const CAPACITY_DEFAULT: u16 = 100;
-/// The shortest TTL, in milliseconds. An instance must keep its lease when its replica hangs. It then misses one
-/// keepalive (a third of the TTL), waits one second for the answer, and sends the keepalive to another replica.
+/// The shortest TTL, in milliseconds. An instance must keep its lease when its replica hangs. It
+/// then misses one keepalive (a third of the TTL), waits one second for the answer, and sends the
+/// keepalive to another replica.
 pub const TTL_MS_MIN: u64 = 3_000;
 /// The longest TTL, in milliseconds.
 pub const TTL_MS_MAX: u64 = 600_000;
@@ -338,7 +339,8 @@ pub struct LeaseKey {
     pub lease: Revision,
 }
 
-/// Without the service: the other fields differ for almost all leases, and each registration computes several hashes.
+/// Without the service: the other fields differ for almost all leases, and each registration
+/// computes several hashes.
 impl Hash for LeaseKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.instance.hash(state);

@@ -11,7 +11,8 @@ use crate::service::Service;
 /// The rank of a group that is being torn down.
 const RETIRING: u8 = 3;
 
-/// The fallback rank of a group. Calls go to the groups with the lowest rank. `None`: the group takes no calls.
+/// The fallback rank of a group. Calls go to the groups with the lowest rank. `None`: the group
+/// takes no calls.
 pub(crate) fn rank(
     service: &Service,
     tally: &BTreeMap<GroupName, Tally>,
@@ -32,7 +33,8 @@ pub(crate) fn rank(
 }
 
 impl Service {
-    /// Checks whether some ready instance still takes calls without the instances that leave. `what` names them.
+    /// Checks whether some ready instance still takes calls without the instances that leave.
+    /// `what` names them.
     pub(crate) fn check_ready_without(
         &self,
         what: &str,

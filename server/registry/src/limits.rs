@@ -8,7 +8,8 @@ pub const GROUPS_MAX: usize = 100;
 /// The maximum number of instances of a service. A view with all of them and
 /// their metadata must fit into a message of 64 MiB.
 pub const INSTANCES_MAX: usize = 20_000;
-/// The maximum size of the metadata of all instances of a service, in bytes. A caller needs about six times this memory.
+/// The maximum size of the metadata of all instances of a service, in bytes. A caller needs about
+/// six times this memory.
 pub const SERVICE_METADATA_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum number of instances of a service at one address.
 pub const INSTANCES_PER_ADDRESS_MAX: usize = 64;

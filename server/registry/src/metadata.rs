@@ -15,8 +15,8 @@ pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 /// The maximum length of all keys and values together, in bytes.
 pub const METADATA_BYTES_MAX: usize = 4_096;
 
-/// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take several times the
-/// memory.
+/// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take
+/// several times the memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Metadata(Vec<(String, String)>);
 

@@ -11,12 +11,13 @@ pub use crate::address::{ADDRESS_BYTES_MAX, Address};
 pub const NAME_BYTES_MAX: usize = 63;
 /// The longest TLS identity, in bytes.
 pub const TLS_IDENTITY_BYTES_MAX: usize = 512;
-/// The longest zone, and the longest instance id that is not an address, in bytes: the maximum length of a host name or
-/// of the name of a pod.
+/// The longest zone, and the longest instance id that is not an address, in bytes: the maximum
+/// length of a host name or of the name of a pod.
 pub const ID_BYTES_MAX: usize = 253;
 
 checked_text!(
-    /// The name of a service, as callers use it. It is in lower case, also in the form `GROUP.SERVICE`.
+    /// The name of a service, as callers use it. It is in lower case, also in the form
+    /// `GROUP.SERVICE`.
     ServiceName,
     "service",
     |value: &str| {
@@ -90,8 +91,8 @@ impl ServiceName {
         ServiceName::parse(&name.to_ascii_lowercase())
     }
 
-    /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots. It is in lower case: see
-    /// [`GroupName::eq_ignore_case`].
+    /// Splits a name of the form `GROUP.SERVICE`. Only the name of the group may have dots. It is
+    /// in lower case: see [`GroupName::eq_ignore_case`].
     pub fn as_group_of_service(&self) -> Option<(GroupName, ServiceName)> {
         let (group, service) = self.as_str().rsplit_once('.')?;
         let service = ServiceName::parse(service).ok()?;

@@ -6,8 +6,9 @@ const QUOTED_BYTES_MAX: usize = 128;
 /// The longest name that a client can choose for itself, in bytes.
 const CHOSEN_BYTES_MAX: usize = 64;
 
-/// Whether a terminal shows this character, and the text around it stays as it is. Control characters can move the
-/// cursor. Others reverse the direction of the text, end the line or are invisible.
+/// Whether a terminal shows this character, and the text around it stays as it is. Control
+/// characters can move the cursor. Others reverse the direction of the text, end the line or are
+/// invisible.
 pub fn is_printable(character: char) -> bool {
     // U+200C and U+200D are missing here: they are part of words and emoji.
     let is_hidden = matches!(
@@ -38,13 +39,14 @@ pub fn shortened(text: &str, bytes_max: usize) -> String {
     retained.collect()
 }
 
-/// A name that a client chose for itself, as one word. With spaces it could look like the name of another client,
-/// followed by its identity.
+/// A name that a client chose for itself, as one word. With spaces it could look like the name of
+/// another client, followed by its identity.
 pub fn chosen_name(text: &str) -> String {
     shortened(&text.replace(char::is_whitespace, "_"), CHOSEN_BYTES_MAX)
 }
 
-/// A name for a sentence, in quotes. Otherwise a client could add sentences of its own, with commands.
+/// A name for a sentence, in quotes. Otherwise a client could add sentences of its own, with
+/// commands.
 pub fn quoted(name: &str) -> String {
     let mut shown = shortened(name, QUOTED_BYTES_MAX);
     if shown.len() < name.len() {

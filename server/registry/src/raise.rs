@@ -1,5 +1,5 @@
-//! Records the last change that raised each group's weight from 0. Rollbacks need this change even after the history
-//! has dropped it.
+//! Records the last change that raised each group's weight from 0. Rollbacks need this change even
+//! after the history has dropped it.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ pub(crate) struct LastRaise {
     /// may have replaced a bad release with them. Then a rollback would bring
     /// the bad release back.
     pub(crate) is_return: bool,
-    /// The change that took the last traffic from these groups. `None` while one of them has traffic.
+    /// The change that took the last traffic from these groups. `None` while one of them has
+    /// traffic.
     pub(crate) undone_by: Option<Arc<RouteChange>>,
 }
 
@@ -30,8 +31,8 @@ impl Service {
         let mut undoes_rollback = false;
         for name in change.raised() {
             if let Some(group) = self.groups.get_mut(name) {
-                // An operator may return from a bad release to an older one, even if the older one was taken back in
-                // the meantime.
+                // An operator may return from a bad release to an older one, even if the older one
+                // was taken back in the meantime.
                 let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
                 let is_known_good = group.was_replaced && is_older;
                 has_new |= !group.had_weight || (group.was_undone && !is_known_good);
@@ -66,7 +67,8 @@ impl Service {
         }
     }
 
-    /// Records for each group that keeps weight whether the change was a decision about the other groups.
+    /// Records for each group that keeps weight whether the change was a decision about the other
+    /// groups.
     fn note_other_weights(&mut self, change: &RouteChange) {
         let Some(before) = &change.before else {
             return;

@@ -22,11 +22,11 @@ impl Registry {
     /// Moves the registry to the position `at`, and sets the revision of each service
     /// to it.
     ///
-    /// Use this for a state from a backup. Changes after the backup are lost, but callers and instances may know their
-    /// revisions. Those revisions are below `at`, and are not used again.
+    /// Use this for a state from a backup. Changes after the backup are lost, but callers and
+    /// instances may know their revisions. Those revisions are below `at`, and are not used again.
     ///
-    /// Callers ignore views that are older than their own, so the revision of each service must grow. These revisions
-    /// stay the same:
+    /// Callers ignore views that are older than their own, so the revision of each service must
+    /// grow. These revisions stay the same:
     /// - routes: a change that expects a lost route is refused;
     /// - the history: `rollback --to` and repeated requests still find their change;
     /// - the creation of groups: it distinguishes a group from a later group with the same name;

@@ -33,7 +33,8 @@ impl Registry {
         others: &[BatchInstance],
     ) -> Result<Done, Rejection> {
         let forget = self.check_registration(asked, others)?;
-        // The number of instances of this command that take each address from earlier registrations.
+        // The number of instances of this command that take each address from earlier
+        // registrations.
         let mut taken = self.shared_addresses(asked, others)?;
         let (service, addresses) = self.service_or_new(&asked.service);
         let attributes = service.share(
@@ -66,8 +67,9 @@ impl Registry {
         }
         service.revision = at.revision();
         let changed = service.changed();
-        // All instances of the command have one process, so they take an address from the same instances. Without a
-        // process id, only equal ids have one process. So two instances are enough at each address.
+        // All instances of the command have one process, so they take an address from the same
+        // instances. Without a process id, only equal ids have one process. So two instances are
+        // enough at each address.
         let takes = |instance: &&Arc<Instance>| {
             let taken = taken.get_mut(instance.address());
             taken.is_some_and(|count| {
@@ -158,7 +160,8 @@ impl Registry {
         (instance.lease == key.lease).then_some(instance)
     }
 
-    /// Removes instances of one service. Also removes groups and the service, if they end with these instances.
+    /// Removes instances of one service. Also removes groups and the service, if they end with
+    /// these instances.
     pub(crate) fn remove(
         &mut self,
         at: Position,
@@ -194,8 +197,8 @@ impl Registry {
         events
     }
 
-    /// Checks whether a registration is allowed. Returns the group to remove if the service has no room for another
-    /// one.
+    /// Checks whether a registration is allowed. Returns the group to remove if the service has no
+    /// room for another one.
     fn check_registration(
         &self,
         asked: &Register,
@@ -240,8 +243,9 @@ impl Registry {
         }
     }
 
-    /// The addresses of a registration at which instances are registered already, each with 0. Checks the number of
-    /// instances of the service at each address: all of them lose it to the next process that registers there.
+    /// The addresses of a registration at which instances are registered already, each with 0.
+    /// Checks the number of instances of the service at each address: all of them lose it to the
+    /// next process that registers there.
     fn shared_addresses(
         &self,
         asked: &Register,
@@ -298,8 +302,8 @@ fn has_room(service: &Service, first: &InstanceId, others: &[BatchInstance]) -> 
     others.len() < room || ids.filter(|id| service.instance(id).is_none()).count() <= room
 }
 
-/// Whether the service has room for the metadata of a batch. An instance that is already registered only needs room for
-/// what is new.
+/// Whether the service has room for the metadata of a batch. An instance that is already registered
+/// only needs room for what is new.
 fn has_room_for_metadata(
     service: &Service,
     first: &InstanceSpec,
@@ -350,7 +354,8 @@ fn insert_instance(
     instance
 }
 
-/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE` could not tell them apart.
+/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE`
+/// could not tell them apart.
 fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
     let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
         return Ok(());
@@ -374,8 +379,8 @@ fn room_for_group(service: &Service) -> Result<Option<GroupName>, Rejection> {
     })
 }
 
-/// Gives all traffic to the group of an instance, if it is READY and the service has no route. A release that never
-/// becomes ready must not make the next one dark.
+/// Gives all traffic to the group of an instance, if it is READY and the service has no route. A
+/// release that never becomes ready must not make the next one dark.
 fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
     let Some(instance) = service.instance(id).filter(|_| service.route.is_none()) else {
         return;

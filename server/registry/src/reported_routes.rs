@@ -7,11 +7,12 @@
 //! first registration was in a lost cluster and its route was reported. Of
 //! several routes from first registrations, the earliest one is used.
 //!
-//! Reports count only for a short time after the first registration. Later, the route of a service changes only by
-//! operators. Reports also end with the first decision of an operator, even if it asks for the current weights.
+//! Reports count only for a short time after the first registration. Later, the route of a service
+//! changes only by operators. Reports also end with the first decision of an operator, even if it
+//! asks for the current weights.
 //!
-//! A reported route does not replace a route that was restored from a snapshot. While a group of the restored route has
-//! no READY instance, callers follow the newest reported route.
+//! A reported route does not replace a route that was restored from a snapshot. While a group of
+//! the restored route has no READY instance, callers follow the newest reported route.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,8 +27,8 @@ use crate::revision::Revision;
 use crate::route::Route;
 use crate::service::{NewRoute, Service};
 
-/// How long after the first registration of a service a reported route can replace the first one. All instances of a
-/// lost cluster register again as soon as they reach the new one.
+/// How long after the first registration of a service a reported route can replace the first one.
+/// All instances of a lost cluster register again as soon as they reach the new one.
 const REPORTS_WITHIN_MS: u64 = 10 * 60 * 1_000;
 
 /// Whether a reported route becomes the route of the service. This is so if the
@@ -108,7 +109,8 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
 }
 
 impl Service {
-    /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported routes end.
+    /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported
+    /// routes end.
     pub(crate) fn confirm(&mut self, route: &Route) -> bool {
         let is_followed = self.route.as_deref() == Some(route) && self.fallback_route().is_none();
         if is_followed {

@@ -89,8 +89,9 @@ pub(crate) fn plan(
 
 /// The groups that the rollback of `group` marks as rolled back.
 ///
-/// A dark group is marked although it has no weight: a deploy script may be about to raise it. A standby group is not.
-/// An operator may name it by mistake as the release to return to, and it must stay available for that.
+/// A dark group is marked although it has no weight: a deploy script may be about to raise it. A
+/// standby group is not. An operator may name it by mistake as the release to return to, and it
+/// must stay available for that.
 fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
     let last = service.last_raise.as_ref();
     let last = last.filter(|last| group.is_none() && !last.is_return);
@@ -198,8 +199,8 @@ fn without_group(
     }
 }
 
-/// The route without the groups `taken`, which `raise` gave weight. It has the current policy. `None` if no other
-/// group can take the calls.
+/// The route without the groups `taken`, which `raise` gave weight. It has the current policy.
+/// `None` if no other group can take the calls.
 ///
 /// The weights from before `raise` return, unless an operator has changed the other groups since.
 fn without(
@@ -259,8 +260,8 @@ fn last_with_calls(service: &Service, accepts: impl Fn(&GroupName) -> bool) -> O
         .map(|group| group.name.clone())
 }
 
-/// The route with the weights from before `raise` and the current policy. The shares of groups that are gone or rolled
-/// back go to the other groups. `None` if no group is left.
+/// The route with the weights from before `raise` and the current policy. The shares of groups that
+/// are gone or rolled back go to the other groups. `None` if no group is left.
 fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
     let before = raise.before.as_ref()?;
     let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
@@ -292,7 +293,8 @@ fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rej
         if change.after.policy == current.policy {
             Some((change.before.clone()?, change.before_origin?))
         } else {
-            // An earlier rollback restored the weights and kept a newer policy. The policy is undone first.
+            // An earlier rollback restored the weights and kept a newer policy. The policy is
+            // undone first.
             Some((Arc::clone(&change.after), change.revision))
         }
     });

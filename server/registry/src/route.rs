@@ -109,8 +109,8 @@ impl Weights {
         Some(Self(weights))
     }
 
-    /// These weights without the groups for which `keeps` is false. Their shares go to the other groups in proportion.
-    /// `None` if no group is left.
+    /// These weights without the groups for which `keeps` is false. Their shares go to the other
+    /// groups in proportion. `None` if no group is left.
     pub(crate) fn keep(&self, keeps: impl Fn(&GroupName) -> bool) -> Option<Self> {
         let kept = self.scaled(keeps, WHOLE);
         (!kept.is_empty()).then_some(Self(kept))
@@ -162,8 +162,8 @@ impl Route {
         }
     }
 
-    /// The first route of a service at `at`, copied from another cluster. It gets a new salt, because revisions of
-    /// another cluster have no meaning here.
+    /// The first route of a service at `at`, copied from another cluster. It gets a new salt,
+    /// because revisions of another cluster have no meaning here.
     pub(crate) fn recovered(at: Revision, weights: Weights, policy: RoutePolicy) -> Self {
         let is_shared = weights.only().is_none();
         Self {

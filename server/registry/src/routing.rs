@@ -132,7 +132,8 @@ impl Registry {
             if plan.rolled_back.is_empty() && service.confirm(&new.route) {
                 continue;
             }
-            // A rollback that only marks groups does not decide between a restored route and a reported one.
+            // A rollback that only marks groups does not decide between a restored route and a
+            // reported one.
             let only_marks = !plan.rolled_back.is_empty() && service.route() == Some(&new.route);
             let known_route = service.known_route.take().filter(|_| only_marks);
             let made = service.set_route(at.revision(), new, change);

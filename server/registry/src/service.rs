@@ -23,19 +23,22 @@ use crate::view::ServiceView;
 pub struct Service {
     pub(crate) name: ServiceName,
     pub(crate) revision: Revision,
-    /// `None` until an instance is READY, and while the last instances of a service that has ended are leaving.
+    /// `None` until an instance is READY, and while the last instances of a service that has ended
+    /// are leaving.
     pub(crate) route: Option<Arc<Route>>,
     pub(crate) route_revision: Revision,
     /// The newest known route of the lost cluster. Set only while the current
     /// route was restored from a snapshot.
     pub(crate) known_route: Option<Arc<KnownRoute>>,
-    /// Whether an operator asked for the route that the service had already. A reported route then cannot replace it.
+    /// Whether an operator asked for the route that the service had already. A reported route then
+    /// cannot replace it.
     pub(crate) is_confirmed: bool,
     /// The ready capacity of the last single group, at the time when a second
     /// group got weight.
     pub(crate) baseline: Option<u64>,
     pub(crate) groups: BTreeMap<GroupName, Group>,
-    /// The rollbacks of groups that were removed since, by group. A restarted instance can create the group again.
+    /// The rollbacks of groups that were removed since, by group. A restarted instance can create
+    /// the group again.
     pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
     pub(crate) instances: Instances,
     /// Oldest first.
@@ -75,8 +78,8 @@ impl Service {
         self.revision
     }
 
-    /// The current route. `None` until an instance is READY, and while the last instances of a service that has ended
-    /// are leaving.
+    /// The current route. `None` until an instance is READY, and while the last instances of a
+    /// service that has ended are leaving.
     pub fn route(&self) -> Option<&Arc<Route>> {
         self.route.as_ref()
     }
@@ -106,7 +109,8 @@ impl Service {
         })
     }
 
-    /// The state of a group in views. A group stays rolled back during its teardown, so that it gets no fallback calls.
+    /// The state of a group in views. A group stays rolled back during its teardown, so that it
+    /// gets no fallback calls.
     pub(crate) fn state_for_callers(&self, group: &Group) -> GroupState {
         if group.rolled_back_by.is_some() {
             GroupState::RolledBack
@@ -261,7 +265,8 @@ impl Service {
         Some(instance)
     }
 
-    /// Removes a group without instances, if it is being torn down or no operator has decided about it.
+    /// Removes a group without instances, if it is being torn down or no operator has decided about
+    /// it.
     pub(crate) fn remove_group_if_unused(&mut self, name: &GroupName) {
         let is_new = |group: &Group| !group.had_weight && group.rolled_back_by.is_none();
         let idle = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
@@ -270,7 +275,8 @@ impl Service {
         }
     }
 
-    /// Removes a group. Remembers whether it was rolled back, for the last [`GROUPS_MAX`] such groups.
+    /// Removes a group. Remembers whether it was rolled back, for the last [`GROUPS_MAX`] such
+    /// groups.
     pub(crate) fn remove_group(&mut self, name: &GroupName) {
         let Some(rollback) = self
             .groups

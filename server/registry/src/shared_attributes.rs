@@ -40,8 +40,8 @@ impl SharedAttributes {
 }
 
 impl Service {
-    /// Returns the attributes of a new instance. If an instance near it in the list has equal attributes, both share
-    /// the memory.
+    /// Returns the attributes of a new instance. If an instance near it in the list has equal
+    /// attributes, both share the memory.
     pub(crate) fn share(
         &self,
         id: &InstanceId,

@@ -12,8 +12,8 @@ use crate::revision::Position;
 use crate::service::Service;
 use crate::stored_service::newest_revision;
 
-/// The registry at one position. Creating a snapshot only copies pointers. Later changes of the registry do not change
-/// it.
+/// The registry at one position. Creating a snapshot only copies pointers. Later changes of the
+/// registry do not change it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     pub(crate) applied: Position,

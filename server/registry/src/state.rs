@@ -19,8 +19,8 @@ use crate::service::Service;
 use crate::snapshot::{Snapshot, SnapshotError};
 use crate::view::ServiceView;
 
-/// The state of the registry: all services, and what belongs to the cluster. A clone shares its memory until one of the two changes. Cloning takes the
-/// same time at any size.
+/// The state of the registry: all services, and what belongs to the cluster. A clone shares its
+/// memory until one of the two changes. Cloning takes the same time at any size.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registry {
     applied: Position,
@@ -158,7 +158,8 @@ impl Registry {
         self.service(service)?.view()
     }
 
-    /// The service with this name. A service that has ended exists until its last instance is removed.
+    /// The service with this name. A service that has ended exists until its last instance is
+    /// removed.
     pub fn service(&self, name: &ServiceName) -> Option<&Service> {
         self.services.get(name).map(Arc::as_ref)
     }

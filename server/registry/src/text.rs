@@ -88,7 +88,8 @@ checked_text!(
     )
 );
 checked_text!(
-    /// The identity that a certificate proves, for example `spiffe://trimtab/operator/ann`. Empty: none.
+    /// The identity that a certificate proves, for example `spiffe://trimtab/operator/ann`. Empty:
+    /// none.
     Identity,
     "identity",
     |value| check_line(
@@ -108,7 +109,8 @@ checked_text!(
     )
 );
 checked_text!(
-    /// The id of a request for a change. All attempts of the request have the same id. Empty: no id.
+    /// The id of a request for a change. All attempts of the request have the same id. Empty: no
+    /// id.
     RequestId,
     "request_id",
     |value| check_line(

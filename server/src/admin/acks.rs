@@ -17,10 +17,11 @@ use crate::replica::context::Context;
 const LAGGARDS_MAX: usize = 100;
 /// Minimum time between two requests to the replicas.
 const ROUND_EVERY: Duration = Duration::from_millis(10);
-/// The time between two requests is at least the age of the stream divided by this. So a stream that never ends costs
-/// little.
+/// The time between two requests is at least the age of the stream divided by this. So a stream
+/// that never ends costs little.
 const AGE_PER_ROUND: u32 = 20;
-/// Minimum time between two requests when all connected callers have confirmed, and others may reconnect.
+/// Minimum time between two requests when all connected callers have confirmed, and others may
+/// reconnect.
 const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
 /// Time after which an answer is sent although nothing changed.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,8 +44,8 @@ pub(crate) fn follow(
         ended: false,
         _subscriptions: subscriptions,
     };
-    // A task of its own, because a stream is not polled while its client reads nothing. Its requests to other replicas would
-    // then stay unread, and block the connections to them.
+    // A task of its own, because a stream is not polled while its client reads nothing. Its
+    // requests to other replicas would then stay unread, and block the connections to them.
     stream::unfold(following, |mut following| async move {
         let next = tokio::spawn(async move { Some((following.next().await?, following)) });
         AbortOnDropHandle::new(next).await.ok()?
@@ -63,7 +64,8 @@ struct Following {
 }
 
 impl Following {
-    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision, or after a short time.
+    /// Collects the acks from all replicas. Returns when all callers have confirmed the revision,
+    /// or after a short time.
     async fn collect(&self) -> Acks {
         let (context, services, revision) = (&self.context, &self.services, self.revision);
         let permit = async || {
@@ -72,7 +74,8 @@ impl Following {
         };
         let (_permit, waits_for) = match permit().now_or_never() {
             Some(permit) => (permit, revision),
-            // Hundreds of instances of a service drain at once. They must not wait for slow callers one after another.
+            // Hundreds of instances of a service drain at once. They must not wait for slow callers
+            // one after another.
             None => {
                 context.ack_collector.confirmed(services, revision).await;
                 (permit().await, 0)

@@ -110,8 +110,8 @@ pub(crate) fn of_route(view: &ServiceView) -> Vec<String> {
     }
 }
 
-/// An alarm if the only group with weight lost more than a quarter of its capacity. `loss` has the capacity before
-/// that, and the time since.
+/// An alarm if the only group with weight lost more than a quarter of its capacity. `loss` has the
+/// capacity before that, and the time since.
 pub(crate) fn of_loss(groups: &[GroupStatus], loss: Option<(u64, Duration)>) -> Option<String> {
     let (before, ago) = loss?;
     let group = groups

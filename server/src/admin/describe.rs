@@ -32,10 +32,11 @@ pub(crate) struct ServiceDetails {
     pub(crate) settles_within: Duration,
     /// After a restore: the time left for instances to register.
     pub(crate) registers_within: Option<Duration>,
-    /// Alarms about delayed removals, ids and addresses used by several processes, and groups that are too small.
+    /// Alarms about delayed removals, ids and addresses used by several processes, and groups that
+    /// are too small.
     pub(crate) alarms: Vec<String>,
-    /// A loss of instances in the only group with weight: its capacity before, and the time since the last instance
-    /// stopped sending keepalives.
+    /// A loss of instances in the only group with weight: its capacity before, and the time since
+    /// the last instance stopped sending keepalives.
     pub(crate) loss: Option<(u64, Duration)>,
     /// Whether this replica has no leader.
     pub(crate) is_cut_off: bool,

@@ -11,8 +11,8 @@ use crate::load::canary_analysis::{failed_part, fails_less};
 use crate::load::group_load::Load;
 use crate::load::reports::Called;
 
-/// Whether any release clearly fails more calls than another one of its service. If not, [`find`] allows all
-/// changes.
+/// Whether any release clearly fails more calls than another one of its service. If not, [`find`]
+/// allows all changes.
 pub(crate) fn may_refuse(observation: &Observation) -> bool {
     let mut samples = (observation.loads.keys()).flat_map(|service| observation.samples(service));
     samples.any(|loads| {
@@ -21,8 +21,8 @@ pub(crate) fn may_refuse(observation: &Observation) -> bool {
     })
 }
 
-/// Compares releases that gain weight with those that lose weight. Returns the first that clearly fails more
-/// calls, with the numbers.
+/// Compares releases that gain weight with those that lose weight. Returns the first that clearly
+/// fails more calls, with the numbers.
 pub(crate) fn find(changes: &[Arc<RouteChange>], observation: &Observation) -> Option<String> {
     changes.iter().find_map(|change| {
         let check = |loads: &_| find_in(change, loads).into_iter().collect();

@@ -28,14 +28,14 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the leader may take for one change.
 const LEADER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(7);
 
-/// How long to retry a refused change. It may be refused because another one is in progress, or because a new leader
-/// has not received an answer of all members yet.
+/// How long to retry a refused change. It may be refused because another one is in progress, or
+/// because a new leader has not received an answer of all members yet.
 const RETRY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Metadata key of forwarded requests, with the identity of the client. They are not forwarded again, so two replicas
-/// with different leaders cause no loop.
+/// Metadata key of forwarded requests, with the identity of the client. They are not forwarded
+/// again, so two replicas with different leaders cause no loop.
 const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
 
 pub(crate) type Leader = ClusterClient<Channel>;
@@ -116,8 +116,8 @@ where
     let answer = forward(Leader::new(channel), request);
     match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Ok(answer),
-        // An error without a source came from the leader. Otherwise the connection broke, and the leader may have
-        // made the change.
+        // An error without a source came from the leader. Otherwise the connection broke, and the
+        // leader may have made the change.
         Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
         Ok(Err(status)) => Err(Status::unknown(format!(
             "replica {leader}, the leader, did not answer: {}. Repeat the command",

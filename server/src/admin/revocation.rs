@@ -25,7 +25,8 @@ use crate::replica::errors::{from_invalid, unexpected_outcome};
 /// Maximum number of removed instances that an answer names.
 const INSTANCES_MAX: usize = 100;
 
-/// Tells the client of one stream the revoked identities, and each change. `None`: the replica has no TLS.
+/// Tells the client of one stream the revoked identities, and each change. `None`: the replica has
+/// no TLS.
 #[derive(Debug)]
 pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Identity>>>);
 
@@ -109,7 +110,8 @@ pub(crate) async fn revoke(
     }
 }
 
-/// Reads an identity. Several DNS names are several identities, because a certificate with one of them is enough.
+/// Reads an identity. Several DNS names are several identities, because a certificate with one of
+/// them is enough.
 fn identities(text: &str) -> Result<Vec<Identity>, Status> {
     let identity = Identity::parse(text).map_err(from_invalid)?;
     let names = match text.strip_prefix("dns:") {
@@ -146,8 +148,8 @@ async fn count_connections(context: &Context, identities: &[Identity]) -> u32 {
         .sum()
 }
 
-/// The identities that have a role here. A certificate is accepted because of one of them. Without any, a misspelled
-/// identity would seem to be revoked.
+/// The identities that have a role here. A certificate is accepted because of one of them. Without
+/// any, a misspelled identity would seem to be revoked.
 fn with_role(context: &Context, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
     let Some(tls) = context.connection_limit.tls() else {
         return Ok(identities);

@@ -23,7 +23,8 @@ use crate::replica::context::Context;
 /// Maximum number of concurrent snapshots. Each copies the whole state.
 pub(crate) const SAVES_MAX: usize = 2;
 
-/// With `allow_stale`: how long to wait for a quorum before the snapshot is marked as possibly stale.
+/// With `allow_stale`: how long to wait for a quorum before the snapshot is marked as possibly
+/// stale.
 const QUORUM_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A client that reads nothing for this time loses its snapshot, so that others can save one.
@@ -80,8 +81,8 @@ async fn confirm(context: &Context, allow_stale: bool) -> Result<SnapshotFileSou
     }
 }
 
-/// The chunks, then their length and checksum. Holds the permit until the client has received all of them, or does not read
-/// for [`STALLED_AFTER`]. Then the stream ends without its last part.
+/// The chunks, then their length and checksum. Holds the permit until the client has received all
+/// of them, or does not read for [`STALLED_AFTER`]. Then the stream ends without its last part.
 fn stream_parts(
     parts: Vec<Bytes>,
     permit: OwnedSemaphorePermit,

@@ -14,7 +14,8 @@ use crate::convert;
 /// State of a service that only operators see.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    /// Alarms about groups that are too small for their share, and about addresses used by several processes.
+    /// Alarms about groups that are too small for their share, and about addresses used by several
+    /// processes.
     pub(crate) alarms: Vec<String>,
     /// Revision and age of each change of the route, newest first.
     pub(crate) changes: Vec<(u64, Duration)>,

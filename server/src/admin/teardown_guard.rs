@@ -97,8 +97,8 @@ impl TeardownCheck<'_> {
     }
 }
 
-/// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without calls in flight. The
-/// callers with the most calls come first.
+/// A text such as `12 calls in flight from 2 callers: "web-1" (8), "web-2" (4)`; `None` without
+/// calls in flight. The callers with the most calls come first.
 fn calls_in_flight(callers: &[(&str, u64)]) -> Option<String> {
     let (first, others) = callers.split_first()?;
     let total = callers

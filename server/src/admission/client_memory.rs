@@ -19,7 +19,8 @@ pub(crate) struct ClientMemory {
     held: AtomicUsize,
     /// Size of its unread responses, in bytes. Many connections can wait for the same response.
     pub unread: AtomicUsize,
-    /// The number of HTTP/2 frames with request data that were not read. Those of ended streams are never read.
+    /// The number of HTTP/2 frames with request data that were not read. Those of ended streams are
+    /// never read.
     frames: AtomicUsize,
     /// The most that its HPACK table can keep, in bytes.
     pub hpack: AtomicUsize,

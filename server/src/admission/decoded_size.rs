@@ -1,4 +1,5 @@
-//! Limits the memory of a message before it is decoded. A field of 2 bytes can take hundreds of bytes in memory.
+//! Limits the memory of a message before it is decoded. A field of 2 bytes can take hundreds of
+//! bytes in memory.
 
 use std::marker::PhantomData;
 
@@ -14,7 +15,8 @@ const FIELDS_BYTES_MAX: usize = 8 << 20;
 /// As in prost.
 const DEPTH_MAX: usize = 100;
 
-/// Initial size of the buffer for the requests of a stream, in bytes. Each watcher has a buffer, and most requests are acks.
+/// Initial size of the buffer for the requests of a stream, in bytes. Each watcher has a buffer,
+/// and most requests are acks.
 const BUFFER_BYTES: usize = 128;
 
 /// The parts of a message type that can take much memory.

@@ -1,4 +1,5 @@
-//! Limits that all connections of one identity share. A client cannot avoid them with more connections.
+//! Limits that all connections of one identity share. A client cannot avoid them with more
+//! connections.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -11,11 +12,12 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::PollSemaphore;
 use trimtab_tls::Identity;
 
-/// Maximum number of tasks of an identity in Tokio's run queue. With fewer, each write to a connection has fewer responses.
+/// Maximum number of tasks of an identity in Tokio's run queue. With fewer, each write to a
+/// connection has fewer responses.
 const RUNNABLE_TASKS_MAX: usize = 64;
 
-/// Maximum number of services whose acks the `Routing.Acks` streams of an identity collect at once. A collection has a list
-/// of all callers in memory.
+/// Maximum number of services whose acks the `Routing.Acks` streams of an identity collect at once.
+/// A collection has a list of all callers in memory.
 const ACK_COLLECTIONS_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -29,8 +31,9 @@ pub(crate) struct IdentityLimits {
 pub(crate) struct LimitsByIdentity(Mutex<HashMap<Option<Identity>, Weak<IdentityLimits>>>);
 
 impl IdentityLimits {
-    /// Runs a task of this identity. Tokio runs tasks in the order in which they were woken. Without a limit, a keepalive
-    /// of another identity would wait for each of thousands of streams.
+    /// Runs a task of this identity. Tokio runs tasks in the order in which they were woken.
+    /// Without a limit, a keepalive of another identity would wait for each of thousands of
+    /// streams.
     pub(crate) async fn run<F: Future>(&self, task: F) -> F::Output {
         let mut task = pin!(task);
         let mut runnable = PollSemaphore::new(Arc::clone(&self.runnable));

@@ -1,5 +1,5 @@
-//! Limits the leases of a service on all its keepalive streams. Otherwise one service could use up the memory of a
-//! replica, or delay the keepalives of all others.
+//! Limits the leases of a service on all its keepalive streams. Otherwise one service could use up
+//! the memory of a replica, or delay the keepalives of all others.
 
 use std::sync::Arc;
 
@@ -12,10 +12,12 @@ use crate::admission::registration_limit::{Permits, RegistrationLimit};
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 
-/// Maximum number of leases on all streams. Each instance may have some old streams beside its new one.
+/// Maximum number of leases on all streams. Each instance may have some old streams beside its new
+/// one.
 pub(crate) const HELD_MAX: usize = 3 * INSTANCES_MAX;
 
-/// Maximum number of leases that are renewed at once. The keepalives of other services wait until the leader has answered.
+/// Maximum number of leases that are renewed at once. The keepalives of other services wait until
+/// the leader has answered.
 pub(crate) const RENEWED_MAX: usize = 1_000;
 
 /// The leases of one stream.

@@ -1,7 +1,8 @@
 //! Closes connections before the system kills the replica for lack of memory.
 //!
-//! `memory_limit` counts requests and responses. The buffers of HTTP/2 and TLS cannot be counted, and a client can make them
-//! take 1 MB on each connection. So this check reads the memory of the process, as Envoy's overload manager does.
+//! `memory_limit` counts requests and responses. The buffers of HTTP/2 and TLS cannot be counted,
+//! and a client can make them take 1 MB on each connection. So this check reads the memory of the
+//! process, as Envoy's overload manager does.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -23,7 +24,8 @@ struct Overload {
 }
 
 impl Overload {
-    /// Memory that is high but constant is no overload. The registry may be large, or the allocator may keep freed memory.
+    /// Memory that is high but constant is no overload. The registry may be large, or the allocator
+    /// may keep freed memory.
     fn update(&mut self, resident: usize) -> bool {
         let is_overloaded = resident > (self.limit / 100 * 85).max(self.lowest + self.limit / 100);
         if is_overloaded || resident < self.lowest {
@@ -33,8 +35,8 @@ impl Overload {
     }
 }
 
-/// Closes connections when the process grows beyond 85% of `limit`, in bytes. Returns at once without a limit, and on systems
-/// other than Linux.
+/// Closes connections when the process grows beyond 85% of `limit`, in bytes. Returns at once
+/// without a limit, and on systems other than Linux.
 pub(crate) async fn close_connections(open: OpenConnections, limit: Option<usize>) {
     let status = Path::new("/proc/self/status");
     let Some(limit) = limit.filter(|_| status.exists()) else {

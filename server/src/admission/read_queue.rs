@@ -1,4 +1,5 @@
-//! Limits the reads that take long. Otherwise a client could keep operators from seeing and changing the routes.
+//! Limits the reads that take long. Otherwise a client could keep operators from seeing and
+//! changing the routes.
 
 use std::sync::Arc;
 
@@ -27,8 +28,8 @@ impl Default for ReadQueue {
 }
 
 impl ReadQueue {
-    /// Waits for the turn of a client. Each connection has one place in the queue, whatever the number of its requests.
-    /// Operators and replicas do not wait, nor do clients without TLS.
+    /// Waits for the turn of a client. Each connection has one place in the queue, whatever the
+    /// number of its requests. Operators and replicas do not wait, nor do clients without TLS.
     pub(crate) async fn wait(&self, client: &ClientConnection) -> Option<Turn> {
         if client.has_priority() {
             return None;

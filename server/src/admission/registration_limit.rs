@@ -1,5 +1,5 @@
-//! Limits the registrations that one identity has in progress. Otherwise a service that registers again and again could
-//! delay the changes of all others.
+//! Limits the registrations that one identity has in progress. Otherwise a service that registers
+//! again and again could delay the changes of all others.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::admission::lease_limit::{HELD_MAX, RENEWED_MAX};
 use crate::raft::error::ProposeError;
 
-/// Maximum weight of the registrations of one identity that are proposed at once. A higher maximum would hardly raise
-/// the number of registrations per second.
+/// Maximum weight of the registrations of one identity that are proposed at once. A higher maximum
+/// would hardly raise the number of registrations per second.
 const PROPOSED_MAX: u32 = 64;
 
 /// Maximum weight of those in progress, with those that wait: that of the queue for all requests.

@@ -1,7 +1,8 @@
 //! Counts the memory of a request, and limits the time until its first message.
 //!
-//! A message is decoded when all of it has arrived. Without a limit, a client could begin thousands of large messages
-//! and never complete them. A stream keeps the buffer of its largest message until it ends.
+//! A message is decoded when all of it has arrived. Without a limit, a client could begin thousands
+//! of large messages and never complete them. A stream keeps the buffer of its largest message
+//! until it ends.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,10 +20,12 @@ use crate::net::connection::data_frames::frame_memory;
 /// A request without a response counts as this many bytes: its headers, its stream and its task.
 pub(crate) const WAITING_BYTES: usize = 16 << 10;
 
-/// Time in which the first message of a request must arrive. All clients send it at once, also in streams.
+/// Time in which the first message of a request must arrive. All clients send it at once, also in
+/// streams.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of unread frames that are subtracted when a request ends. A connection buffers about as many.
+/// Maximum number of unread frames that are subtracted when a request ends. A connection buffers
+/// about as many.
 const FRAMES_DROPPED_MAX: usize = 4_096;
 
 /// The head of a gRPC message: a flag, and the length as 4 bytes.
@@ -150,7 +153,8 @@ impl<B: Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Unpin> Body 
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Drop for LimitedBody<B> {
-    /// Subtracts what has arrived and was not read. Otherwise a client with many refused requests would lose its connection.
+    /// Subtracts what has arrived and was not read. Otherwise a client with many refused requests
+    /// would lose its connection.
     fn drop(&mut self) {
         let mut context = Context::from_waker(Waker::noop());
         // More can arrive meanwhile.

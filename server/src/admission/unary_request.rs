@@ -1,7 +1,7 @@
 //! Reads a whole unary request before it is decoded.
 //!
-//! tonic decodes the message and then waits for the end of the stream. A client could keep thousands of decoded messages
-//! in memory that way, each up to 200 times as large as its bytes.
+//! tonic decodes the message and then waits for the end of the stream. A client could keep
+//! thousands of decoded messages in memory that way, each up to 200 times as large as its bytes.
 
 use std::time::Duration;
 

@@ -23,8 +23,8 @@ pub(super) struct Line {
     cluster: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
-    /// The kind of a change of a service as in `trimtab history`, what happened to an instance, `cluster`,
-    /// `requested` or `refused`.
+    /// The kind of a change of a service as in `trimtab history`, what happened to an instance,
+    /// `cluster`, `requested` or `refused`.
     kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     service: String,
@@ -40,8 +40,8 @@ pub(super) struct Line {
     /// The new weights, in parts per 10,000.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     weights: BTreeMap<String, u32>,
-    /// The client that requested the change. If an instance was removed without a request: the client that had
-    /// registered it.
+    /// The client that requested the change. If an instance was removed without a request: the
+    /// client that had registered it.
     identity: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     actor: String,

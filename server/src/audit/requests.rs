@@ -41,7 +41,8 @@ pub(super) enum Added {
     Dropped,
 }
 
-/// By identity and `is_refused`, then by request and host. Not by service: a client could name thousands of them.
+/// By identity and `is_refused`, then by request and host. Not by service: a client could name
+/// thousands of them.
 #[derive(Debug, Default)]
 pub(super) struct RepeatedRequests(HashMap<(String, bool), HashMap<(String, IpAddr), Counted>>);
 
@@ -89,8 +90,8 @@ impl RepeatedRequests {
     }
 }
 
-/// Maximum number of instances with a line in [`LINE_INTERVAL`] that one identity registers: those of the largest service.
-/// Without a limit, a service could fill the disk, and hide later changes.
+/// Maximum number of instances with a line in [`LINE_INTERVAL`] that one identity registers: those
+/// of the largest service. Without a limit, a service could fill the disk, and hide later changes.
 const INSTANCES_MAX: u32 = 20_000;
 
 /// The lines about instances of each identity in the current interval.
@@ -101,7 +102,8 @@ pub(super) struct InstanceLines {
 }
 
 impl InstanceLines {
-    /// Returns whether an instance that this identity registered may have a line now. Clients without TLS have no limit.
+    /// Returns whether an instance that this identity registered may have a line now. Clients
+    /// without TLS have no limit.
     pub(super) fn allows(&mut self, identity: &str, now: Instant) -> bool {
         if self.since.is_none_or(|since| now - since >= LINE_INTERVAL) {
             self.by_identity.clear();

@@ -36,8 +36,8 @@ pub enum Subject {
     PlainText,
 }
 
-/// The access that a request needs, by its path: `/package.Service/Method`. `None`: there is no such request, and
-/// it is refused.
+/// The access that a request needs, by its path: `/package.Service/Method`. `None`: there is no
+/// such request, and it is refused.
 pub fn needed_access(path: &str) -> Option<Access> {
     let (service, method) = path.strip_prefix('/')?.split_once('/')?;
     Some(match (service, method) {
@@ -72,7 +72,8 @@ pub fn needed_access(path: &str) -> Option<Access> {
     })
 }
 
-/// The maximum size of a request with one message, in bytes. `None`: the client sends a stream of messages.
+/// The maximum size of a request with one message, in bytes. `None`: the client sends a stream of
+/// messages.
 pub fn unary_bytes_max(path: &str) -> Option<usize> {
     match (path.rsplit('/').next(), needed_access(path)?) {
         (Some("Watch" | "Keepalive" | "StreamAggregatedResources" | "StreamLoadStats"), _) => None,
@@ -129,9 +130,9 @@ pub fn issue_command(role: &Role) -> String {
     format!("trimtab cert issue {role}{host} --out DIR")
 }
 
-/// Whether a client has an access. `is_expired`: its certificate has expired, and its grace period has not. Then it
-/// may read and keep its instances registered, so that calls continue. Replicas go on too: without them no instance
-/// stays registered.
+/// Whether a client has an access. `is_expired`: its certificate has expired, and its grace period
+/// has not. Then it may read and keep its instances registered, so that calls continue. Replicas go
+/// on too: without them no instance stays registered.
 pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     let reads = matches!(access, Access::Read | Access::Report);
     match subject {

@@ -26,19 +26,20 @@ use crate::auth::tls_settings::TlsSettings;
 /// The use of connections between replicas.
 pub(crate) const REPLICA: &str = "replica";
 
-/// Time in which the clients of a CA leave that is no longer trusted, in seconds. Not all clients at once.
+/// Time in which the clients of a CA leave that is no longer trusted, in seconds. Not all clients
+/// at once.
 const LEAVE_WITHIN: u64 = 5;
 
-/// How long a client that still uses an old certificate keeps a connection at most, in seconds: a hundredth of the
-/// lifetime, within these bounds.
+/// How long a client that still uses an old certificate keeps a connection at most, in seconds: a
+/// hundredth of the lifetime, within these bounds.
 const RECONNECT_MIN: u64 = 10;
 const RECONNECT_MAX: u64 = 3_600;
 
 /// Maximum number of uses that are kept. A process can register thousands of instances.
 const USES_MAX: usize = 4;
 
-/// Maximum number of subscriptions of all streams of a connection: services that are watched, and names of xDS
-/// resources.
+/// Maximum number of subscriptions of all streams of a connection: services that are watched, and
+/// names of xDS resources.
 const SUBSCRIPTIONS_MAX: usize = 32_768;
 
 /// Memory of a subscription, in bytes.
@@ -59,13 +60,15 @@ pub struct ClientConnection {
     ends_at: AtomicU64,
     /// Records refused requests.
     audit: Audit,
-    /// Cancelled when the client must leave: its streams end, and it opens another connection for new requests.
+    /// Cancelled when the client must leave: its streams end, and it opens another connection for
+    /// new requests.
     pub leaving: CancellationToken,
     /// What sent the first request.
     first_use: OnceLock<String>,
     /// Callers and instances that use the connection.
     uses: Mutex<BTreeSet<String>>,
-    /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
+    /// An instance of the client that serves a certificate that is due for renewal, and the end of
+    /// that certificate.
     served: Mutex<Option<(String, u64)>>,
     /// One permit, for reads that take long.
     pub reads: Arc<Semaphore>,
@@ -182,7 +185,8 @@ impl ClientConnection {
         }
     }
 
-    /// An id or name that the client chose, followed by its identity. Clients with another identity cannot use it.
+    /// An id or name that the client chose, followed by its identity. Clients with another identity
+    /// cannot use it.
     pub fn own_id(&self, chosen: &str) -> String {
         self.with_owner(chosen_name(chosen))
     }
@@ -252,7 +256,8 @@ impl ClientConnection {
         certificate.is_some_and(|certificate| certificate.not_after < credentials::now())
     }
 
-    /// An instance of the client that serves a certificate that is due for renewal, and the end of that certificate.
+    /// An instance of the client that serves a certificate that is due for renewal, and the end of
+    /// that certificate.
     pub fn served_certificate(&self) -> Option<(String, u64)> {
         self.served.lock().clone()
     }
@@ -325,7 +330,8 @@ impl ClientConnection {
         }
     }
 
-    /// The refusal of an instance that is new or would change, because the certificate of the client has expired.
+    /// The refusal of an instance that is new or would change, because the certificate of the
+    /// client has expired.
     pub fn changed_instance_refusal(&self, service: &ServiceName, instance: &InstanceId) -> Status {
         let name = self.name();
         let renew = match &self.subject {
@@ -339,8 +345,8 @@ impl ClientConnection {
         self.refusal("Registration", Some(service.as_str()), message)
     }
 
-    /// The identity that callers must find at an instance of `service` that serves TLS. It is that of the instance's
-    /// own connection, so that it cannot be claimed.
+    /// The identity that callers must find at an instance of `service` that serves TLS. It is that
+    /// of the instance's own connection, so that it cannot be claimed.
     ///
     /// # Errors
     /// PERMISSION_DENIED: the client is no instance.
@@ -403,8 +409,8 @@ impl ClientConnection {
     }
 }
 
-/// When a new connection ends, in seconds since 1970. Then the client connects again, and uses its new certificate if it
-/// has one. Not all clients at once.
+/// When a new connection ends, in seconds since 1970. Then the client connects again, and uses its
+/// new certificate if it has one. Not all clients at once.
 fn renewed_by(certificate: &Certificate, now: u64, max_grace: Duration) -> u64 {
     let due = certificate.renewal_due();
     if now < due {

@@ -1,7 +1,7 @@
 //! Finds the addresses of instances that are on the host from which a client connects.
 //!
-//! This is the proof that a service needs to take an address from another service. The replica resolves host names, so
-//! the client cannot choose the result.
+//! This is the proof that a service needs to take an address from another service. The replica
+//! resolves host names, so the client cannot choose the result.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, ToSocketAddrs};
@@ -36,7 +36,8 @@ pub(crate) enum OwnHosts {
 }
 
 impl OwnHosts {
-    /// Resolves the host names of `addresses`, if the client needs a proof. Skips invalid addresses.
+    /// Resolves the host names of `addresses`, if the client needs a proof. Skips invalid
+    /// addresses.
     pub(crate) async fn of(client: &ClientConnection, addresses: &[&str]) -> OwnHosts {
         if !matches!(client.subject, Subject::Role(Role::Service(_))) {
             return OwnHosts::All;

@@ -1,4 +1,5 @@
-//! The TLS settings of a replica, for the connections that it accepts and for those to other replicas.
+//! The TLS settings of a replica, for the connections that it accepts and for those to other
+//! replicas.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ pub struct TlsSettings {
     pub revoked: HashSet<Identity>,
     /// How long an expired certificate is still accepted for some requests.
     pub max_grace: Duration,
-    /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to TLS.
+    /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to
+    /// TLS.
     pub allow_plain_text: bool,
     /// Whether clients without a certificate may read over xDS, and get metrics.
     pub allow_anonymous: bool,
@@ -29,7 +31,8 @@ pub struct TlsSettings {
 pub struct Dialer(pub Option<Arc<TlsSettings>>);
 
 impl Dialer {
-    /// A channel that connects when it is used. `id` is the replica that must be at the endpoint; 0 if it is not known.
+    /// A channel that connects when it is used. `id` is the replica that must be at the endpoint; 0
+    /// if it is not known.
     pub fn channel(&self, endpoint: &Endpoint, id: u64) -> Channel {
         let Some(tls) = &self.0 else {
             return endpoint.connect_lazy();

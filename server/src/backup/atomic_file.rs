@@ -21,7 +21,8 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates the temporary file for `path`. If that is a link, the link stays and its target is replaced.
+    /// Creates the temporary file for `path`. If that is a link, the link stays and its target is
+    /// replaced.
     pub fn begin(path: &Path, overwrite: bool) -> Result<Self, BackupError> {
         if !overwrite && fs::symlink_metadata(path).is_ok() {
             return Err(exists(path));

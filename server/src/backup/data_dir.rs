@@ -41,8 +41,9 @@ pub struct Damage {
 impl StoppedReplica {
     /// Reads the snapshot and applies the whole log.
     ///
-    /// The last entries may not have been committed. Without the other replicas this is unknown. Keeping them
-    /// loses no acknowledged change that reached this disk, but may apply changes whose outcome was unknown.
+    /// The last entries may not have been committed. Without the other replicas this is unknown.
+    /// Keeping them loses no acknowledged change that reached this disk, but may apply changes
+    /// whose outcome was unknown.
     ///
     /// Damage in entries that the snapshot covers is no error.
     pub fn read(directory: &Path) -> Result<Self, BackupError> {
@@ -96,8 +97,8 @@ impl StoppedReplica {
         })
     }
 
-    /// Position of the last log entry. To recover a lost cluster, use the replica with the highest term, then the
-    /// highest index.
+    /// Position of the last log entry. To recover a lost cluster, use the replica with the highest
+    /// term, then the highest index.
     pub fn last(&self) -> Position {
         self.state.registry.applied()
     }
@@ -124,7 +125,8 @@ impl StoppedReplica {
     }
 }
 
-/// Applies the log entries that the registry does not have. Returns an error for an entry that cannot be applied.
+/// Applies the log entries that the registry does not have. Returns an error for an entry that
+/// cannot be applied.
 fn apply_log(registry: &mut Registry, entries: Vec<Entry>) -> Result<(), String> {
     for entry in entries {
         let at = Position {

@@ -7,7 +7,8 @@ use super::format::FormatError;
 use crate::raft::start::StartError;
 use crate::raft::storage::error::{REPLACE_REPLICA, StorageError};
 
-/// Why a snapshot could not be saved, read or restored. Nothing was written under the requested name.
+/// Why a snapshot could not be saved, read or restored. Nothing was written under the requested
+/// name.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("cannot {action} {path}: {source}", path = .path.display())]

@@ -24,7 +24,8 @@ const HEADER_BYTES_MAX: usize = 64 << 10;
 /// Size of the chunks in which a file is sent.
 pub const CHUNK_BYTES: usize = 1 << 20;
 
-/// Maximum size of a file: the largest snapshot that replicas send each other, with header and checksum.
+/// Maximum size of a file: the largest snapshot that replicas send each other, with header and
+/// checksum.
 pub const FILE_BYTES_MAX: u64 = crate::raft::snapshot_receiver::SNAPSHOT_BYTES_MAX
     + (PREFIX_BYTES + HEADER_BYTES_MAX + CHECKSUM_BYTES) as u64;
 

@@ -18,12 +18,12 @@ use crate::raft::storage::records::Identity;
 use crate::raft::storage::recovery::check_complete;
 use crate::raft::storage::store::Storage;
 
-/// Default for [`RestoreOptions::jump`]. The old cluster cannot have made as many changes since the snapshot: at
-/// 10,000 a second they take a day.
+/// Default for [`RestoreOptions::jump`]. The old cluster cannot have made as many changes since the
+/// snapshot: at 10,000 a second they take a day.
 pub const REVISION_JUMP: u64 = 1_000_000_000;
 
-/// Default for [`RestoreOptions::settle`]. Instances connect within 1 to 6 seconds, and search their earlier registry for
-/// 5 more. Then they send keepalives or register again.
+/// Default for [`RestoreOptions::settle`]. Instances connect within 1 to 6 seconds, and search
+/// their earlier registry for 5 more. Then they send keepalives or register again.
 pub const SETTLE: Duration = Duration::from_secs(15);
 
 /// Maximum log index, so that it never overflows.
@@ -36,8 +36,8 @@ pub struct RestoreOptions {
     pub advertise: String,
     /// Added to the revisions, so that callers accept the new views as newer than the old ones.
     pub jump: u64,
-    /// How long the cluster serves no views after its first start. The views are as old as the snapshot.
-    /// Instances that registered later need this time to register again.
+    /// How long the cluster serves no views after its first start. The views are as old as the
+    /// snapshot. Instances that registered later need this time to register again.
     pub settle: Duration,
 }
 
@@ -48,8 +48,8 @@ pub struct Restored {
     pub revision: Revision,
 }
 
-/// Creates the data of a new single-replica cluster in `directory`. The cluster has a new id, so replicas of the
-/// old cluster cannot join it by mistake.
+/// Creates the data of a new single-replica cluster in `directory`. The cluster has a new id, so
+/// replicas of the old cluster cannot join it by mistake.
 ///
 /// # Errors
 /// The directory is not empty or cannot be written. It then has no data of a replica.
@@ -118,8 +118,8 @@ fn check_empty(directory: &Path) -> Result<(), BackupError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(failed(error)),
     };
-    // The list of callers of a replica whose log was removed may stay: the same callers connect to the new replica.
-    // A new ext4 volume has `lost+found`.
+    // The list of callers of a replica whose log was removed may stay: the same callers connect to
+    // the new replica. A new ext4 volume has `lost+found`.
     let may_stay = |entry: &DirEntry| {
         let name = entry.file_name();
         name == callers_file::FILE_NAME || name == "lost+found"

@@ -76,7 +76,8 @@ fn plan() -> RestoreOptions {
     }
 }
 
-/// Appends entries to the log in a data directory. The last `unconfirmed` are not known to be committed.
+/// Appends entries to the log in a data directory. The last `unconfirmed` are not known to be
+/// committed.
 fn append(directory: &Path, entries: &[Entry], unconfirmed: u64) {
     let identity = Identity::of_new(plan().replica_id, 1);
     let mut storage = Storage::open(directory, identity).expect("opens");

@@ -1,7 +1,8 @@
 //! Raises an alarm while a replica in `--peers` or `--join` belongs to another cluster.
 //!
-//! These settings decide only the first start. So replicas that were restored or started one by one never exchange Raft
-//! messages. The replica keeps serving: it cannot know which of the clusters is the wrong one.
+//! These settings decide only the first start. So replicas that were restored or started one by one
+//! never exchange Raft messages. The replica keeps serving: it cannot know which of the clusters is
+//! the wrong one.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::replica::context::Context;
 /// Time between two rounds of requests.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Asks the configured `addresses` for their cluster, again and again. Members are left out: Raft detects theirs.
+/// Asks the configured `addresses` for their cluster, again and again. Members are left out: Raft
+/// detects theirs.
 pub(crate) async fn check(context: Context, addresses: Vec<String>) {
     let (peers, own) = (&context.peers, context.peers.own());
     loop {

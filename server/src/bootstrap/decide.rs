@@ -34,8 +34,8 @@ pub(super) enum Decision {
 
 /// Decides for a founder. `addresses` has all founders. `answers` has the answers of the others.
 ///
-/// A cluster is created by all founders or by none. Otherwise a founder that lost its disk could vote twice in
-/// one term.
+/// A cluster is created by all founders or by none. Otherwise a founder that lost its disk could
+/// vote twice in one term.
 pub(super) fn decide_new_cluster(
     own: &NewReplica,
     addresses: &BTreeMap<u64, String>,
@@ -137,7 +137,8 @@ pub(super) fn decide_join(
 ) -> Result<Decision, BootstrapError> {
     let answered = || answers.iter().flatten();
     let mut members = answered().filter(|answer| answer.cluster_id != 0);
-    // A replica that was removed may still answer, even if its key was stolen. So all members must agree.
+    // A replica that was removed may still answer, even if its key was stolen. So all members must
+    // agree.
     let mut others = members.clone();
     if let Some(first) = others.next()
         && let Some(other) = others

@@ -7,11 +7,12 @@ use crate::callers::callers_file;
 use crate::raft::storage::private_files::replace_file;
 use crate::raft::storage::recovery::files_in;
 
-/// Addresses of the members that a replica without data must return to. A later start without `--join` uses them, too.
+/// Addresses of the members that a replica without data must return to. A later start without
+/// `--join` uses them, too.
 const REJOIN: &str = "rejoin";
 
-/// Id of the cluster that this replica created alone, without data. Removed when the registry may no longer step
-/// back.
+/// Id of the cluster that this replica created alone, without data. Removed when the registry may
+/// no longer step back.
 const NEW: &str = "new-registry";
 
 #[derive(Clone, Debug)]
@@ -25,8 +26,8 @@ impl MarkerFiles {
         Self { directory }
     }
 
-    /// Moves the data of a registry that stepped back to a subdirectory. Called at the start, when no file is
-    /// open. After a crash, the next start completes it.
+    /// Moves the data of a registry that stepped back to a subdirectory. Called at the start, when
+    /// no file is open. After a crash, the next start completes it.
     pub fn archive_data(&self) -> io::Result<()> {
         let Some(cluster_id) = self.read(NEW)? else {
             return Ok(());

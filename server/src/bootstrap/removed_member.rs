@@ -1,4 +1,5 @@
-//! Detects that this replica was removed from the cluster, and stops it when its vote is no longer needed.
+//! Detects that this replica was removed from the cluster, and stops it when its vote is no longer
+//! needed.
 
 use std::time::Duration;
 
@@ -12,13 +13,13 @@ use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::{Peers, identify_at};
 use crate::replica::context::Context;
 
-/// Intervals between two rounds of requests: without a leader, and after the replica learned of its removal. The
-/// other members learn of it with the next heartbeat.
+/// Intervals between two rounds of requests: without a leader, and after the replica learned of its
+/// removal. The other members learn of it with the next heartbeat.
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 const REMOVED_ASK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Asks the other members while there is no leader, or when the log says that this replica was removed. Stops the
-/// replica when enough members know of the removal.
+/// Asks the other members while there is no leader, or when the log says that this replica was
+/// removed. Stops the replica when enough members know of the removal.
 ///
 /// A removed replica gets no more Raft messages, so it must ask.
 pub(crate) async fn find_out(context: Context) {

@@ -1,5 +1,5 @@
-//! gRPC server for the time before this replica has a cluster. Also detects members of another cluster that
-//! contact it.
+//! gRPC server for the time before this replica has a cluster. Also detects members of another
+//! cluster that contact it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,8 +71,8 @@ impl BootstrapServer {
         }
     }
 
-    /// The first member of a cluster other than `own` that sends Raft messages here, before the call or within
-    /// `wait`.
+    /// The first member of a cluster other than `own` that sends Raft messages here, before the
+    /// call or within `wait`.
     pub(super) async fn contacted(&self, own: u64, wait: Duration) -> Option<OtherMember> {
         let mut contact = self.contact.clone();
         let is_other = |contact: &Option<OtherMember>| {
@@ -84,7 +84,8 @@ impl BootstrapServer {
         contacted.ok()?.ok()?.clone()
     }
 
-    /// Sets the status text returned to clients until the replica has a cluster. Returns whether it changed.
+    /// Sets the status text returned to clients until the replica has a cluster. Returns whether it
+    /// changed.
     pub(super) fn set_waiting_for(&self, waiting_for: &str) -> bool {
         self.waiting_for.send_if_modified(|current| {
             let is_news = *current != waiting_for;

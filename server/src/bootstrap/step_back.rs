@@ -1,7 +1,8 @@
 //! Ends a new registry when members of an older cluster still know this replica.
 //!
-//! A replica that lost its disk creates a registry of its own if no member contacts it at its start. There, the
-//! first release to register gets all traffic, whatever its weight is in the older cluster.
+//! A replica that lost its disk creates a registry of its own if no member contacts it at its
+//! start. There, the first release to register gets all traffic, whatever its weight is in the
+//! older cluster.
 
 use std::time::Duration;
 
@@ -18,14 +19,14 @@ use crate::raft::other_clusters::{self, OtherMember};
 use crate::raft::transport::{LocalReplica, identify_at};
 use crate::replica::context::Context;
 
-/// How long after its start a new registry may step back. Later, a wrong address in another cluster must not end
-/// a registry that is in use.
+/// How long after its start a new registry may step back. Later, a wrong address in another cluster
+/// must not end a registry that is in use.
 const STEP_BACK_TIMEOUT: Duration = Duration::from_secs(600);
 
 type Contacts = watch::Receiver<Option<(OtherMember, Instant)>>;
 
-/// Waits for members of other clusters. Cancels `stepped_back` when this replica must return to one of them.
-/// Otherwise logs an alarm.
+/// Waits for members of other clusters. Cancels `stepped_back` when this replica must return to one
+/// of them. Otherwise logs an alarm.
 pub(crate) async fn follow(
     context: Context,
     markers: MarkerFiles,
@@ -59,8 +60,8 @@ pub(crate) async fn follow(
     }
 }
 
-/// Returns a member that knows this replica, with the addresses of its cluster. `None` when the registry here is
-/// in use.
+/// Returns a member that knows this replica, with the addresses of its cluster. `None` when the
+/// registry here is in use.
 async fn until_known(
     handle: &Handle,
     own: &LocalReplica,
@@ -94,8 +95,8 @@ async fn is_in_use(handle: &Handle) -> Result<bool, ProposeError> {
     handle.read(other_clusters::is_in_use).await
 }
 
-/// The addresses of the member's cluster. `None` if this replica is no longer a member there: the message may be
-/// older than its removal.
+/// The addresses of the member's cluster. `None` if this replica is no longer a member there: the
+/// message may be older than its removal.
 async fn ask(member: &OtherMember, own: &LocalReplica) -> Option<Vec<String>> {
     let disk_id = own.contact.disk_id;
     let asked = identify_at(

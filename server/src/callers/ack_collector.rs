@@ -59,7 +59,8 @@ pub struct AckCollector {
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
     contacts: Mutex<HashMap<u64, Contact>>,
-    /// Held while a long list is built. Each takes a thread and up to hundreds of megabytes, and cannot be cancelled.
+    /// Held while a long list is built. Each takes a thread and up to hundreds of megabytes, and
+    /// cannot be cancelled.
     long_list: tokio::sync::Mutex<()>,
     /// The whole list of callers at the time when this replica began to stop.
     last: OnceLock<CallerListUpdate>,
@@ -75,7 +76,8 @@ struct Contact {
 }
 
 impl AckCollector {
-    /// Creates a collector on the replica with this `status`. `lost` has the callers from before a restart.
+    /// Creates a collector on the replica with this `status`. `lost` has the callers from before a
+    /// restart.
     pub fn new(
         status: watch::Receiver<ConsensusStatus>,
         started: Instant,
@@ -129,7 +131,8 @@ impl AckCollector {
         response
     }
 
-    /// The same data as numbers of callers. `routes` has each service with the revision of its route.
+    /// The same data as numbers of callers. `routes` has each service with the revision of its
+    /// route.
     pub fn local_summary(&self, routes: &[(ServiceName, u64)]) -> CollectAcksResponse {
         let now = self.started.elapsed();
         let mut response = self.losses(now, &[]);
@@ -175,8 +178,8 @@ impl AckCollector {
         response.caller_loads.extend(callers);
     }
 
-    /// Merges the state of this replica and the answers of the others. An answer is `None` if the replica did not
-    /// answer.
+    /// Merges the state of this replica and the answers of the others. An answer is `None` if the
+    /// replica did not answer.
     fn observe(
         &self,
         own: CollectAcksResponse,
@@ -240,8 +243,8 @@ impl AckCollector {
         self.collect_when(services, 0).await
     }
 
-    /// The state of all replicas. Each replica waits until its watchers have confirmed `revision`, but not longer than
-    /// [`AckCollector::confirmed`] does.
+    /// The state of all replicas. Each replica waits until its watchers have confirmed `revision`,
+    /// but not longer than [`AckCollector::confirmed`] does.
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> Observation {
         let others = self.peers.ids();
         let asked = others.iter().map(|id| async move {
@@ -274,8 +277,8 @@ impl AckCollector {
         self.update_callers(&others, &mut answers);
     }
 
-    /// Keeps the lists of callers of the other replicas up to date for `FOLLOW_FOR`, with a delay of about 0.1 s. So a
-    /// new caller is known even if its replica is lost soon after.
+    /// Keeps the lists of callers of the other replicas up to date for `FOLLOW_FOR`, with a delay
+    /// of about 0.1 s. So a new caller is known even if its replica is lost soon after.
     pub async fn follow_callers(&self) {
         let until = Instant::now() + FOLLOW_FOR;
         let others = self.peers.ids();
@@ -331,7 +334,8 @@ impl AckCollector {
             }
         }
         drop(contacts);
-        // Not in the `match`, where it would stay borrowed: a second borrow can wait for a change, which waits for the first.
+        // Not in the `match`, where it would stay borrowed: a second borrow can wait for a change,
+        // which waits for the first.
         let has_leader = self.status.borrow().has_leader();
         let mut quorum = if has_leader {
             self.quorum()
@@ -412,7 +416,8 @@ impl AckCollector {
         self.lost_and_own().xds_closed(self.id);
     }
 
-    /// Must be called when callers can connect: after the start, or after [`AckCollector::interrupt`].
+    /// Must be called when callers can connect: after the start, or after
+    /// [`AckCollector::interrupt`].
     pub fn resume(&self) {
         self.lost().xds_opened(self.started.elapsed());
     }
@@ -425,8 +430,8 @@ impl AckCollector {
         lost.to_keep(self.started.elapsed(), self.id)
     }
 
-    /// Must be called when this replica stops. From now on it reports its last callers to the other replicas, until
-    /// they are connected there.
+    /// Must be called when this replica stops. From now on it reports its last callers to the other
+    /// replicas, until they are connected there.
     pub fn leave(&self) -> Vec<Loss> {
         let kept = self.lost_and_own().to_keep(self.started.elapsed(), self.id);
         let _ = self.last.set(self.caller_list(None));

@@ -20,19 +20,20 @@ pub mod callers;
 pub mod in_flight;
 pub mod min_acked_revision;
 
-/// A watcher whose stream ended counts for this time. Its process may still run and use its last view. Clients are
-/// connected to another replica within 2 seconds.
+/// A watcher whose stream ended counts for this time. Its process may still run and use its last
+/// view. Clients are connected to another replica within 2 seconds.
 pub const BACK_WITHIN: Duration = Duration::from_secs(3);
 
 /// The kind of the watcher that stands for all DNS clients.
 pub const DNS: &str = "DNS";
 
-/// Maximum number of watchers of a service that are listed with id and name: those with the lowest revisions. A service
-/// can have 100,000.
+/// Maximum number of watchers of a service that are listed with id and name: those with the lowest
+/// revisions. A service can have 100,000.
 const NAMED_MAX: usize = 1_000;
 
-/// Maximum number of subscriptions and groups with calls that count after their streams broke, for each identity. So one
-/// client can neither fill the memory, nor hide a caller of another identity that changes its replica.
+/// Maximum number of subscriptions and groups with calls that count after their streams broke, for
+/// each identity. So one client can neither fill the memory, nor hide a caller of another identity
+/// that changes its replica.
 const BROKEN_MAX: usize = 100_000;
 
 #[derive(Clone, Copy, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]

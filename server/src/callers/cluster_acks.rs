@@ -20,7 +20,8 @@ pub use absent_callers::Absent;
 /// Callers and load of some services, over all replicas that answered.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Watchers by service and the [`hash`] of id and secret, each counted once. Without an id there is no name either.
+    /// Watchers by service and the [`hash`] of id and secret, each counted once. Without an id
+    /// there is no name either.
     pub watchers: BTreeMap<String, BTreeMap<u64, WatcherState>>,
     /// Numbers of callers, only in a summary. A summary has no `watchers`.
     pub counts: BTreeMap<ServiceName, CallerCount>,
@@ -28,7 +29,8 @@ pub struct Observation {
     pub loads: BTreeMap<ServiceName, BTreeMap<Called, Load>>,
     /// Failed calls by service and instance.
     pub instance_errors: BTreeMap<ServiceName, BTreeMap<String, u64>>,
-    /// Calls by service, identity and group, of the identities that reported failed calls. Empty without TLS.
+    /// Calls by service, identity and group, of the identities that reported failed calls. Empty
+    /// without TLS.
     pub caller_loads: BTreeMap<ServiceName, BTreeMap<String, BTreeMap<Called, Load>>>,
     /// Calls in flight by service, group and the id of the caller.
     pub in_flight: BTreeMap<String, BTreeMap<(String, String), CallsInFlight>>,
@@ -78,8 +80,9 @@ impl Observation {
         add_load(self.loads.entry(service.clone()).or_default(), called, load);
     }
 
-    /// The calls to the groups of a service: of all callers, then of each identity that reported failed calls. So false
-    /// reports of one identity cannot hide failures that another one reports.
+    /// The calls to the groups of a service: of all callers, then of each identity that reported
+    /// failed calls. So false reports of one identity cannot hide failures that another one
+    /// reports.
     pub fn samples(&self, service: &ServiceName) -> impl Iterator<Item = &BTreeMap<Called, Load>> {
         let callers = self.caller_loads.get(service).into_iter();
         let callers = callers.flat_map(BTreeMap::values);
@@ -91,10 +94,11 @@ impl Observation {
         *instances.entry(instance).or_default() += errors;
     }
 
-    /// The findings of `check` for the calls of one identity to a service: of those that have any, the identity with most
-    /// failed calls. Otherwise the findings for the calls of all callers.
+    /// The findings of `check` for the calls of one identity to a service: of those that have any,
+    /// the identity with most failed calls. Otherwise the findings for the calls of all callers.
     ///
-    /// Reports may be false. So the reports of one identity do not change a finding that names another identity.
+    /// Reports may be false. So the reports of one identity do not change a finding that names
+    /// another identity.
     pub fn findings(
         &self,
         service: &ServiceName,

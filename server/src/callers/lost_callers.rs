@@ -21,14 +21,16 @@ use crate::convert::duration;
 pub const RETURN_WITHIN: Duration = Duration::from_secs(150);
 
 /// Maximum time for a caller with the client crate to reconnect. It finds a dead connection within
-/// 4 seconds (`KEEPALIVE_INTERVAL` in its `client/src/registry/replica.rs`), and needs as long to find another replica.
+/// 4 seconds (`KEEPALIVE_INTERVAL` in its `client/src/registry/replica.rs`), and needs as long to
+/// find another replica.
 pub const CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(8);
 
 /// Time to wait for callers that connected just before their replica was lost. No other replica
 /// knows them.
 const NEW_CALLERS_RETURN_WITHIN: Duration = Duration::from_secs(2);
 
-/// A member counts as part of the quorum for this time after the last report of it. Longer than an election takes.
+/// A member counts as part of the quorum for this time after the last report of it. Longer than an
+/// election takes.
 const QUORUM_KNOWN_FOR: Duration = Duration::from_secs(2);
 
 /// Callers that lost their replica at the same time.
@@ -36,8 +38,8 @@ const QUORUM_KNOWN_FOR: Duration = Duration::from_secs(2);
 pub struct Loss {
     /// Time since the loss.
     pub age: Duration,
-    /// The callers. For callers by xDS this is the number in the whole cluster: they have no fixed id, so only their
-    /// number can be compared.
+    /// The callers. For callers by xDS this is the number in the whole cluster: they have no fixed
+    /// id, so only their number can be compared.
     pub callers: Callers,
 }
 
@@ -75,8 +77,8 @@ pub struct LostCallers {
     /// Newer lists of other replicas, used only for callers with the client crate. A caller by xDS
     /// that moves would count twice in lists of different times.
     followed: CallerLists,
-    /// Callers of the replicas that do not answer, as of their last answer. Until such a replica is lost, its callers by
-    /// xDS may reconnect, and would count twice.
+    /// Callers of the replicas that do not answer, as of their last answer. Until such a replica is
+    /// lost, its callers by xDS may reconnect, and would count twice.
     silent: BTreeMap<u64, Callers>,
     /// When each member was last known to take part in consensus.
     in_quorum: BTreeMap<u64, Duration>,
@@ -91,7 +93,8 @@ pub struct LostCallers {
 }
 
 impl LostCallers {
-    /// Creates the state after a restart. `kept` has the callers from the file; `None` if the file is lost.
+    /// Creates the state after a restart. `kept` has the callers from the file; `None` if the file
+    /// is lost.
     pub fn after_restart(kept: Option<KeptCallers>) -> LostCallers {
         let kept = kept.unwrap_or_default();
         let unknown_until = (!kept.are_complete).then_some(Duration::MAX);
@@ -129,8 +132,8 @@ impl LostCallers {
         last.is_some_and(|last| now.saturating_sub(*last) < QUORUM_KNOWN_FOR)
     }
 
-    /// Updates the lists with the answers of all members at `now`. `None` means no answer: the replica is lost when it
-    /// has left the quorum, too.
+    /// Updates the lists with the answers of all members at `now`. `None` means no answer: the
+    /// replica is lost when it has left the quorum, too.
     pub fn update(&mut self, now: Duration, answers: BTreeMap<u64, Option<CallerListUpdate>>) {
         let lost_at = |id: &u64, version: &CallersVersion| match answers.get(id) {
             Some(Some(answer)) => (run(answer) != version.run).then_some(now),
@@ -234,8 +237,8 @@ impl LostCallers {
         losses.filter(|loss| !loss.callers.is_empty()).collect()
     }
 
-    /// The callers to store for a restart: those of this replica, those of replicas that do not answer, and those that
-    /// lost their replica.
+    /// The callers to store for a restart: those of this replica, those of replicas that do not
+    /// answer, and those that lost their replica.
     pub fn to_keep(&self, now: Duration, own: u64) -> Vec<Loss> {
         let connected = Loss {
             age: Duration::ZERO,

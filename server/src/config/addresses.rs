@@ -44,7 +44,8 @@ fn insert_peer(
     Ok(())
 }
 
-/// Checks that an address has the form HOST:PORT, and names one host. `setting` names it in the error.
+/// Checks that an address has the form HOST:PORT, and names one host. `setting` names it in the
+/// error.
 pub fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
     let numeric = address.parse::<SocketAddr>();
     if numeric.is_ok_and(|numeric| numeric.ip().to_canonical().is_unspecified()) {

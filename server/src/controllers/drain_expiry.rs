@@ -1,7 +1,8 @@
-//! Ends operators' drains when their time is over. Each replica counts this time, and the leader ends the drains.
+//! Ends operators' drains when their time is over. Each replica counts this time, and the leader
+//! ends the drains.
 //!
-//! The wall clock counts only for drains that are older than the process. So a clock that jumps neither ends a drain
-//! nor extends it.
+//! The wall clock counts only for drains that are older than the process. So a clock that jumps
+//! neither ends a drain nor extends it.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -30,7 +31,8 @@ pub(crate) async fn run(context: Context) {
         ticks.tick().await;
         let (now, now_ms) = (started.elapsed(), context.now_ms());
         let checked = context.handle.read(move |registry| {
-            // Each command has the revision of this check. So it cannot end a drain that is renewed afterwards.
+            // Each command has the revision of this check. So it cannot end a drain that is renewed
+            // afterwards.
             let undrain = |(service, instance)| registry.undrain(service, instance, now_ms);
             let due = ends.update(registry, now).into_iter().map(undrain);
             (ends, due.collect::<Vec<_>>())
@@ -71,7 +73,8 @@ impl DrainEnds {
         Self(drains(registry).map(rest).collect())
     }
 
-    /// Adds new drains, and removes those that have ended. Returns the instances whose drain is over.
+    /// Adds new drains, and removes those that have ended. Returns the instances whose drain is
+    /// over.
     fn update(&mut self, registry: &Registry, now: Duration) -> Vec<(ServiceName, InstanceId)> {
         let known = std::mem::take(&mut self.0);
         let mut due = Vec::new();

@@ -65,8 +65,8 @@ pub(crate) fn lease_key(lease: &v1::LeaseRef) -> Result<LeaseKey, Invalid> {
     })
 }
 
-/// Converts a registration. `tls_identity` is `registered_by`, if the instance serves TLS. `may_take` tells
-/// whether the client may take an address from other services.
+/// Converts a registration. `tls_identity` is `registered_by`, if the instance serves TLS.
+/// `may_take` tells whether the client may take an address from other services.
 pub(crate) fn register(
     request: v1::RegisterRequest,
     tls_identity: Option<&str>,
@@ -123,8 +123,9 @@ pub(crate) fn register(
     Ok(RegisterBatch { first, others })
 }
 
-/// Checks that the name of a service cannot be that of a group, which is `GROUP.SERVICE`. Otherwise one service could get
-/// the callers of another one. The DNS zone is `trimtab`, so `catalog.trimtab` must not be a group either.
+/// Checks that the name of a service cannot be that of a group, which is `GROUP.SERVICE`. Otherwise
+/// one service could get the callers of another one. The DNS zone is `trimtab`, so
+/// `catalog.trimtab` must not be a group either.
 fn check_unambiguous(service: &ServiceName) -> Result<(), Invalid> {
     let rule = match service.as_str() {
         "trimtab" => "must not be trimtab, which is the DNS zone",

@@ -16,12 +16,12 @@ use super::mass_expiry_guard::MassExpiry;
 use super::state::{Granted, LeaderTerm, Lease, Next, NextCheck};
 use super::table::LeaseTable;
 
-/// Maximum number of leases that one call of [`Leases::propose`] checks. To check so many takes some ten milliseconds.
-/// After an election all leases must be checked; later calls check the rest.
+/// Maximum number of leases that one call of [`Leases::propose`] checks. To check so many takes
+/// some ten milliseconds. After an election all leases must be checked; later calls check the rest.
 const EXAMINED_MAX: usize = 16_384;
 
-/// Maximum number of leases in one proposed command. Applying it takes about a millisecond, which delays all other
-/// changes.
+/// Maximum number of leases in one proposed command. Applying it takes about a millisecond, which
+/// delays all other changes.
 pub(super) const LEASES_PER_COMMAND_MAX: usize = 512;
 
 /// The leases of all instances. Each replica has them, as each may become the leader. Only the
@@ -188,8 +188,8 @@ impl Leases {
     /// The next command to propose, if there is one. Call it again soon: one command has a limited
     /// size.
     ///
-    /// A lease in a proposed command is not checked again until an event reports the result, or until `retry` has
-    /// passed.
+    /// A lease in a proposed command is not checked again until an event reports the result, or
+    /// until `retry` has passed.
     pub fn propose(&mut self, now: LeaseTime) -> Option<Command> {
         let mut changes = ExpireLeases {
             term: self.leading?,

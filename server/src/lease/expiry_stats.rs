@@ -181,8 +181,8 @@ impl ExpiryStats {
         due.map(|(_, key)| key).collect()
     }
 
-    /// Takes at most `count` leases to remove now: leases without active protection, and leases that were delayed for
-    /// the maximum time.
+    /// Takes at most `count` leases to remove now: leases without active protection, and leases
+    /// that were delayed for the maximum time.
     pub(crate) fn take_due(
         &mut self,
         now: LeaseTime,

@@ -17,12 +17,13 @@ use crate::raft::transport::Peers;
 
 /// Time in which a follower collects keepalives for one message to the leader.
 const GATHER: Duration = Duration::from_millis(20);
-/// Capacity of the queue of messages to forward. While it is full, keepalive streams and their instances wait.
+/// Capacity of the queue of messages to forward. While it is full, keepalive streams and their
+/// instances wait.
 const QUEUE_MAX: usize = 4_096;
 /// Maximum number of leases in one message to the leader.
 const BATCH_MAX: usize = 10_000;
-/// Timeout for the delivery of a batch to a leader; longer than an election. After it, the instances have to use
-/// another replica.
+/// Timeout for the delivery of a batch to a leader; longer than an election. After it, the
+/// instances have to use another replica.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a batch is sent to the same leader again.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -111,8 +112,9 @@ impl Forwarder {
     }
 }
 
-/// Sends one batch to the leader. If the leader changes meanwhile, the batch goes to the new leader, as the old leader
-/// may hang. Returns the leases that are lost, or `None` if no leader accepted the batch in time.
+/// Sends one batch to the leader. If the leader changes meanwhile, the batch goes to the new
+/// leader, as the old leader may hang. Returns the leases that are lost, or `None` if no leader
+/// accepted the batch in time.
 async fn deliver(
     batch: &Batch,
     lessor: &LessorTask,

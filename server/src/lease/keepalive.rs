@@ -86,7 +86,8 @@ impl Streams {
         true
     }
 
-    /// Records whether an operator has drained the instance of a lease. Returns true if that changed.
+    /// Records whether an operator has drained the instance of a lease. Returns true if that
+    /// changed.
     fn update_drained(&mut self, registry: &Registry, key: &LeaseKey) -> bool {
         let service = registry.service(&key.service);
         let instance = service.and_then(|service| service.instance(&key.instance));
@@ -142,8 +143,8 @@ impl KeepaliveStreams {
         self.lessor.reused(leases)
     }
 
-    /// Wakes the keepalive streams if the address of an instance was reused: a new leader has received no keepalives
-    /// yet.
+    /// Wakes the keepalive streams if the address of an instance was reused: a new leader has
+    /// received no keepalives yet.
     pub fn role_changed(&self) {
         if !self.lessor.lock().reused().is_empty() {
             self.wake_streams();
@@ -156,7 +157,8 @@ impl KeepaliveStreams {
         self.routed.subscribe()
     }
 
-    /// Wakes [`KeepaliveStreams::routes`] if an operator changed the route of one of these services.
+    /// Wakes [`KeepaliveStreams::routes`] if an operator changed the route of one of these
+    /// services.
     pub fn published(&self, registry: &Registry, changed: &[&ServiceName]) {
         let services = changed.iter().filter_map(|name| registry.service(name));
         let by_operators = services.filter(|service| service.history().len() > 1);
@@ -195,8 +197,8 @@ impl KeepaliveStreams {
         self.streams().takeovers.contested(Instant::now(), service)
     }
 
-    /// Whether this instance was removed because its keepalives stopped. Only the latest removals since the start of this
-    /// replica are known.
+    /// Whether this instance was removed because its keepalives stopped. Only the latest removals
+    /// since the start of this replica are known.
     pub fn has_expired(&self, instance: &Registered<'_>) -> bool {
         self.streams().expired.contains(instance)
     }
@@ -208,9 +210,9 @@ impl KeepaliveStreams {
         StreamId(streams.next)
     }
 
-    /// Closes a keepalive stream. Reports the first `broken` of its leases to the leader, except those that use another
-    /// stream of this replica. After a pause of this process it reports none: the instances use other replicas by then,
-    /// and a new leader may not know that yet.
+    /// Closes a keepalive stream. Reports the first `broken` of its leases to the leader, except
+    /// those that use another stream of this replica. After a pause of this process it reports
+    /// none: the instances use other replicas by then, and a new leader may not know that yet.
     pub fn close_stream(&self, stream: StreamId, leases: Vec<LeaseKey>, broken: usize) {
         let mut streams = self.streams();
         streams.open = streams.open.saturating_sub(1);
@@ -288,7 +290,8 @@ impl KeepaliveStreams {
         self.streams().draining.groups()
     }
 
-    /// Remaining time in which the instances of a draining group may stay; `None` if the group does not drain.
+    /// Remaining time in which the instances of a draining group may stay; `None` if the group does
+    /// not drain.
     pub fn drain_left(&self, group: &GroupKey) -> Option<Duration> {
         self.streams().draining.left(Instant::now(), group)
     }
@@ -306,12 +309,14 @@ impl KeepaliveStreams {
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns it too.
+    /// Number of times that a lease moved to another stream. [`KeepaliveStreams::hold`] returns it
+    /// too.
     pub fn moves(&self) -> u64 {
         self.streams().moves
     }
 
-    /// Assigns leases to the stream on which their keepalives come from now on. Returns [`KeepaliveStreams::moves`].
+    /// Assigns leases to the stream on which their keepalives come from now on. Returns
+    /// [`KeepaliveStreams::moves`].
     pub fn hold<'a>(&self, stream: StreamId, leases: impl Iterator<Item = &'a LeaseKey>) -> u64 {
         let mut streams = self.streams();
         streams.hold(stream, leases);

@@ -12,8 +12,8 @@ use super::expiry::LEASES_PER_COMMAND_MAX;
 use super::{LeaseClock, LeaseSettings, Leases};
 use crate::lease::mass_expiry_guard::MassExpiry;
 
-/// Decides which leases expire. The caller passes the time: `lessor_task` in production, the simulation in virtual
-/// time.
+/// Decides which leases expire. The caller passes the time: `lessor_task` in production, the
+/// simulation in virtual time.
 #[derive(Debug, Default)]
 pub struct Lessor {
     clock: LeaseClock,
@@ -28,7 +28,8 @@ pub struct Lessor {
 /// [`crate::lease::lessor_task::CHECK_INTERVAL`].
 const ON_TIME: Duration = Duration::from_millis(150);
 
-/// After this number of late calls in a row, about ten seconds, the machine counts as slow. Then leases expire again.
+/// After this number of late calls in a row, about ten seconds, the machine counts as slow. Then
+/// leases expire again.
 const LATE_STEPS_MAX: u32 = 50;
 
 impl Lessor {

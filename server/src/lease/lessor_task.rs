@@ -34,7 +34,8 @@ const LOGGED_MAX: usize = 8;
 pub struct LessorTask {
     lessor: Mutex<Lessor>,
     pauses: Mutex<PauseDetector>,
-    /// The result of the last check. Requests of clients read it, so they do not hold the lock that Raft needs.
+    /// The result of the last check. Requests of clients read it, so they do not hold the lock that
+    /// Raft needs.
     mass_expiries: ArcSwap<Vec<MassExpiry>>,
 }
 

@@ -1,4 +1,5 @@
-//! Mass-expiry protection: delays removals when most instances of a service, zone or replica expire together.
+//! Mass-expiry protection: delays removals when most instances of a service, zone or replica expire
+//! together.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,8 +8,8 @@ use trimtab_registry::name::{ServiceName, Zone};
 
 use super::LeaseSettings;
 
-/// One replica's leases are protected only if at least 1 / `REPLICA_PART_OF_SERVICE` of the service's leases are silent
-/// among them. A replica may have only a few leases of a large service.
+/// One replica's leases are protected only if at least 1 / `REPLICA_PART_OF_SERVICE` of the
+/// service's leases are silent among them. A replica may have only a few leases of a large service.
 const REPLICA_PART_OF_SERVICE: u64 = 4;
 
 /// A set of instances that may be lost together.
@@ -34,7 +35,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Whether the number of silent leases suggests a network fault. `service` has the numbers of the whole service.
+    /// Whether the number of silent leases suggests a network fault. `service` has the numbers of
+    /// the whole service.
     pub(crate) fn is_mass_loss(
         self,
         scope: &Scope,

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Minimum duration of a pause. Instances use another replica after a second without an answer. It is also the time
-/// in which the replica closes their old connections after the pause.
+/// Minimum duration of a pause. Instances use another replica after a second without an answer. It
+/// is also the time in which the replica closes their old connections after the pause.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -15,7 +15,8 @@ pub(super) struct PauseDetector {
 }
 
 impl PauseDetector {
-    /// Whether a pause has just ended. Call it several times a second: a longer time between two calls is a pause.
+    /// Whether a pause has just ended. Call it several times a second: a longer time between two
+    /// calls is a pause.
     pub(super) fn was_paused(&mut self, now: Instant) -> bool {
         let last_call = self.last_call.replace(now);
         if last_call.is_some_and(|at| now.duration_since(at) >= PAUSE_MIN) {

@@ -1,7 +1,9 @@
-//! Tells the instances of a group in teardown to retire as soon as no call to the group is in flight.
+//! Tells the instances of a group in teardown to retire as soon as no call to the group is in
+//! flight.
 //!
-//! Every replica does this for the instances that send keepalives to it. So a teardown continues even if the command
-//! that started it was interrupted. After a restart, a replica counts the time limit from zero.
+//! Every replica does this for the instances that send keepalives to it. So a teardown continues
+//! even if the command that started it was interrupted. After a restart, a replica counts the time
+//! limit from zero.
 
 use std::slice;
 use std::sync::Arc;

@@ -14,7 +14,8 @@ use crate::lease::expiry_stats::{Counted, FailureDomain, KeepaliveSource};
 pub(crate) struct LeaderTerm {
     /// Number of the period. Two periods may begin at the same lease time.
     pub(crate) number: u32,
-    /// Start of the period in which this replica leads. While it follows: start of the last such period.
+    /// Start of the period in which this replica leads. While it follows: start of the last such
+    /// period.
     pub(crate) since: LeaseTime,
 }
 
@@ -176,8 +177,8 @@ impl Lease {
             && !self.is_expiring()
     }
 
-    /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this term. It must be
-    /// called before each change.
+    /// Resets what an earlier leader term set, and counts the lease as renewed at the start of this
+    /// term. It must be called before each change.
     pub(crate) fn enter(&mut self, leader_term: LeaderTerm) {
         if self.leader_term != leader_term.number {
             self.leader_term = leader_term.number;
@@ -209,8 +210,8 @@ impl Lease {
         }
     }
 
-    /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through another replica,
-    /// nothing changes. Returns whether the deadline was set.
+    /// Sets a deadline for the next keepalive. If `via` is set and the last keepalive came through
+    /// another replica, nothing changes. Returns whether the deadline was set.
     pub(crate) fn must_renew(&mut self, by: LeaseTime, via: Option<u64>) -> bool {
         let source = self.source.replica();
         let elsewhere = via.is_some() && source.is_some() && source != via;

@@ -17,7 +17,8 @@ const OUTDATED_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     leases: HashMap<LeaseKey, Lease>,
-    /// The next checks, the earliest first. A check is outdated if its lease has ended, or has another time for it.
+    /// The next checks, the earliest first. A check is outdated if its lease has ended, or has
+    /// another time for it.
     checks: BinaryHeap<Reverse<(LeaseTime, LeaseKey)>>,
 }
 
@@ -96,7 +97,8 @@ impl LeaseTable {
         None
     }
 
-    /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could leave them all.
+    /// Leaves one check for each lease. Equal checks of a lease are all current, so a filter could
+    /// leave them all.
     fn remove_outdated_checks(&mut self) {
         let leases = self.leases.iter();
         let checks = leases.filter_map(|(key, lease)| match lease.next_check {

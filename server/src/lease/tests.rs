@@ -146,8 +146,8 @@ impl Leader {
         }
     }
 
-    /// Proposes and applies commands until none is left, now and in the next check: a lease that became due is removed
-    /// one check later.
+    /// Proposes and applies commands until none is left, now and in the next check: a lease that
+    /// became due is removed one check later.
     fn settle(&mut self) {
         for _ in 0..2 {
             while let Some(judged) = self.propose() {

@@ -4,7 +4,8 @@
 //!
 //! - at least 10 of its calls failed, and more than 1 %;
 //! - that is more than 3 times the other's percentage;
-//! - the difference is not chance: two equal releases would differ so much less than once in 100,000 times.
+//! - the difference is not chance: two equal releases would differ so much less than once in
+//!   100,000 times.
 //!
 //! `status` shows an alarm by this rule. `switch`, `canary` and `shift` are refused by it.
 
@@ -30,8 +31,8 @@ const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
 /// A difference that is less probable than this is not chance.
 const CHANCE: f64 = 1e-5;
 
-/// Whether it may be chance that `count` of `of` calls have a property that each call has with the probability
-/// `expected`. Uses Chernoff's bound.
+/// Whether it may be chance that `count` of `of` calls have a property that each call has with the
+/// probability `expected`. Uses Chernoff's bound.
 pub(crate) fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
     let part = count as f64 / of.max(1) as f64;
     let term = |part: f64, expected: f64| match part {
@@ -57,7 +58,8 @@ fn fails_clearly_more(load: &Load, other: &Load) -> bool {
         && !may_be_chance(load.errors, failed, load.calls as f64 / all as f64)
 }
 
-/// Of the releases that clearly fail fewer calls than `load`, the release with the smallest part of failed calls.
+/// Of the releases that clearly fail fewer calls than `load`, the release with the smallest part of
+/// failed calls.
 pub(crate) fn fails_less<'a, N>(
     load: &Load,
     others: impl Iterator<Item = (N, &'a Load)>,
@@ -67,8 +69,8 @@ pub(crate) fn fails_less<'a, N>(
         .min_by(|(_, a), (_, b)| failed_part(a).total_cmp(&failed_part(b)))
 }
 
-/// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of `load` take more
-/// than 3 times the median latency of the other release.
+/// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of
+/// `load` take more than 3 times the median latency of the other release.
 pub(crate) fn much_faster<'a, N>(
     load: &Load,
     others: impl Iterator<Item = (N, &'a Load)>,

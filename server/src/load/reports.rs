@@ -19,7 +19,8 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after a change of the route until the window has only newer calls.
 const SETTLED_AFTER: Duration = LOAD_WINDOW.saturating_add(REPORT_INTERVAL);
 
-/// Number of reports that one stream may send at once. Callers with calls to many groups send several each second.
+/// Number of reports that one stream may send at once. Callers with calls to many groups send
+/// several each second.
 const REPORTS_AT_ONCE: u32 = 20;
 
 /// Minimum time between two reports of one stream, on average.
@@ -119,8 +120,8 @@ impl Reports {
 }
 
 impl Watchers {
-    /// Adds the loads of a report. Each group or service must exist, which limits the memory. `identity` is that of the
-    /// caller.
+    /// Adds the loads of a report. Each group or service must exist, which limits the memory.
+    /// `identity` is that of the caller.
     pub fn report(
         &self,
         now: Duration,
@@ -193,7 +194,8 @@ impl Watchers {
         errors.filter(|(_, errors)| *errors > 0).collect()
     }
 
-    /// The calls within the window of each identity that reported failed calls to a service. They have no latencies.
+    /// The calls within the window of each identity that reported failed calls to a service. They
+    /// have no latencies.
     pub fn caller_loads(
         &self,
         now: Duration,
@@ -224,8 +226,8 @@ impl Watchers {
         rerouted.push_back((now, service.clone()));
     }
 
-    /// Records whether all groups with weight have a ready instance. When they have one again, calls go to other groups
-    /// than before, as after a change of the route.
+    /// Records whether all groups with weight have a ready instance. When they have one again,
+    /// calls go to other groups than before, as after a change of the route.
     pub fn served(&self, now: Duration, service: &ServiceName, is_served: bool) {
         if !is_served {
             self.reports().unserved.insert(service.clone());
@@ -237,8 +239,8 @@ impl Watchers {
         }
     }
 
-    /// Records that instances of the only group with weight stopped sending keepalives. `capacity` is the capacity of
-    /// the group before that.
+    /// Records that instances of the only group with weight stopped sending keepalives. `capacity`
+    /// is the capacity of the group before that.
     pub fn lost(&self, now: Duration, service: &ServiceName, capacity: u64) {
         let losses = &mut self.reports().losses;
         losses.retain(|_, loss| now.saturating_sub(loss.at) < LOSS_MEMORY);

@@ -1,13 +1,13 @@
-//! A connection of a client: closes it if no request comes, if the client reads nothing, or if it was revoked. Combines
-//! small writes.
+//! A connection of a client: closes it if no request comes, if the client reads nothing, or if it
+//! was revoked. Combines small writes.
 //!
-//! A connection that never sends a request would keep its place in the connection limit for ever: the HTTP/2 keepalive
-//! begins after the preface, and HTTP/1.1 has none. It also closes no connection whose socket takes no bytes, because it
-//! first sends the reason.
+//! A connection that never sends a request would keep its place in the connection limit for ever:
+//! the HTTP/2 keepalive begins after the preface, and HTTP/1.1 has none. It also closes no
+//! connection whose socket takes no bytes, because it first sends the reason.
 //!
-//! When one change is sent on hundreds of streams of a connection, each stream wakes the task of the connection.
-//! Without this type each update would be a system call and a packet. The first write waits until the other ready tasks
-//! have run. Then all updates are written together.
+//! When one change is sent on hundreds of streams of a connection, each stream wakes the task of
+//! the connection. Without this type each update would be a system call and a packet. The first
+//! write waits until the other ready tasks have run. Then all updates are written together.
 
 use std::any::Any;
 use std::io::{self, IoSlice};
@@ -35,18 +35,20 @@ use crate::net::open_connections::{Entry, OpenConnections};
 pub(crate) mod data_frames;
 mod opening;
 
-/// Time after which a connection is closed if neither the HTTP/2 preface nor the head of an HTTP/1.1 request arrived.
+/// Time after which a connection is closed if neither the HTTP/2 preface nor the head of an
+/// HTTP/1.1 request arrived.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time after which an HTTP/2 connection is closed if no request arrived. Some clients connect before they have a call
-/// to make; they connect again when they have.
+/// Time after which an HTTP/2 connection is closed if no request arrived. Some clients connect
+/// before they have a call to make; they connect again when they have.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client that is silent for this long gets an HTTP/2 ping.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time that the client has to answer the ping, and to read when the socket is full. A caller that hangs may use an old
-/// route when it wakes up, so it must count as connected. If its process ends, the system closes the connection.
+/// Time that the client has to answer the ping, and to read when the socket is full. A caller that
+/// hangs may use an old route when it wakes up, so it must count as connected. If its process ends,
+/// the system closes the connection.
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = RETURN_WITHIN.saturating_sub(KEEPALIVE_INTERVAL);
 
 /// Size of the buffer before the first request, in bytes.
@@ -152,7 +154,8 @@ impl<S> Connection<S> {
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Whether to write now. If not, wakes the task again, so that it runs after the other ready tasks.
+    /// Whether to write now. If not, wakes the task again, so that it runs after the other ready
+    /// tasks.
     fn is_due(&mut self, context: &Context<'_>) -> bool {
         let due = self.turn != Turn::Idle;
         self.turn = Turn::Writing;
@@ -164,8 +167,8 @@ impl<S> Connection<S> {
 }
 
 impl Connection<ServerStream> {
-    /// Moves the socket and the timer to the current runtime. Otherwise their events would wait for the runtime in which
-    /// they were created.
+    /// Moves the socket and the timer to the current runtime. Otherwise their events would wait for
+    /// the runtime in which they were created.
     pub(crate) fn move_to_current_runtime(&mut self) -> io::Result<()> {
         let socket = match &mut self.socket {
             Either::Left(tls) => tls.get_mut().0,

@@ -1,7 +1,8 @@
-//! Accepts the connections of all TCP listeners: TLS, the connection limit, and places reserved for other replicas.
+//! Accepts the connections of all TCP listeners: TLS, the connection limit, and places reserved for
+//! other replicas.
 //!
-//! A caller that leaks connections could otherwise use up all file descriptors. Then the replicas could not reach
-//! each other.
+//! A caller that leaks connections could otherwise use up all file descriptors. Then the replicas
+//! could not reach each other.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -32,25 +33,26 @@ use crate::net::open_connections::OpenConnections;
 
 mod places;
 
-/// File descriptors reserved for the replica itself: data files, connections to other replicas, DNS and metrics.
-/// At most half of the limit.
+/// File descriptors reserved for the replica itself: data files, connections to other replicas, DNS
+/// and metrics. At most half of the limit.
 const OWN_FILES: u64 = 256;
 
 /// Maximum number of hosts with reserved connections: twice the size of a cluster.
 const REPLICA_HOSTS_MAX: usize = 64;
 
-/// Connections reserved for each replica host. A replica needs two. Callers on the same host can use them too.
+/// Connections reserved for each replica host. A replica needs two. Callers on the same host can
+/// use them too.
 const PERMITS_PER_REPLICA_HOST: usize = 8;
 
-/// Connections that only operators, replicas and handshakes can use, at most a quarter of all. So an operator can connect to
-/// revoke those that use all others, also during a flood of handshakes.
+/// Connections that only operators, replicas and handshakes can use, at most a quarter of all. So
+/// an operator can connect to revoke those that use all others, also during a flood of handshakes.
 const PRIORITY_PERMITS: usize = 512;
 
 /// Sockets that may be open above a separate limit.
 const SEPARATE_EXTRA_SOCKETS: usize = 8;
 
-/// TCP keepalive, which detects hosts that disappeared. HTTP/2 pings do the same, but only after the client's
-/// first request.
+/// TCP keepalive, which detects hosts that disappeared. HTTP/2 pings do the same, but only after
+/// the client's first request.
 const TCP_KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -60,8 +62,8 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of unfinished TLS handshakes of a listener. Beyond it, the oldest one ends, of the host with most of them.
-/// Each uses up to 80 KB.
+/// Maximum number of unfinished TLS handshakes of a listener. Beyond it, the oldest one ends, of
+/// the host with most of them. Each uses up to 80 KB.
 const HANDSHAKES_MAX: usize = 4_096;
 
 pub(crate) type SocketPermit = Option<OwnedSemaphorePermit>;
@@ -87,7 +89,8 @@ pub struct ConnectionLimit {
 struct Inner {
     max: usize,
     permits: Arc<Semaphore>,
-    /// One for each open socket. A connection loses its place at once, but its socket is closed when its task runs.
+    /// One for each open socket. A connection loses its place at once, but its socket is closed
+    /// when its task runs.
     sockets: Arc<Semaphore>,
     replica_permits: Mutex<VecDeque<(IpAddr, Arc<Semaphore>)>>,
     places: Places,
@@ -243,7 +246,8 @@ impl ConnectionLimit {
         }
     }
 
-    /// Accepts a connection when the process may open another socket. Keep the permit until the socket is closed.
+    /// Accepts a connection when the process may open another socket. Keep the permit until the
+    /// socket is closed.
     pub(crate) async fn accept(
         &self,
         listener: &mut TcpListener,
@@ -255,8 +259,8 @@ impl ConnectionLimit {
         (socket, from, permit)
     }
 
-    /// A place for a connection from this host. The connection must end when the receiver returns: a new one got the
-    /// place.
+    /// A place for a connection from this host. The connection must end when the receiver returns:
+    /// a new one got the place.
     pub(crate) fn place(&self, host: IpAddr) -> Option<(Place, oneshot::Receiver<()>)> {
         let permit = self.acquire(host)?;
         Some(self.inner.places.begin(host, permit))
@@ -305,7 +309,8 @@ impl ConnectionLimit {
         permit
     }
 
-    /// Whether the new connection of this client may stay. The last places are for operators and replicas.
+    /// Whether the new connection of this client may stay. The last places are for operators and
+    /// replicas.
     fn admit(&self, client: &ClientConnection) -> bool {
         let inner = &self.inner;
         if inner.open.is_refused(client) {
@@ -441,8 +446,8 @@ async fn handshake(
     }
 }
 
-/// Raises this process's limit of open files to the maximum, and returns it. The usual limit is meant for
-/// programs that use `select`.
+/// Raises this process's limit of open files to the maximum, and returns it. The usual limit is
+/// meant for programs that use `select`.
 #[cfg(unix)]
 pub fn raise_file_limit() -> u64 {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

@@ -1,7 +1,7 @@
 //! Serves gRPC on the connections of one port.
 //!
-//! A connection can end without a failed request: its client opens another one for new requests, and those in progress
-//! are answered.
+//! A connection can end without a failed request: its client opens another one for new requests,
+//! and those in progress are answered.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -36,10 +36,12 @@ use crate::net::connection_limit::{ConnectionLimit, Port};
 /// Maximum number of streams on a connection. A proxy may multiplex many callers.
 const STREAMS_PER_CONNECTION_MAX: u32 = 4_096;
 
-/// Maximum number of xDS streams on a connection. A client needs one, or one for each type of resources.
+/// Maximum number of xDS streams on a connection. A client needs one, or one for each type of
+/// resources.
 const XDS_STREAMS_PER_CONNECTION_MAX: u32 = 100;
 
-/// Maximum size of small messages that wait to be sent on a stream, in bytes. A large one is added as a whole.
+/// Maximum size of small messages that wait to be sent on a stream, in bytes. A large one is added
+/// as a whole.
 const SEND_BUFFER_BYTES: usize = 64 << 10;
 
 /// Begins the paths of the requests between replicas.
@@ -57,8 +59,9 @@ struct Handler {
 #[derive(Clone)]
 struct Executor(Option<Arc<IdentityLimits>>);
 
-/// Accepts connections until `closing`. Returns when all of them have ended. Connections of other replicas are served on
-/// `raft_runtime`, all others on the current runtime. Without TLS, no client is known as a replica.
+/// Accepts connections until `closing`. Returns when all of them have ended. Connections of other
+/// replicas are served on `raft_runtime`, all others on the current runtime. Without TLS, no client
+/// is known as a replica.
 pub(crate) async fn serve(
     listener: TcpListener,
     port: Port,

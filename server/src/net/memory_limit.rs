@@ -1,9 +1,10 @@
 //! Limits the memory that clients use.
 //!
-//! A view can have 40 MB. A client could request thousands of them and read none, begin thousands of large messages, or
-//! subscribe to millions of services. While all clients together have too many unread responses, those with many of them
-//! get no new ones. If they then read almost nothing, or if all clients use too much memory, the largest connections are
-//! closed. Clients with normal use are served, even if they have the same identity.
+//! A view can have 40 MB. A client could request thousands of them and read none, begin thousands
+//! of large messages, or subscribe to millions of services. While all clients together have too
+//! many unread responses, those with many of them get no new ones. If they then read almost
+//! nothing, or if all clients use too much memory, the largest connections are closed. Clients with
+//! normal use are served, even if they have the same identity.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -33,7 +34,8 @@ const UNREAD_BYTES_MAX: usize = 256 << 20;
 /// A client with fewer unread bytes never waits.
 const OWN_UNREAD_BYTES_MAX: usize = 1 << 20;
 
-/// If responses wait, and clients read fewer bytes than this in [`PROGRESS_TIME`], connections are closed.
+/// If responses wait, and clients read fewer bytes than this in [`PROGRESS_TIME`], connections are
+/// closed.
 const PROGRESS_BYTES_MIN: usize = UNREAD_BYTES_MAX / 10;
 const PROGRESS_TIME: Duration = Duration::from_secs(1);
 
@@ -46,7 +48,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Memory of a stream, in bytes.
 const STREAM_BYTES: usize = 4 << 10;
 
-/// Smaller parts of a response count for each stream. Larger ones are often the same view, which is in memory once.
+/// Smaller parts of a response count for each stream. Larger ones are often the same view, which is
+/// in memory once.
 const SHARED_BYTES_MIN: usize = 1 << 10;
 
 /// Minimum memory of a part of a response, in bytes.
@@ -104,7 +107,8 @@ impl MemoryLimit {
         }))
     }
 
-    /// Counts the parts of a response until they are sent. The response waits while clients have too many unread ones.
+    /// Counts the parts of a response until they are sent. The response waits while clients have
+    /// too many unread ones.
     pub(crate) fn limit(
         &self,
         client: &Arc<ClientMemory>,
@@ -121,8 +125,8 @@ impl MemoryLimit {
         })
     }
 
-    /// Closes the largest connections when clients use too much memory. `of_process` is the memory limit of the replica, in
-    /// bytes. Never returns.
+    /// Closes the largest connections when clients use too much memory. `of_process` is the memory
+    /// limit of the replica, in bytes. Never returns.
     pub(crate) async fn close_connections(self, of_process: Option<usize>) {
         // Streams and subscriptions can take three times the memory that is counted for them.
         let held_max = of_process.unwrap_or(usize::MAX) / 4;
@@ -134,7 +138,8 @@ impl MemoryLimit {
             sleep(CHECK_INTERVAL).await;
             let (held, unread) = (self.0.open.memory(), self.0.unread.load(Ordering::Relaxed));
             if held + unread > CLIENTS_BYTES_MAX || held > held_max {
-                // Closed connections count until their tasks end. Other clients must not lose connections for them.
+                // Closed connections count until their tasks end. Other clients must not lose
+                // connections for them.
                 let clients = self.0.open.clients();
                 let of_open: usize = clients.iter().map(|client| client.memory.bytes()).sum();
                 let half = CLIENTS_BYTES_MAX.min(held_max) / 2;

@@ -15,17 +15,18 @@ use crate::admission::identity_limits::LimitsByIdentity;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::{ClientConnection, REPLICA};
 
-/// How long requests in progress may take after the client had to leave the connection, in seconds. A replica needs it
-/// to send a snapshot.
+/// How long requests in progress may take after the client had to leave the connection, in seconds.
+/// A replica needs it to send a snapshot.
 const REQUESTS_END_WITHIN: u64 = 60;
 
-/// How long clients without TLS are listed after they disconnected, in seconds. Some scripts run once a day.
+/// How long clients without TLS are listed after they disconnected, in seconds. Some scripts run
+/// once a day.
 const PAST_FOR: u64 = 86_400;
 
 const PAST_MAX: usize = 1_000;
 
-/// How long an identity gets no new connection after it used too much memory. The allocator returns the memory to the system
-/// in this time.
+/// How long an identity gets no new connection after it used too much memory. The allocator returns
+/// the memory to the system in this time.
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 
 /// The address of a client, and what used its connection.
@@ -102,7 +103,8 @@ impl OpenConnections {
             .collect()
     }
 
-    /// Clients that were connected without TLS within the last day, and when they disconnected, in seconds since 1970.
+    /// Clients that were connected without TLS within the last day, and when they disconnected, in
+    /// seconds since 1970.
     pub fn past_clients(&self) -> HashMap<PastClient, u64> {
         self.past().clone()
     }
@@ -125,8 +127,9 @@ impl OpenConnections {
         }
     }
 
-    /// Whether the new connection of this client may stay, if more than `max` are too many. Then the identity with most
-    /// connections loses its oldest one, or the new one. Operators and replicas lose none.
+    /// Whether the new connection of this client may stay, if more than `max` are too many. Then
+    /// the identity with most connections loses its oldest one, or the new one. Operators and
+    /// replicas lose none.
     pub(crate) fn admit(&self, new: &ClientConnection, max: usize) -> bool {
         let mut open = self.lock();
         if open.len() <= max || new.has_priority() {
@@ -154,8 +157,9 @@ impl OpenConnections {
         }
     }
 
-    /// Closes the connections that use most memory, until they had this many bytes. Begins with those of the client that has
-    /// most. A client is an identity, or a host. Returns their clients.
+    /// Closes the connections that use most memory, until they had this many bytes. Begins with
+    /// those of the client that has most. A client is an identity, or a host. Returns their
+    /// clients.
     pub(crate) fn close_largest(&self, bytes: usize) -> Vec<Arc<ClientConnection>> {
         let mut open = self.lock();
         // The memory of each client, and its connections.
@@ -181,11 +185,11 @@ impl OpenConnections {
         remove_first(&mut open, connections, bytes)
     }
 
-    /// Closes connections of the identity that uses most memory by estimate, if that is at least `min` bytes. Returns their
-    /// clients. Replicas and clients without TLS lose none.
+    /// Closes connections of the identity that uses most memory by estimate, if that is at least
+    /// `min` bytes. Returns their clients. Replicas and clients without TLS lose none.
     ///
-    /// It begins with the largest, and stops after `max` bytes. The identity is then refused for [`REFUSED_FOR`]. If it is
-    /// chosen again in that time, it loses all connections.
+    /// It begins with the largest, and stops after `max` bytes. The identity is then refused for
+    /// [`REFUSED_FOR`]. If it is chosen again in that time, it loses all connections.
     pub(crate) fn shed_largest_identity(
         &self,
         min: usize,
@@ -208,7 +212,8 @@ impl OpenConnections {
                 .sum::<usize>()
         };
         identities.retain(|identity, connections| {
-            // The streams of closed connections still take memory for a moment. Small identities are not its cause.
+            // The streams of closed connections still take memory for a moment. Small identities
+            // are not its cause.
             let is_spared = !refused.is_empty() && !refused.contains_key(&identity.cloned());
             sum(connections) >= if is_spared { max } else { min }
         });
@@ -223,7 +228,8 @@ impl OpenConnections {
         remove_first(&mut open, connections, before.map_or(max, |_| usize::MAX))
     }
 
-    /// Whether the identity of this client has just used too much memory. Operators and replicas are never refused.
+    /// Whether the identity of this client has just used too much memory. Operators and replicas
+    /// are never refused.
     pub(crate) fn is_refused(&self, new: &ClientConnection) -> bool {
         !new.has_priority() && self.refused().contains_key(&new.identity().cloned())
     }
@@ -240,7 +246,8 @@ impl OpenConnections {
             .retain(|_, connection| !matches(&connection.client));
     }
 
-    /// Makes clients leave the connections whose time is over. Closes those that are still open a minute later.
+    /// Makes clients leave the connections whose time is over. Closes those that are still open a
+    /// minute later.
     pub fn end_old(&self, now: u64) {
         self.past()
             .retain(|_, at| now.saturating_sub(*at) < PAST_FOR);
@@ -264,7 +271,8 @@ impl OpenConnections {
     }
 }
 
-/// Closes the first of `connections`, until they had this many bytes. Each is given by its memory and number.
+/// Closes the first of `connections`, until they had this many bytes. Each is given by its memory
+/// and number.
 fn remove_first(
     open: &mut HashMap<u64, Open>,
     connections: impl IntoIterator<Item = (usize, u64)>,

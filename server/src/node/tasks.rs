@@ -32,8 +32,8 @@ const SAVE_CALLERS_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica with very many callers saves them at most this part of the time.
 const SAVE_CALLERS_PART: u32 = 10;
 
-/// Sets `no_leader_sender` while this replica has no leader for longer than an election takes. Ends when Raft has
-/// stopped.
+/// Sets `no_leader_sender` while this replica has no leader for longer than an election takes. Ends
+/// when Raft has stopped.
 pub(super) async fn detect_no_leader(
     mut status: watch::Receiver<ConsensusStatus>,
     no_leader_sender: watch::Sender<bool>,
@@ -51,8 +51,8 @@ pub(super) async fn detect_no_leader(
     }
 }
 
-/// Ends the streams of callers and instances when this replica was removed, so that they move to other replicas.
-/// The replica itself may have to run a little longer (`raft::removal`).
+/// Ends the streams of callers and instances when this replica was removed, so that they move to
+/// other replicas. The replica itself may have to run a little longer (`raft::removal`).
 pub(super) async fn stop_when_removed(context: Context) {
     let mut status = context.handle.status();
     if status.wait_for(|status| status.removed).await.is_ok() {
@@ -90,7 +90,8 @@ pub(super) async fn save_callers(context: Context, data_dir: PathBuf) {
     }
 }
 
-/// Writes the callers if they differ from those `written` before. Returns the callers that are written now.
+/// Writes the callers if they differ from those `written` before. Returns the callers that are
+/// written now.
 fn save_changes(
     data_dir: &Path,
     losses: Vec<Loss>,
@@ -130,7 +131,8 @@ pub(super) async fn poll_replicas(collector: Arc<AckCollector>) {
     }
 }
 
-/// Makes clients leave connections that are too old for their certificates, or whose CA is no longer trusted.
+/// Makes clients leave connections that are too old for their certificates, or whose CA is no
+/// longer trusted.
 pub(super) async fn end_old_connections(context: Context) {
     let tls = context.connection_limit.tls();
     let loaded = || tls.map(|tls| tls.credentials.current());

@@ -7,10 +7,11 @@ use super::status::ConsensusStatus;
 
 /// Callback invoked after each batch of entries is applied.
 ///
-/// It runs on the Raft thread, before the proposals of the batch are answered. So it must not block, and callers that
-/// got their result find its work done.
+/// It runs on the Raft thread, before the proposals of the batch are answered. So it must not
+/// block, and callers that got their result find its work done.
 pub trait ApplyListener {
-    /// Entries were applied. `events` are the changes of one round, in order. Not called for a round without changes.
+    /// Entries were applied. `events` are the changes of one round, in order. Not called for a
+    /// round without changes.
     fn applied(&mut self, registry: &Registry, events: &[Event]);
 
     /// The whole registry was replaced: at the start, or by a snapshot from the leader.

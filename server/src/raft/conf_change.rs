@@ -1,9 +1,9 @@
 //! Membership changes: requests, their form in the log, and the reasons to refuse them.
 //!
-//! The members are part of the log and of snapshots: id, address and disk id of each, and the disk ids that were
-//! removed. A disk id is a random number that is generated with a data directory. It distinguishes a replica from an
-//! earlier one that lost its disk. Each message between replicas has the disk ids of sender and receiver; a wrong one
-//! is refused.
+//! The members are part of the log and of snapshots: id, address and disk id of each, and the disk
+//! ids that were removed. A disk id is a random number that is generated with a data directory. It
+//! distinguishes a replica from an earlier one that lost its disk. Each message between replicas
+//! has the disk ids of sender and receiver; a wrong one is refused.
 //!
 //! Raft 0.7 counts votes by the members that a replica has *applied*. Three rules follow:
 //!
@@ -29,8 +29,8 @@ use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_flaw};
 
 const WHAT: &str = "a change of members";
 
-/// Maximum number of entries that a learner may lack when it gets a vote. It receives them within moments, so the new
-/// quorum does not wait for it.
+/// Maximum number of entries that a learner may lack when it gets a vote. It receives them within
+/// moments, so the new quorum does not wait for it.
 pub const PROMOTE_LAG_MAX: u64 = 1_000;
 
 /// Maximum number of steps in one change: every member is replaced.
@@ -188,8 +188,8 @@ pub(super) struct Logged {
 }
 
 impl Logged {
-    /// Creates a change from its steps. With more than one step, Raft uses a joint configuration and ends it
-    /// automatically.
+    /// Creates a change from its steps. With more than one step, Raft uses a joint configuration
+    /// and ends it automatically.
     pub(super) fn new(
         steps: &[(ConfChangeType, u64)],
         added: BTreeMap<u64, Member>,

@@ -6,17 +6,20 @@ use raft::{Config, ReadOnlyOption};
 
 use crate::raft::storage::records::Identity;
 
-/// Maximum size of the entries in one message, in bytes. The limit of the transport leaves room for one more entry of
-/// the largest size.
+/// Maximum size of the entries in one message, in bytes. The limit of the transport leaves room for
+/// one more entry of the largest size.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// Maximum number of unanswered messages to one follower. After a broken connection they are sent again.
+/// Maximum number of unanswered messages to one follower. After a broken connection they are sent
+/// again.
 const MESSAGES_IN_FLIGHT_MAX: usize = 256;
 
-/// Maximum size of accepted and uncommitted proposals, in bytes. It bounds the memory of a leader without a quorum.
+/// Maximum size of accepted and uncommitted proposals, in bytes. It bounds the memory of a leader
+/// without a quorum.
 const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
 
-/// Maximum size of the entries applied in one round, in bytes. A long replay must leave time for heartbeats.
+/// Maximum size of the entries applied in one round, in bytes. A long replay must leave time for
+/// heartbeats.
 const APPLIED_PER_ROUND_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
@@ -28,7 +31,8 @@ pub struct ReplicaConfig {
     pub tick_interval: Duration,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which an election may begin. It begins before twice as many have passed.
+    /// Ticks without a leader after which an election may begin. It begins before twice as many
+    /// have passed.
     pub election_ticks: usize,
     /// Entries applied between two snapshots.
     pub snapshot_every: u64,
@@ -37,8 +41,8 @@ pub struct ReplicaConfig {
 }
 
 impl ReplicaConfig {
-    /// Defaults: ticks of 50 ms, a heartbeat every 2, an election after 10 to 20, and a snapshot every 10,000 entries
-    /// that keeps the last 2,000.
+    /// Defaults: ticks of 50 ms, a heartbeat every 2, an election after 10 to 20, and a snapshot
+    /// every 10,000 entries that keeps the last 2,000.
     pub fn new(identity: Identity, incarnation: u64) -> Self {
         Self {
             id: identity.replica_id,

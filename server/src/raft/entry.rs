@@ -10,11 +10,12 @@ use trimtab_registry::state::Registry;
 use super::membership::Membership;
 use super::storage::buffers::room_for;
 
-/// Maximum size of a command in the log, in bytes. An entry must fit in one message, and a message in the limit of the
-/// transport.
+/// Maximum size of a command in the log, in bytes. An entry must fit in one message, and a message
+/// in the limit of the transport.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// A log entry or a snapshot that cannot be decoded: it is damaged, or was written by a newer release.
+/// A log entry or a snapshot that cannot be decoded: it is damaged, or was written by a newer
+/// release.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} cannot be read: {reason}")]
 pub struct EntryError {
@@ -56,8 +57,9 @@ impl ProposalId {
     }
 }
 
-/// The command of a committed entry. `None` if it has none, or was proposed in another term. Raft forwards late
-/// proposals to the next leader, when their callers already know that nothing was done.
+/// The command of a committed entry. `None` if it has none, or was proposed in another term. Raft
+/// forwards late proposals to the next leader, when their callers already know that nothing was
+/// done.
 pub fn command_of(entry: &Entry) -> Result<Option<Command>, EntryError> {
     let is_late = ProposalId::from_bytes(&entry.context).is_some_and(|id| id.term != entry.term);
     let has_command = entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty();

@@ -12,7 +12,8 @@ use crate::raft::storage::error::REPLACE_REPLICA;
 pub enum ProposeError {
     #[error(transparent)]
     Rejected(Rejection),
-    /// This replica does not lead, or the leader was replaced before it took the command. Nothing was done.
+    /// This replica does not lead, or the leader was replaced before it took the command. Nothing
+    /// was done.
     #[error("this replica is not the leader{}", match .leader {
         Some(id) => format!("; replica {id} is"),
         None => ", and no leader is known".to_owned(),

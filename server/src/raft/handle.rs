@@ -24,7 +24,8 @@ use crate::raft::request::{Answer, Input, Priority};
 use crate::raft::storage::records::Identity;
 use crate::raft::transport::Peers;
 
-/// How long a request waits for a leader: one and a half elections. Clients wait longer, so that they get the answer.
+/// How long a request waits for a leader: one and a half elections. Clients wait longer, so that
+/// they get the answer.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an accepted proposal may take to be committed and applied here.
@@ -33,8 +34,9 @@ const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a linearizable read may take.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a linearizable read of the revision may take: a little more than an election. Every command of an operator
-/// begins with it. The client must get the error while it still has time to ask another replica.
+/// How long a linearizable read of the revision may take: a little more than an election. Every
+/// command of an operator begins with it. The client must get the error while it still has time to
+/// ask another replica.
 const REVISION_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Pause between two attempts to propose. It is short, because an election takes little time.
@@ -43,7 +45,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Maximum weight of callers' requests in the queue: a few rounds. More would wait too long.
 pub(super) const CALLER_INPUTS_MAX: usize = 3_072;
 
-/// Reads of the registry that run at once. More would take processor time from messages of Raft and keepalives.
+/// Reads of the registry that run at once. More would take processor time from messages of Raft and
+/// keepalives.
 pub(super) const READS_MAX: usize = 2;
 
 mod members;
@@ -102,19 +105,19 @@ impl Handle {
         self.inner.status.clone()
     }
 
-    /// Whether the registry of this replica may be outdated: no leader is known, or the process was paused for so long
-    /// that another leader may have been elected.
+    /// Whether the registry of this replica may be outdated: no leader is known, or the process was
+    /// paused for so long that another leader may have been elected.
     pub fn may_be_stale(&self) -> bool {
         self.inner.shared.stall_detector.is_stalled() || !self.inner.status.borrow().has_leader()
     }
 
-    /// Proposes a command, whichever replica leads, and waits until it is applied here. So the caller reads its own
-    /// write from this replica.
+    /// Proposes a command, whichever replica leads, and waits until it is applied here. So the
+    /// caller reads its own write from this replica.
     ///
     /// # Errors
     ///
-    /// See [`ProposeError`]. After [`ProposeError::Unknown`] the command may have taken effect. After any other error
-    /// it has not.
+    /// See [`ProposeError`]. After [`ProposeError::Unknown`] the command may have taken effect.
+    /// After any other error it has not.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         let results = self.propose_many(slice::from_ref(&command)).await?;
         results
@@ -148,7 +151,8 @@ impl Handle {
                     for (at, answer) in left.iter().zip(answers) {
                         results[*at] = answer;
                     }
-                    // Commands that the last leader did not accept are proposed again to the new one.
+                    // Commands that the last leader did not accept are proposed again to the new
+                    // one.
                     left.retain(|at| matches!(results[*at], Err(ProposeError::NotLeader { .. })));
                     if left.is_empty() {
                         return Ok(results);
@@ -171,8 +175,8 @@ impl Handle {
         }
     }
 
-    /// Proposes a command that expires leases, if this replica leads. It does not wait behind the proposals of callers,
-    /// and is not refused under overload.
+    /// Proposes a command that expires leases, if this replica leads. It does not wait behind the
+    /// proposals of callers, and is not refused under overload.
     ///
     /// # Errors
     ///
@@ -187,7 +191,8 @@ impl Handle {
         self.result(deadline, answer).await
     }
 
-    /// The outcome that a command would have now, on a state no older than this call. Changes nothing.
+    /// The outcome that a command would have now, on a state no older than this call. Changes
+    /// nothing.
     pub async fn dry_run(&self, command: Command) -> Result<Outcome, ProposeError> {
         self.operator_read_barrier().await?;
         self.read(move |registry| registry.plan(&command))
@@ -195,13 +200,14 @@ impl Handle {
             .map_err(ProposeError::Rejected)
     }
 
-    /// Waits until this replica has applied everything that was committed before the call. Returns the index that is
-    /// applied.
+    /// Waits until this replica has applied everything that was committed before the call. Returns
+    /// the index that is applied.
     pub async fn read_barrier(&self) -> Result<u64, ProposeError> {
         self.barrier(Priority::Normal).await
     }
 
-    /// As [`Handle::read_barrier`], for a request of an operator. Instances and callers cannot use up its capacity.
+    /// As [`Handle::read_barrier`], for a request of an operator. Instances and callers cannot use
+    /// up its capacity.
     pub async fn operator_read_barrier(&self) -> Result<u64, ProposeError> {
         self.barrier(Priority::High).await
     }
@@ -216,7 +222,8 @@ impl Handle {
         }
     }
 
-    /// The revision of the registry, no older than any change that was acknowledged before the call.
+    /// The revision of the registry, no older than any change that was acknowledged before the
+    /// call.
     pub async fn revision(&self) -> Result<u64, ProposeError> {
         match timeout(REVISION_TIMEOUT, self.operator_read_barrier()).await {
             Ok(result) => result,
@@ -224,14 +231,14 @@ impl Handle {
         }
     }
 
-    /// The registry as this replica has applied it, with every change that was acknowledged here before the call. This
-    /// copy does not change.
+    /// The registry as this replica has applied it, with every change that was acknowledged here
+    /// before the call. This copy does not change.
     pub fn registry(&self) -> Registry {
         self.inner.registry.borrow().clone()
     }
 
-    /// Reads the registry on a thread for blocking work. At most `READS_MAX` reads run at once, the others wait.
-    /// Neither consensus nor the tasks that carry its messages wait for a read.
+    /// Reads the registry on a thread for blocking work. At most `READS_MAX` reads run at once, the
+    /// others wait. Neither consensus nor the tasks that carry its messages wait for a read.
     pub async fn read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Registry) -> T + Send + 'static,
@@ -246,8 +253,9 @@ impl Handle {
         done.await.map_err(|_| self.stopped())
     }
 
-    /// Checks that this number of changes of instances would be accepted now. Called before a request is parsed. Otherwise an
-    /// overloaded replica would spend its time on requests that it refuses.
+    /// Checks that this number of changes of instances would be accepted now. Called before a
+    /// request is parsed. Otherwise an overloaded replica would spend its time on requests that it
+    /// refuses.
     pub fn room_for(&self, changes: usize) -> Result<(), ProposeError> {
         let waiting = self.inner.shared.caller_inputs.load(Ordering::Relaxed);
         if waiting + changes <= CALLER_INPUTS_MAX {
@@ -257,8 +265,8 @@ impl Handle {
         }
     }
 
-    /// Stops the replica. A leader transfers its leadership first, if another replica can lead. Returns when the files
-    /// are closed.
+    /// Stops the replica. A leader transfers its leadership first, if another replica can lead.
+    /// Returns when the files are closed.
     pub async fn shutdown(&self) {
         let mut input = Input::Stop;
         while let Err(TrySendError::Full(returned)) = self.inner.inputs.try_send(input) {
@@ -268,8 +276,8 @@ impl Handle {
         self.inner.stopped.cancelled().await;
     }
 
-    /// Proposes commands through this replica's own Raft node, once a leader is known, and waits for the results.
-    /// After [`ProposeError::NotLeader`] a command may be proposed again.
+    /// Proposes commands through this replica's own Raft node, once a leader is known, and waits
+    /// for the results. After [`ProposeError::NotLeader`] a command may be proposed again.
     async fn submit(
         &self,
         commands: Vec<Bytes>,

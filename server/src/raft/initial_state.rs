@@ -12,15 +12,16 @@ use super::membership::{Member, Membership};
 use crate::raft::storage::records::LogPosition;
 use crate::raft::storage::recovery::Saved;
 
-/// The first state of a founder: a snapshot at index 1, term 1, with all founders as voters and an empty registry. All
-/// founders have the same one, so their logs match from the start.
+/// The first state of a founder: a snapshot at index 1, term 1, with all founders as voters and an
+/// empty registry. All founders have the same one, so their logs match from the start.
 pub fn founding(founders: &BTreeMap<u64, Member>) -> Saved {
     let mut registry = Registry::new();
     registry.skip(Position { index: 1, term: 1 });
     founded_with(founders, &registry, 0)
 }
 
-/// As [`founding`], with the registry of a snapshot from the cluster `restored_from`, at its position.
+/// As [`founding`], with the registry of a snapshot from the cluster `restored_from`, at its
+/// position.
 pub fn founded_with(
     founders: &BTreeMap<u64, Member>,
     registry: &Registry,
@@ -48,8 +49,8 @@ pub fn founded_with(
     }
 }
 
-/// The first state of a replica that was added to a running cluster. It is empty, and without voters. The leader sends
-/// a snapshot.
+/// The first state of a replica that was added to a running cluster. It is empty, and without
+/// voters. The leader sends a snapshot.
 pub fn joining() -> Saved {
     Saved {
         hard_state: HardState::default(),

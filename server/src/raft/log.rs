@@ -1,7 +1,8 @@
 //! The log since the latest snapshot, in memory, as the `raft` crate reads it.
 //!
-//! It has the entries that are on disk, or will be at the end of the current round. The library keeps newer ones
-//! itself. The data of the snapshot is not in memory. It is read from disk when a follower needs it.
+//! It has the entries that are on disk, or will be at the end of the current round. The library
+//! keeps newer ones itself. The data of the snapshot is not in memory. It is read from disk when a
+//! follower needs it.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +17,8 @@ use crate::raft::storage::records::LogPosition;
 /// The approximate cost of an entry beyond its data, in bytes.
 const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
-/// The metadata of the snapshot, the entries after it, and some entries before it for followers that are a little
-/// behind.
+/// The metadata of the snapshot, the entries after it, and some entries before it for followers
+/// that are a little behind.
 #[derive(Debug)]
 pub struct Log {
     hard_state: HardState,
@@ -123,8 +124,8 @@ impl Log {
         Some(self.entry(index)?.term)
     }
 
-    /// The position up to which the log can be cut after a snapshot of `applied`. At most `entries` and `bytes` before
-    /// the snapshot are kept.
+    /// The position up to which the log can be cut after a snapshot of `applied`. At most `entries`
+    /// and `bytes` before the snapshot are kept.
     pub fn cut_before(&self, applied: u64, entries: u64, bytes: u64) -> Option<LogPosition> {
         let mut index = applied;
         let mut kept_bytes = 0;
@@ -207,8 +208,8 @@ impl raft::Storage for Log {
     /// The data is read from disk when the message is sent.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let metadata = self.snapshot.get_metadata();
-        // The receiver would ignore a snapshot without its id. A snapshot from before it was added may name a former
-        // owner of its id.
+        // The receiver would ignore a snapshot without its id. A snapshot from before it was added
+        // may name a former owner of its id.
         let joined = self.joined.get(&to).copied().unwrap_or(u64::MAX);
         let is_for = metadata.index >= joined && names(metadata.get_conf_state(), to);
         if metadata.index < request_index || !is_for {
@@ -229,8 +230,8 @@ pub fn size_of(entry: &Entry) -> u64 {
     ENTRY_OVERHEAD_BYTES + (entry.data.len() + entry.context.len()) as u64
 }
 
-/// Copies the data of an entry. A received entry is a part of a larger network buffer, and would keep all of it in
-/// memory.
+/// Copies the data of an entry. A received entry is a part of a larger network buffer, and would
+/// keep all of it in memory.
 fn copied(entry: Entry) -> Entry {
     Entry {
         data: Bytes::copy_from_slice(&entry.data),

@@ -4,7 +4,8 @@ use std::fmt::{self, Write as _};
 
 use slog::{Drain, KV as _, Level, Logger, Never, OwnedKVList, Record, Serializer, o};
 
-/// A logger for the Raft library. Its "info" messages, such as votes, are logged at the debug level.
+/// A logger for the Raft library. Its "info" messages, such as votes, are logged at the debug
+/// level.
 pub(super) fn forward_to_tracing() -> Logger {
     Logger::root(Forward, o!())
 }

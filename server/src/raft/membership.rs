@@ -1,7 +1,8 @@
 //! The members of a cluster with their addresses and disk ids, and the id of the cluster.
 //!
-//! A member is identified by its id *and* its disk id, a random number that is generated with its data directory. So a
-//! replica that returns with an empty directory does not count as the one that voted before.
+//! A member is identified by its id *and* its disk id, a random number that is generated with its
+//! data directory. So a replica that returns with an empty directory does not count as the one that
+//! voted before.
 
 use std::collections::BTreeMap;
 
@@ -21,12 +22,12 @@ pub const MEMBERS_MAX: usize = 32;
 /// Maximum length of an address in bytes: a DNS name and a port.
 pub const ADDRESS_BYTES_MAX: usize = 261;
 
-/// Maximum number of remembered removed disks. A replica whose disk was forgotten is still refused, but without the
-/// reason.
+/// Maximum number of remembered removed disks. A replica whose disk was forgotten is still refused,
+/// but without the reason.
 const REMOVED_MAX: usize = 64;
 
-/// The members according to the log: equal on all replicas that have applied the same entries. Raft's [`ConfState`] has
-/// the voters.
+/// The members according to the log: equal on all replicas that have applied the same entries.
+/// Raft's [`ConfState`] has the voters.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Membership {
     #[prost(btree_map = "uint64, message", tag = 1)]
@@ -59,7 +60,8 @@ pub struct Record {
 }
 
 impl Record {
-    /// The change that was applied at `revision`. Its texts were checked before they were written to the log.
+    /// The change that was applied at `revision`. Its texts were checked before they were written
+    /// to the log.
     pub(super) fn applied_at(self, revision: Revision) -> ClusterChange {
         ClusterChange {
             revision,
@@ -107,8 +109,8 @@ struct Removed {
 }
 
 impl Membership {
-    /// The founders. They are members from the first entry on. `restored_from` is the cluster whose snapshot they start
-    /// with, or 0.
+    /// The founders. They are members from the first entry on. `restored_from` is the cluster whose
+    /// snapshot they start with, or 0.
     pub fn founded_by(founders: &BTreeMap<u64, Member>, restored_from: u64) -> Self {
         let mut membership = Self {
             restored_from,
@@ -154,7 +156,8 @@ impl Membership {
             .any(|removed| removed.disk_id == disk_id)
     }
 
-    /// Whether Raft messages of this replica count. Before the first snapshot there are no members, and all count.
+    /// Whether Raft messages of this replica count. Before the first snapshot there are no members,
+    /// and all count.
     pub fn sender(&self, id: u64, disk_id: u64) -> Sender {
         if self.is_empty() || self.has(id, disk_id) {
             Sender::Member
@@ -175,7 +178,8 @@ impl Membership {
         self.members.iter().map(|(id, seat)| (*id, seat.since))
     }
 
-    /// Applies the entry at `index`: adds members, and removes those that Raft does not count in `conf` any more.
+    /// Applies the entry at `index`: adds members, and removes those that Raft does not count in
+    /// `conf` any more.
     pub(super) fn apply(&mut self, index: u64, added: BTreeMap<u64, Member>, conf: &ConfState) {
         for (id, member) in added {
             self.add(id, member, index);
@@ -293,8 +297,8 @@ pub(super) fn conf_state_flaw(conf: &ConfState) -> Option<&'static str> {
         .then_some("is only left when it is between two sets of voters")
 }
 
-/// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are random, so no two
-/// clusters have the same id.
+/// The id of the cluster: a hash (XXH3-64) of the founders' ids and disk ids. Never 0. Disk ids are
+/// random, so no two clusters have the same id.
 pub fn cluster_id(founders: &BTreeMap<u64, Member>) -> u64 {
     let mut bytes = Vec::with_capacity(founders.len() * 16);
     for (id, member) in founders {

@@ -1,5 +1,5 @@
-//! Checks the Raft messages of other replicas: the `raft` crate panics on unknown enum values, missing entries and
-//! gaps.
+//! Checks the Raft messages of other replicas: the `raft` crate panics on unknown enum values,
+//! missing entries and gaps.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -10,8 +10,8 @@ use super::membership::{conf_state_flaw, names};
 use crate::raft::conf_change::Logged;
 use crate::raft::storage::recovery::Saved;
 
-/// Maximum number of entries in one message. Senders limit the bytes. This limit bounds the memory that a faulty sender
-/// can use.
+/// Maximum number of entries in one message. Senders limit the bytes. This limit bounds the memory
+/// that a faulty sender can use.
 const ENTRIES_PER_MESSAGE_MAX: usize = 1 << 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -94,8 +94,8 @@ pub fn check_entries(saved: &Saved) -> Result<(), MessageError> {
     saved.entries.iter().try_for_each(check_entry)
 }
 
-/// The type of a message between replicas. Others are local, or, like transfers of the leadership, only started by the
-/// leader.
+/// The type of a message between replicas. Others are local, or, like transfers of the leadership,
+/// only started by the leader.
 fn peer_kind(found: i32) -> Result<MessageType, MessageError> {
     match MessageType::try_from(found) {
         Err(_)
@@ -135,8 +135,8 @@ fn check_shape(kind: MessageType, message: &Message) -> Result<(), MessageError>
     }
 }
 
-/// Checks that all replicas can apply the commands of a proposal. A committed entry that cannot be decoded would stop
-/// all of them.
+/// Checks that all replicas can apply the commands of a proposal. A committed entry that cannot be
+/// decoded would stop all of them.
 fn proposal_flaw(message: &Message) -> Option<String> {
     if !(1..=ENTRIES_PER_MESSAGE_MAX).contains(&message.entries.len()) {
         return Some(format!("it carries {} commands", message.entries.len()));

@@ -3,8 +3,8 @@
 //! The caller repeats these steps:
 //!
 //! 1. Pass inputs.
-//! 2. While [`Replica::next_batch`] returns a batch: send its first messages, make its save durable, send the other
-//!    messages, and call [`Replica::saved`].
+//! 2. While [`Replica::next_batch`] returns a batch: send its first messages, make its save
+//!    durable, send the other messages, and call [`Replica::saved`].
 //!
 //! Between a batch and `saved` no input may be passed.
 
@@ -32,15 +32,15 @@ use crate::raft::ready::{
 };
 use crate::raft::storage::recovery::Saved;
 
-/// A snapshot is taken when the log since the last one has this size, in bytes, whatever the number of entries. It
-/// bounds memory, disk use and the time of a restart.
+/// A snapshot is taken when the log since the last one has this size, in bytes, whatever the number
+/// of entries. It bounds memory, disk use and the time of a restart.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 
 /// Entries kept before a snapshot, in bytes, whatever their number.
 const TRAILING_BYTES_MAX: u64 = 16 << 20;
 
-/// A message that is further ahead than this is false. No cluster has so many elections. Without this bound, one message
-/// could use up all terms, and no replica could start an election again.
+/// A message that is further ahead than this is false. No cluster has so many elections. Without
+/// this bound, one message could use up all terms, and no replica could start an election again.
 const TERM_STEP_MAX: u64 = 1 << 32;
 
 mod apply;
@@ -71,13 +71,14 @@ pub struct Replica {
     peer_activity: PeerActivity,
     snapshot_every: u64,
     trailing_entries: u64,
-    /// The newest hard state. It is written with every entry, so on disk its commit index may lag. A replica that
-    /// restarts with a change of members in its log must know that the change before it was committed. Otherwise it
-    /// would count votes by outdated members.
+    /// The newest hard state. It is written with every entry, so on disk its commit index may lag.
+    /// A replica that restarts with a change of members in its log must know that the change before
+    /// it was committed. Otherwise it would count votes by outdated members.
     hard_state: HardState,
     /// The commit index that is on disk.
     saved_commit: u64,
-    /// Messages that may contain a committed change of members. They wait until its commit index is on disk.
+    /// Messages that may contain a committed change of members. They wait until its commit index is
+    /// on disk.
     messages_awaiting_commit: Vec<Message>,
     owes_commit: bool,
     /// A change of members that this leader has applied, and that a majority may not know of yet.
@@ -99,7 +100,8 @@ struct Round {
 }
 
 impl Replica {
-    /// Creates a replica from its restored state. Committed entries after the snapshot are applied in its first rounds.
+    /// Creates a replica from its restored state. Committed entries after the snapshot are applied
+    /// in its first rounds.
     pub fn new(config: &ReplicaConfig, restored: Saved) -> Result<Self, FatalError> {
         let index = restored.snapshot.get_metadata().index;
         let unusable = |error: EntryError| FatalError::Snapshot {
@@ -167,16 +169,16 @@ impl Replica {
         }
     }
 
-    /// Fixes the number of ticks without a leader after which this replica starts an election, until Raft chooses
-    /// another one. Simulations need it, because they must repeat from a seed.
+    /// Fixes the number of ticks without a leader after which this replica starts an election,
+    /// until Raft chooses another one. Simulations need it, because they must repeat from a seed.
     #[doc(hidden)]
     pub fn set_election_timeout(&mut self, ticks: usize) {
         self.node.raft.set_randomized_election_timeout(ticks);
     }
 
-    /// Takes a peer's message, checked by [`super::message::check`]. `disk_id` is the disk of the sender.
-    /// Messages of unknown replicas are accepted: the sender may have become a member, and leader, while this replica
-    /// was away. [`super::handle::sender`] has checked that.
+    /// Takes a peer's message, checked by [`super::message::check`]. `disk_id` is the disk of the
+    /// sender. Messages of unknown replicas are accepted: the sender may have become a member, and
+    /// leader, while this replica was away. [`super::handle::sender`] has checked that.
     ///
     /// # Errors
     ///
@@ -201,9 +203,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Handles a heartbeat with a commit index above this log. A leader never sends one above what this replica
-    /// acknowledged. Only the leader that this replica follows proves a loss. After a start it follows one from the first
-    /// heartbeat on.
+    /// Handles a heartbeat with a commit index above this log. A leader never sends one above what
+    /// this replica acknowledged. Only the leader that this replica follows proves a loss. After a
+    /// start it follows one from the first heartbeat on.
     fn check_acknowledged(&self, heartbeat: &Message) -> Result<(), FatalError> {
         let leader = (self.node.raft.leader_id, self.term());
         if (heartbeat.from, heartbeat.term) != leader {
@@ -237,8 +239,8 @@ impl Replica {
                 ),
             });
         }
-        // Checked here and not on arrival, because a message may wait in the queue. A message of the former owner of
-        // this id must not count for the next one.
+        // Checked here and not on arrival, because a message may wait in the queue. A message of
+        // the former owner of this id must not count for the next one.
         match self.membership().get(from) {
             // It may have replaced the former member while this replica was away.
             Some(member) if member.disk_id != disk_id && is_for_all(message.get_msg_type()) => {}
@@ -253,8 +255,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes encoded commands in one message: a leader to its followers, a follower to the leader. The message to
-    /// the leader may be lost.
+    /// Proposes encoded commands in one message: a leader to its followers, a follower to the
+    /// leader. The message to the leader may be lost.
     ///
     /// # Errors
     ///
@@ -281,11 +283,11 @@ impl Replica {
         self.node.step(message).map_err(|_| NotProposed::Full)
     }
 
-    /// Requests the index that a linearizable read must wait for. Raft may drop the request silently: repeat it with
-    /// the same id.
+    /// Requests the index that a linearizable read must wait for. Raft may drop the request
+    /// silently: repeat it with the same id.
     pub fn read_index(&mut self, read: u64) {
-        // An answer to an earlier process of this replica may still arrive. It does not cover what was committed
-        // since.
+        // An answer to an earlier process of this replica may still arrive. It does not cover what
+        // was committed since.
         let mark = [self.incarnation, read].map(u64::to_le_bytes);
         self.node.read_index(mark.concat());
     }
@@ -320,8 +322,8 @@ impl Replica {
         self.node.report_snapshot(peer, status);
     }
 
-    /// The message by which a leader that must stop makes its successor start an election at once. `None` if this
-    /// replica does not lead or has no successor.
+    /// The message by which a leader that must stop makes its successor start an election at once.
+    /// `None` if this replica does not lead or has no successor.
     pub fn resignation(&self) -> Option<Message> {
         if self.role() != Role::Leader {
             return None;
@@ -393,19 +395,19 @@ impl Replica {
         self.node.store().snapshot_bytes()
     }
 
-    /// Whether this replica leads and has applied an entry of its own term. Then it has applied everything that was
-    /// committed before.
+    /// Whether this replica leads and has applied an entry of its own term. Then it has applied
+    /// everything that was committed before.
     pub fn leads_up_to_date(&self) -> bool {
         self.role() == Role::Leader && self.registry.applied().term == self.term()
     }
 }
 
-/// Whether a message of this type counts by its term and log, from any sender: messages of a leader and requests for
-/// votes. Answers count only from known members.
+/// Whether a message of this type counts by its term and log, from any sender: messages of a leader
+/// and requests for votes. Answers count only from known members.
 ///
-/// A vote names the candidate's id. So one term may have two votes for two replicas that had the same id one after the
-/// other. The first of them lacks the entry that added the second. That entry is committed when the second asks for
-/// votes, so the first cannot win.
+/// A vote names the candidate's id. So one term may have two votes for two replicas that had the
+/// same id one after the other. The first of them lacks the entry that added the second. That entry
+/// is committed when the second asks for votes, so the first cannot win.
 pub fn is_for_all(kind: MessageType) -> bool {
     matches!(
         kind,

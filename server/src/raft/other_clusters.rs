@@ -25,8 +25,8 @@ pub struct OtherMember {
 }
 
 impl OtherMember {
-    /// The sender of a message. `None` if its address is missing or invalid. The address becomes part of commands that
-    /// operators copy.
+    /// The sender of a message. `None` if its address is missing or invalid. The address becomes
+    /// part of commands that operators copy.
     pub fn of(sent: &RaftRequest) -> Option<Self> {
         let address = sent.from_address.as_str();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".:-_[]".contains(c);
@@ -83,8 +83,8 @@ impl OtherClusters {
         self.member.subscribe()
     }
 
-    /// The alarm for operators of replica `own`, with the next steps. `None` if no member of another cluster sent a
-    /// message recently.
+    /// The alarm for operators of replica `own`, with the next steps. `None` if no member of
+    /// another cluster sent a message recently.
     pub fn member_alarm(&self, own: u64) -> Option<String> {
         let sent = self.member.borrow();
         let (member, _) = sent.as_ref().filter(|(_, at)| at.elapsed() < COUNTS_FOR)?;

@@ -14,8 +14,8 @@ pub(super) struct PeerActivity {
 }
 
 impl PeerActivity {
-    /// A member counts as active for twice `election_ticks` after its last message: as long as the slowest voter waits
-    /// before it starts an election.
+    /// A member counts as active for twice `election_ticks` after its last message: as long as the
+    /// slowest voter waits before it starts an election.
     pub(super) fn new(election_ticks: usize) -> Self {
         Self {
             now: 0,

@@ -1,8 +1,8 @@
 //! Callers that wait for the result of a proposal or of a change of members.
 //!
-//! A proposal names the term in which it was made, and is applied in no other term. So when an entry of a later term is
-//! applied, older proposals had no effect, and their callers can propose again. If this replica cannot find out, the
-//! result is unknown.
+//! A proposal names the term in which it was made, and is applied in no other term. So when an
+//! entry of a later term is applied, older proposals had no effect, and their callers can propose
+//! again. If this replica cannot find out, the result is unknown.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem;
@@ -12,7 +12,8 @@ use super::error::ProposeError;
 use crate::raft::ready::AppliedProposal;
 use crate::raft::request::{Answer, Completion, Priority, Reply};
 
-/// Maximum number of accepted proposals without a result: several rounds. A slower cluster refuses more.
+/// Maximum number of accepted proposals without a result: several rounds. A slower cluster refuses
+/// more.
 const PROPOSALS_MAX: usize = 16_384;
 
 #[derive(Debug)]
@@ -93,7 +94,8 @@ impl PendingProposals {
         Some(Completion { reply, answer })
     }
 
-    /// Refuses proposals of earlier terms after an entry of `term` was applied: they can have no effect any more.
+    /// Refuses proposals of earlier terms after an entry of `term` was applied: they can have no
+    /// effect any more.
     pub(super) fn refuse_outdated(&mut self, term: u64) {
         while let Some(first) = self.proposals.first_entry() {
             let (proposed_in, reply) = first.get();

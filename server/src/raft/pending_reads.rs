@@ -8,8 +8,8 @@ use crate::raft::request::Reply;
 
 const CALLERS_MAX: usize = 16_384;
 
-/// Ticks after which an unanswered read is requested again. Raft may have dropped it silently. A round trip is far
-/// shorter.
+/// Ticks after which an unanswered read is requested again. Raft may have dropped it silently. A
+/// round trip is far shorter.
 const RETRY_TICKS: u32 = 2;
 
 #[derive(Debug, Default)]
@@ -78,8 +78,8 @@ impl PendingReads {
         }
     }
 
-    /// Advances the time by one tick, and returns the reads to request again. Removes reads whose callers have given
-    /// up.
+    /// Advances the time by one tick, and returns the reads to request again. Removes reads whose
+    /// callers have given up.
     pub(super) fn tick(&mut self) -> Vec<u64> {
         self.reads.retain(|_, read| {
             read.callers.retain(|caller| !caller.is_closed());
@@ -103,8 +103,8 @@ impl PendingReads {
         unanswered.map(|(id, _)| *id).collect()
     }
 
-    /// Entries up to `applied` are applied: answers the reads that waited for them. Returns whether the replica's own
-    /// read is complete.
+    /// Entries up to `applied` are applied: answers the reads that waited for them. Returns whether
+    /// the replica's own read is complete.
     pub(super) fn complete(&mut self, applied: u64) -> bool {
         let is_ready = |read: &Read| read.index.is_some_and(|index| index <= applied);
         let (ready, waiting): (BTreeMap<_, _>, _) = mem::take(&mut self.reads)

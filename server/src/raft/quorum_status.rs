@@ -12,8 +12,8 @@ use crate::raft::transport::Peers;
 /// How long a peer may take to answer.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// How long a description is reused. Without a quorum every caller needs one, and the peers should not be asked each
-/// time.
+/// How long a description is reused. Without a quorum every caller needs one, and the peers should
+/// not be asked each time.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 /// Asks the peers at most once a second.

@@ -42,8 +42,8 @@ impl Shared {
     }
 }
 
-/// Detects that the Raft thread makes no progress, because its process was stopped or its disk hangs. Other threads
-/// call it, since they may run again before the Raft thread does.
+/// Detects that the Raft thread makes no progress, because its process was stopped or its disk
+/// hangs. Other threads call it, since they may run again before the Raft thread does.
 #[derive(Debug)]
 pub(super) struct StallDetector {
     began: Instant,

@@ -1,9 +1,11 @@
-//! Executes the output of the Raft node round by round: save, send, apply. It has no thread and no clock.
+//! Executes the output of the Raft node round by round: save, send, apply. It has no thread and no
+//! clock.
 //!
-//! The caller passes the inputs and ticks of a round. All proposals of a round share one Raft message, one write and
-//! one sync. A leader sends its entries before its own sync; everything else waits for the sync. Results go through the
-//! channels of the inputs, messages to the [`Transport`], and applied changes to the [`ApplyListener`]. When the disk
-//! fails, the replica leaves consensus until the disk works again (`storage_failure`).
+//! The caller passes the inputs and ticks of a round. All proposals of a round share one Raft
+//! message, one write and one sync. A leader sends its entries before its own sync; everything else
+//! waits for the sync. Results go through the channels of the inputs, messages to the
+//! [`Transport`], and applied changes to the [`ApplyListener`]. When the disk fails, the replica
+//! leaves consensus until the disk works again (`storage_failure`).
 
 use std::sync::Arc;
 
@@ -63,7 +65,8 @@ pub struct ReadyHandler<S, O, C> {
     /// Unchanged while the disk fails.
     replica: Replica,
     halted: Option<StorageFailure>,
-    /// The registry for readers, as of the last round. While the disk fails, as of the last round before the failure.
+    /// The registry for readers, as of the last round. While the disk fails, as of the last round
+    /// before the failure.
     shown: watch::Sender<Registry>,
     /// Whether `replica`, after a disk failure, has applied less than `shown` contains.
     is_behind: bool,
@@ -96,8 +99,9 @@ struct RoundInputs {
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// Starts a replica from its restored state. The listener gets the registry of the snapshot. The entries after it
-    /// are applied in the first rounds. A replica without other voters starts an election at once.
+    /// Starts a replica from its restored state. The listener gets the registry of the snapshot.
+    /// The entries after it are applied in the first rounds. A replica without other voters starts
+    /// an election at once.
     pub fn start(
         config: &ReplicaConfig,
         restored: Saved,
@@ -137,12 +141,14 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    /// Takes inputs up to a limit, advances the time by `ticks`, and does all the work that results. Without inputs and
-    /// ticks it does the remaining work, such as applying entries after a start.
+    /// Takes inputs up to a limit, advances the time by `ticks`, and does all the work that
+    /// results. Without inputs and ticks it does the remaining work, such as applying entries after
+    /// a start.
     ///
     /// # Errors
     ///
-    /// When the replica must stop. Then only [`ReadyHandler::status`] and [`ReadyHandler::ended`] may be called.
+    /// When the replica must stop. Then only [`ReadyHandler::status`] and [`ReadyHandler::ended`]
+    /// may be called.
     pub fn round(
         &mut self,
         inputs: impl IntoIterator<Item = Input>,
@@ -156,8 +162,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         self.end_snapshot_task()
     }
 
-    /// Must be called when there was no round for so long that the others may have elected a leader. The registry for
-    /// readers counts as outdated until a leader has answered a read.
+    /// Must be called when there was no round for so long that the others may have elected a
+    /// leader. The registry for readers counts as outdated until a leader has answered a read.
     pub fn report_stall(&mut self) {
         self.was_stalled = true;
         // The answer to the replica's own read may be older than the stall.

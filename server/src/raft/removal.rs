@@ -1,14 +1,14 @@
 //! When a removed replica may stop: after a majority of the voters know of the removal.
 //!
-//! A change of members takes effect where it is applied. A replica that has not applied it still asks the removed one
-//! for its vote. The removed replica must not stop too early. If then the few replicas that know of the change failed,
-//! the others could not elect a leader any more.
+//! A change of members takes effect where it is applied. A replica that has not applied it still
+//! asks the removed one for its vote. The removed replica must not stop too early. If then the few
+//! replicas that know of the change failed, the others could not elect a leader any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a removed replica waits for voters that do not answer, after the first one has confirmed the removal. They
-/// may be gone for good.
+/// How long a removed replica waits for voters that do not answer, after the first one has
+/// confirmed the removal. They may be gone for good.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The answer of a replica whose log has the removal.

@@ -97,12 +97,13 @@ pub enum Input {
     Propose(Vec<(Bytes, Reply<Answer>)>),
     /// As `Propose`, with [`Priority::High`].
     ProposeFirst(Vec<(Bytes, Reply<Answer>)>),
-    /// An encoded command that expires leases. It comes before the commands of callers, however many of them wait.
+    /// An encoded command that expires leases. It comes before the commands of callers, however
+    /// many of them wait.
     ExpireLeases(Bytes, Reply<Answer>),
     /// A linearizable read. The result is an index that is applied.
     Read(Reply<u64>),
-    /// A change of members, with its record for the history. The result is the index of its entry, or `None` if nothing
-    /// had to be changed.
+    /// A change of members, with its record for the history. The result is the index of its entry,
+    /// or `None` if nothing had to be changed.
     Change(Change, Record, Reply<Option<u64>>),
     /// Transfers the leadership to this replica, or to any. Answered when the transfer has begun.
     TransferLeadership(
@@ -119,7 +120,8 @@ pub enum Input {
     Stop,
 }
 
-/// A command has the weight 1, plus 1 for each multiple of this size. Large commands usually register many instances.
+/// A command has the weight 1, plus 1 for each multiple of this size. Large commands usually
+/// register many instances.
 const WEIGHED_BYTES: usize = 512;
 
 fn weight_of(command: &Bytes) -> usize {
@@ -127,7 +129,8 @@ fn weight_of(command: &Bytes) -> usize {
 }
 
 impl Input {
-    /// The weight that counts against the callers' part of the queue. Any input fits into an empty queue.
+    /// The weight that counts against the callers' part of the queue. Any input fits into an empty
+    /// queue.
     pub(super) fn weight(&self) -> usize {
         match self {
             Self::Propose(proposals) | Self::ProposeFirst(proposals) => {

@@ -12,8 +12,8 @@ use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::SnapshotFile;
 use crate::raft::storage::snapshot_files::SnapshotFiles;
 
-/// The content of a snapshot. It is cheap to create, because the registry shares its data until it changes. Encoding it
-/// takes time and can be done on any thread.
+/// The content of a snapshot. It is cheap to create, because the registry shares its data until it
+/// changes. Encoding it takes time and can be done on any thread.
 #[derive(Debug)]
 pub struct SnapshotJob {
     pub(super) members: Arc<Members>,
@@ -65,7 +65,8 @@ pub(super) enum SnapshotWorkDone {
 }
 
 impl SnapshotTask {
-    /// Runs the task. The result is passed to the Raft thread as [`crate::raft::request::Input::Snapshot`].
+    /// Runs the task. The result is passed to the Raft thread as
+    /// [`crate::raft::request::Input::Snapshot`].
     pub fn run(self) -> SnapshotTaskDone {
         let files = self.files;
         let result = match self.work {

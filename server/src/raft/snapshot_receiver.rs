@@ -5,8 +5,8 @@ use prost::Message as _;
 use raft::eraftpb::Message;
 use trimtab_proto::internal::v1::SnapshotHead;
 
-/// Maximum size of a snapshot, in bytes. It is far above the quota of the registry, so that new replicas can always
-/// join.
+/// Maximum size of a snapshot, in bytes. It is far above the quota of the registry, so that new
+/// replicas can always join.
 pub const SNAPSHOT_BYTES_MAX: u64 = 1 << 36;
 
 /// Maximum memory that is reserved before the first chunk arrives.

@@ -10,8 +10,8 @@ use crate::raft::request::Input;
 /// Maximum number of waiting tasks. There is one at a time.
 const TASKS_MAX: usize = 1;
 
-/// Starts the thread. It sends its results to `inputs`. It ends when the sender of tasks or the receiver of `inputs` is
-/// dropped.
+/// Starts the thread. It sends its results to `inputs`. It ends when the sender of tasks or the
+/// receiver of `inputs` is dropped.
 pub(super) fn start(inputs: SyncSender<Input>) -> io::Result<SyncSender<SnapshotTask>> {
     let (tasks, taken) = sync_channel::<SnapshotTask>(TASKS_MAX);
     thread::Builder::new()

@@ -33,12 +33,13 @@ use crate::raft::storage::recovery::Saved;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::Peers;
 
-/// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that heartbeats get through
-/// whatever the number of callers.
+/// Maximum number of inputs in the queue. Part of it is reserved for other replicas, so that
+/// heartbeats get through whatever the number of callers.
 const INPUTS_MAX: usize = CALLER_INPUTS_MAX + RESERVED_PLACES + 1_024;
 
-/// The file in the data directory with the message of [`FatalError::Diverged`]. It prevents the next start. Otherwise
-/// a supervisor would restart the replica until a snapshot of the leader replaces its data.
+/// The file in the data directory with the message of [`FatalError::Diverged`]. It prevents the
+/// next start. Otherwise a supervisor would restart the replica until a snapshot of the leader
+/// replaces its data.
 const DIVERGED_FILE: &str = "diverged";
 
 #[derive(Debug, thiserror::Error)]
@@ -57,9 +58,9 @@ pub enum StartError {
     Thread(#[from] std::io::Error),
 }
 
-/// Starts a replica from its data directory, after [`found`] or [`join`] have initialized it. The listener gets the
-/// registry of the snapshot before this returns. The thread applies the entries after it. A replica without other
-/// voters leads at once.
+/// Starts a replica from its data directory, after [`found`] or [`join`] have initialized it. The
+/// listener gets the registry of the snapshot before this returns. The thread applies the entries
+/// after it. A replica without other voters leads at once.
 pub fn start<O: ApplyListener + Send + 'static>(
     config: ReplicaConfig,
     storage: Storage,
@@ -89,7 +90,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
     let ready_handler = ReadyHandler::start(&config, saved, parts)?;
     let (status, watched) = watch::channel(ready_handler.status());
     let registry = ready_handler.registry();
-    // Shorter than the time in which the others can elect a leader after the last heartbeat of this one.
+    // Shorter than the time in which the others can elect a leader after the last heartbeat of this
+    // one.
     let stall_limit_ticks = config.election_ticks.saturating_sub(config.heartbeat_ticks);
     let stall_limit = config.tick_interval * u32::try_from(stall_limit_ticks).unwrap_or(u32::MAX);
     let shared = Arc::new(Shared::new(stall_limit));
@@ -122,8 +124,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
     }))
 }
 
-/// Runs the loop to its end and publishes the reason. A panic, which the Raft library uses for broken invariants, ends
-/// the replica and not the process: reads and watches continue.
+/// Runs the loop to its end and publishes the reason. A panic, which the Raft library uses for
+/// broken invariants, ends the replica and not the process: reads and watches continue.
 fn run<O: ApplyListener>(mut raft_loop: RaftLoop<O>) {
     let ended = catch_unwind(AssertUnwindSafe(|| raft_loop.run()))
         .unwrap_or_else(|panic| Err(FatalError::Panicked(panic_message(panic.as_ref()))));
@@ -158,13 +160,14 @@ fn panic_message(panic: &(dyn Any + Send)) -> String {
         .unwrap_or_else(|| "no message".to_owned())
 }
 
-/// Initializes an empty data directory for a founder of a new cluster. All founders write the same state.
+/// Initializes an empty data directory for a founder of a new cluster. All founders write the same
+/// state.
 pub fn found(storage: &mut Storage, founders: &BTreeMap<u64, Member>) -> Result<(), StartError> {
     begin(storage, cluster_id(founders), founding(founders))
 }
 
-/// Initializes an empty data directory for a replica that was added to a running cluster. The leader sends it a
-/// snapshot.
+/// Initializes an empty data directory for a replica that was added to a running cluster. The
+/// leader sends it a snapshot.
 pub fn join(storage: &mut Storage, cluster_id: u64) -> Result<(), StartError> {
     begin(storage, cluster_id, joining())
 }

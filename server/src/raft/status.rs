@@ -19,14 +19,16 @@ pub struct ConsensusStatus {
     pub id: u64,
     pub role: Role,
     pub term: u64,
-    /// The current leader, which may be this replica. 0 if none is known: an election timeout after a leader lost its
-    /// quorum, or a follower its leader.
+    /// The current leader, which may be this replica. 0 if none is known: an election timeout after
+    /// a leader lost its quorum, or a follower its leader.
     pub leader_id: u64,
     /// Members that answered this leader within two election timeouts. Empty on other replicas.
     pub followers: Vec<u64>,
-    /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other replicas.
+    /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other
+    /// replicas.
     pub stuck_followers: Vec<u64>,
-    /// The leader whose log contradicted the committed entries of this replica within the last minute.
+    /// The leader whose log contradicted the committed entries of this replica within the last
+    /// minute.
     pub contradicted_by: Option<u64>,
     /// This replica leads and has applied everything that was committed before its term.
     pub leads_up_to_date: bool,
@@ -40,18 +42,18 @@ pub struct ConsensusStatus {
     pub snapshot_bytes: u64,
     /// When the latest snapshot was taken or received. `None` if that was before this start.
     pub snapshot_time: Option<SystemTime>,
-    /// Whether the registry was, at any time since this start, as new as the leader's. Before that it must not be
-    /// served.
+    /// Whether the registry was, at any time since this start, as new as the leader's. Before that
+    /// it must not be served.
     pub caught_up: bool,
     /// The members, and which of them vote.
     pub members: Arc<Members>,
     /// Messages from peers that were dropped because the queue was full.
     pub dropped_messages: u64,
-    /// The disk failed: what failed, and what the replica still does. It returns to consensus when the disk works
-    /// again. `leader_id` is then the sender of the last heartbeat.
+    /// The disk failed: what failed, and what the replica still does. It returns to consensus when
+    /// the disk works again. `leader_id` is then the sender of the last heartbeat.
     pub halted: Option<String>,
-    /// The process was paused for so long that another replica may lead, and no leader has answered since. The registry
-    /// may be outdated.
+    /// The process was paused for so long that another replica may lead, and no leader has answered
+    /// since. The registry may be outdated.
     pub was_stalled: bool,
     /// This replica was removed. It runs until a majority of the others know that.
     pub removed: bool,
@@ -64,8 +66,8 @@ impl ConsensusStatus {
         self.role == Role::Leader && self.fatal.is_none()
     }
 
-    /// Whether this replica knew a leader with a quorum within the last election timeout. Then its registry is up to
-    /// date.
+    /// Whether this replica knew a leader with a quorum within the last election timeout. Then its
+    /// registry is up to date.
     pub fn has_leader(&self) -> bool {
         self.leader().is_some() && self.halted.is_none() && !self.was_stalled
     }

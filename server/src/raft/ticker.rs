@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// Maximum number of ticks at once. After a long pause, a process must read its waiting messages before it can conclude
-/// that the leader is silent.
+/// Maximum number of ticks at once. After a long pause, a process must read its waiting messages
+/// before it can conclude that the leader is silent.
 const TICKS_AT_ONCE_MAX: u32 = 2;
 
 /// Turns real time into ticks.

@@ -1,8 +1,8 @@
 //! The connections to the other replicas: streams of Raft messages, and single requests.
 //!
-//! Each peer has one long stream for Raft messages. When it is full or broken, messages are dropped and reported. Raft
-//! sends important messages again. Snapshots and requests use another connection and another runtime, so that they do not
-//! delay heartbeats.
+//! Each peer has one long stream for Raft messages. When it is full or broken, messages are dropped
+//! and reported. Raft sends important messages again. Snapshots and requests use another connection
+//! and another runtime, so that they do not delay heartbeats.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,18 +33,21 @@ use error::PeerError;
 use identify::identify;
 pub use identify::identify_at;
 
-/// Maximum size of a message between replicas, in bytes. Both sides set it. A batch of Raft messages has at most twice
-/// [`stream::BATCH_BYTES_MAX`] and one entry. The rest is for batches of keepalives.
+/// Maximum size of a message between replicas, in bytes. Both sides set it. A batch of Raft
+/// messages has at most twice [`stream::BATCH_BYTES_MAX`] and one entry. The rest is for batches of
+/// keepalives.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum size of the answer with the callers of a replica, in bytes. A new list has 8 bytes for each subscription.
+/// Maximum size of the answer with the callers of a replica, in bytes. A new list has 8 bytes for
+/// each subscription.
 const CALLERS_BYTES_MAX: usize = 256 << 20;
 
-/// How long it may take to connect. Replicas are near each other, and proposals wait for the connection.
+/// How long it may take to connect. Replicas are near each other, and proposals wait for the
+/// connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval of HTTP/2 pings, and the time for an answer. Without them the kernel notices after minutes that a peer lost
-/// its power.
+/// Interval of HTTP/2 pings, and the time for an answer. Without them the kernel notices after
+/// minutes that a peer lost its power.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,8 +59,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maximum number of senders that are not known as members. A replica that was away answers new members before it knows
-/// them.
+/// Maximum number of senders that are not known as members. A replica that was away answers new
+/// members before it knows them.
 const NON_MEMBERS_MAX: usize = 16;
 
 /// How long a batch of keepalives may take. Meanwhile the sender collects the next one.
@@ -68,7 +71,8 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 pub enum Report {
     /// Messages to this peer were lost.
     Unreachable(u64),
-    /// The process of this peer has ended: nothing listens at its address any more. The report may be wrong or late.
+    /// The process of this peer has ended: nothing listens at its address any more. The report may
+    /// be wrong or late.
     ProcessEnded(u64),
     /// The transfer of a snapshot to this peer has ended.
     SnapshotEnded { peer: u64, arrived: bool },
@@ -125,9 +129,9 @@ struct Peer {
 }
 
 impl Peers {
-    /// Creates an empty address book. `addresses` come from the configuration. They take precedence over those in the
-    /// log, which may be outdated. Must be called within a Tokio runtime. Raft messages use `raft_runtime`, and all else
-    /// the current one.
+    /// Creates an empty address book. `addresses` come from the configuration. They take precedence
+    /// over those in the log, which may be outdated. Must be called within a Tokio runtime. Raft
+    /// messages use `raft_runtime`, and all else the current one.
     pub fn new(
         own: LocalReplica,
         addresses: BTreeMap<u64, String>,
@@ -182,8 +186,9 @@ impl Peers {
         self.inner.changes.fetch_add(1, Ordering::Release);
     }
 
-    /// Handles the address that a replica announced. It is a member that moved, or a replica that is not known yet. If
-    /// `is_owed`, it gets answers even if the member with its id has another data directory.
+    /// Handles the address that a replica announced. It is a member that moved, or a replica that
+    /// is not known yet. If `is_owed`, it gets answers even if the member with its id has another
+    /// data directory.
     pub fn meet(&self, id: u64, contact: Member, is_owed: bool) {
         let is_own = id == self.inner.own.id || contact.disk_id == self.inner.own.contact.disk_id;
         let news = |known: &AddressBook| known.update_by(id, &contact, is_owed);
@@ -250,9 +255,9 @@ impl Peers {
         &self.inner.own
     }
 
-    /// Streams to the other replicas, opened when there is a message. `report` is called from several tasks and must
-    /// not block. It returns whether the report was accepted, or never will be. The end of a snapshot is reported until
-    /// it is accepted.
+    /// Streams to the other replicas, opened when there is a message. `report` is called from
+    /// several tasks and must not block. It returns whether the report was accepted, or never will
+    /// be. The end of a snapshot is reported until it is accepted.
     pub fn open_streams(
         &self,
         report: impl Fn(Report) -> bool + Send + Sync + 'static,

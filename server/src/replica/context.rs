@@ -28,8 +28,8 @@ use crate::replica::server_state::ServerState;
 use crate::views::store::Views;
 use crate::wall_clock;
 
-/// How long a registry that was created without data counts as new. Instances of a lost registry need a few
-/// seconds to register again.
+/// How long a registry that was created without data counts as new. Instances of a lost registry
+/// need a few seconds to register again.
 pub const NEW_FOR: Duration = Duration::from_secs(10);
 
 /// Responses, counted by outcome. Clones share the counters.
@@ -96,7 +96,8 @@ impl Context {
         members.membership.restored_from()
     }
 
-    /// Checks that the request of an instance is meant for this registry. `wanted` is its cluster id; 0 matches any.
+    /// Checks that the request of an instance is meant for this registry. `wanted` is its cluster
+    /// id; 0 matches any.
     ///
     /// # Errors
     /// UNAVAILABLE if it names another cluster.
@@ -109,8 +110,8 @@ impl Context {
         if [0, own].contains(&wanted) {
             return Ok(());
         }
-        // Instances of a lost registry send its id until they use this one. A replica with other members was not
-        // created by mistake.
+        // Instances of a lost registry send its id until they use this one. A replica with other
+        // members was not created by mistake.
         let is_lost = self.new_for().is_some() || wanted == self.restored_from();
         if !is_lost && self.peers.ids().is_empty() {
             self.other_clusters
@@ -127,7 +128,8 @@ impl Context {
         self.handle.may_be_stale()
     }
 
-    /// The error for a service that this replica does not have. Only a replica with a leader knows that it does not exist.
+    /// The error for a service that this replica does not have. Only a replica with a leader knows
+    /// that it does not exist.
     pub(crate) fn unknown_service(&self, service: &ServiceName) -> Status {
         if self.possibly_stale() {
             return Status::unavailable(format!(
@@ -138,7 +140,8 @@ impl Context {
         from_rejection(self.handle.registry().missing_route(service).into())
     }
 
-    /// The alarm about another cluster that knows this replica, or that has one of its configured peers.
+    /// The alarm about another cluster that knows this replica, or that has one of its configured
+    /// peers.
     pub(crate) fn other_cluster_alarm(&self) -> Option<String> {
         let others = &self.other_clusters;
         let registry = || self.handle.registry();
@@ -162,15 +165,16 @@ impl Context {
         alarms.into_iter().flatten().collect()
     }
 
-    /// After a restore: the time left for instances that are not in the snapshot to register. `None` afterwards.
+    /// After a restore: the time left for instances that are not in the snapshot to register.
+    /// `None` afterwards.
     pub(crate) fn registers_within(&self) -> Option<Duration> {
         let left = self.settles_at?.saturating_duration_since(Instant::now());
         (!left.is_zero()).then_some(left)
     }
 
     /// # Errors
-    /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to register. Meanwhile
-    /// callers keep their last views.
+    /// UNAVAILABLE after a restore, until instances that are not in the snapshot had time to
+    /// register. Meanwhile callers keep their last views.
     pub(crate) fn require_settled(&self) -> Result<(), Status> {
         let Some(left) = self.registers_within() else {
             return Ok(());

@@ -99,7 +99,8 @@ fn is_served(service: &Service) -> bool {
     let Some(route) = service.route() else {
         return true;
     };
-    // One pass: this runs on the Raft thread, and a service can have 100 groups and 20,000 instances.
+    // One pass: this runs on the Raft thread, and a service can have 100 groups and 20,000
+    // instances.
     let mut unserved: BTreeSet<&GroupName> = route.weights.iter().map(|(group, _)| group).collect();
     let mut ready = service
         .instances()

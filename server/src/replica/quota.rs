@@ -1,7 +1,8 @@
-//! The quota of the registry's size: near it there is an alarm, and above it new services and groups are refused.
+//! The quota of the registry's size: near it there is an alarm, and above it new services and
+//! groups are refused.
 //!
-//! Everything else works at any size: instances of known groups register, and operators shift, roll back, drain, tear
-//! down and forget.
+//! Everything else works at any size: instances of known groups register, and operators shift, roll
+//! back, drain, tear down and forget.
 
 use parking_lot::Mutex;
 use trimtab_registry::command::Register;
@@ -39,12 +40,14 @@ pub(crate) fn alarm(snapshot_bytes: u64) -> Option<String> {
 /// Estimates the size since the latest snapshot, so that deleted services count at once.
 #[derive(Debug, Default)]
 pub struct Quota {
-    /// The index of a snapshot, and the number of records in the registry when the snapshot was first seen.
+    /// The index of a snapshot, and the number of records in the registry when the snapshot was
+    /// first seen.
     baseline: Mutex<Option<(u64, u64)>>,
 }
 
 impl Quota {
-    /// Refuses a registration if the registry is too large for a new service or group. Returns the reason.
+    /// Refuses a registration if the registry is too large for a new service or group. Returns the
+    /// reason.
     pub(crate) fn refusal(
         &self,
         snapshot: SnapshotSize,

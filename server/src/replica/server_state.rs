@@ -1,4 +1,5 @@
-//! Notifies all watch streams when this replica stops or has no leader, and when an identity is revoked.
+//! Notifies all watch streams when this replica stops or has no leader, and when an identity is
+//! revoked.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -7,8 +7,8 @@ use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
-/// The parts of a service that changed between two revisions. The view of the later revision has their new state.
-/// Consecutive steps can be merged.
+/// The parts of a service that changed between two revisions. The view of the later revision has
+/// their new state. Consecutive steps can be merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     /// Revision of the old view.

@@ -16,14 +16,15 @@ use crate::views::encode::{self, Encoded};
 /// Maximum number of steps. A watcher that is further behind gets the whole view.
 const STEPS_MAX: usize = 64;
 
-/// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta would be as large as
-/// the view.
+/// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta
+/// would be as large as the view.
 const STEPS_PART_OF_VIEW: usize = 2;
 
 /// The steps may always name this number of instances, also in a small view.
 const STEP_INSTANCES_MIN: usize = 16;
 
-/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other watchers get the whole view.
+/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other watchers
+/// get the whole view.
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
 /// The number of instances from which a view takes milliseconds to encode.
@@ -35,8 +36,8 @@ const SEND_TIME: Duration = Duration::from_micros(25);
 /// Maximum time that watchers wait before an ack.
 const ACK_AFTER_MAX: Duration = Duration::from_millis(500);
 
-/// Time that each watcher waits before its ack if a service has this number of `watchers`. So acks do not delay
-/// updates.
+/// Time that each watcher waits before its ack if a service has this number of `watchers`. So acks
+/// do not delay updates.
 pub fn ack_after(watchers: usize) -> Duration {
     let sent_after = SEND_TIME * u32::try_from(watchers).unwrap_or(u32::MAX);
     sent_after.min(ACK_AFTER_MAX)
@@ -66,7 +67,8 @@ pub struct PublishedView {
     groups: Mutex<BTreeMap<GroupName, Arc<Published>>>,
 }
 
-/// The locks that all views of a service share. To encode a large view takes up to 100 MB, so only one is encoded at a time.
+/// The locks that all views of a service share. To encode a large view takes up to 100 MB, so only
+/// one is encoded at a time.
 #[derive(Debug, Default)]
 struct Encoder {
     running: Mutex<()>,
@@ -132,8 +134,8 @@ impl PublishedView {
         })
     }
 
-    /// Waits for earlier lookups if the view is large and not encoded yet. Then the lookup reads the newest view again, so
-    /// all lookups that waited share one encoding.
+    /// Waits for earlier lookups if the view is large and not encoded yet. Then the lookup reads
+    /// the newest view again, so all lookups that waited share one encoding.
     pub(crate) async fn wait_for_lookups(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         match self.encoded.get() {
             None if self.is_large() => Some(self.encoder.lookups.lock().await),
@@ -155,8 +157,8 @@ impl PublishedView {
         })
     }
 
-    /// Computes a value that all watchers share. For a large view this takes some 100 ms, and other threads wait for the
-    /// result.
+    /// Computes a value that all watchers share. For a large view this takes some 100 ms, and other
+    /// threads wait for the result.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
         let is_large = self.is_large();
         (value.get()).unwrap_or_else(|| long_work::run(is_large, || value.get_or_init(compute)))
@@ -182,8 +184,8 @@ impl PublishedView {
         Some(bytes)
     }
 
-    /// The view for callers that use the name `GROUP.SERVICE`. It is computed once: each client can ask for it at any
-    /// rate, and a service can have thousands of instances.
+    /// The view for callers that use the name `GROUP.SERVICE`. It is computed once: each client can
+    /// ask for it at any rate, and a service can have thousands of instances.
     pub(crate) fn of_group(&self, group: &GroupName) -> Option<Arc<Published>> {
         let mut groups = self.groups.lock();
         if let Some(known) = groups.get(group) {

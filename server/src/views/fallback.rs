@@ -6,12 +6,13 @@
 //! and applies it to its own connections.
 //!
 //! Calls go to the first of these levels at which a group has a READY instance:
-//! groups with weight, standby groups, dark groups, retiring groups. The policy can forbid the levels without weight.
-//! A group that was rolled back gets no calls.
+//! groups with weight, standby groups, dark groups, retiring groups. The policy can forbid the
+//! levels without weight. A group that was rolled back gets no calls.
 //!
-//! SUSPECT instances may be dead, or alive without a connection to the registry. If one or two instances of a level are
-//! SUSPECT, they count as dead. If at least three are SUSPECT, with more than half of the capacity, they count as
-//! alive. They keep their calls until the registry removes them. Mass-expiry protection has the same limits by default.
+//! SUSPECT instances may be dead, or alive without a connection to the registry. If one or two
+//! instances of a level are SUSPECT, they count as dead. If at least three are SUSPECT, with more
+//! than half of the capacity, they count as alive. They keep their calls until the registry removes
+//! them. Mass-expiry protection has the same limits by default.
 
 use std::sync::Arc;
 
@@ -21,8 +22,8 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::route::Route;
 use trimtab_registry::view::ServiceView;
 
-/// SUSPECT instances of a group are left out while at least 1 / `PANIC_BELOW` of its capacity is READY. The client
-/// crate has the same limit.
+/// SUSPECT instances of a group are left out while at least 1 / `PANIC_BELOW` of its capacity is
+/// READY. The client crate has the same limit.
 const PANIC_BELOW: u64 = 2;
 
 /// At least this number of SUSPECT instances, with more than half of the capacity of a
@@ -60,8 +61,8 @@ pub struct Coverage<'a> {
 pub struct CoveredGroup<'a> {
     pub name: &'a GroupName,
     pub state: GroupState,
-    /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it was rolled back, or the
-    /// policy forbids its level.
+    /// The level at which the group carries calls. [`Level::Nothing`] if it never does: it was
+    /// rolled back, or the policy forbids its level.
     pub level: Level,
     /// Its part of the calls, relative to the other groups. The sum of all is
     /// 0 only at [`Level::Nothing`].

@@ -97,7 +97,8 @@ impl Views {
         tokio::join!(wake, self.refresh_groups());
     }
 
-    /// Updates the views of groups whose watchers read nothing. Otherwise each name would keep another old view in memory.
+    /// Updates the views of groups whose watchers read nothing. Otherwise each name would keep
+    /// another old view in memory.
     async fn refresh_groups(&self) {
         loop {
             sleep(REFRESH_INTERVAL).await;
@@ -143,8 +144,9 @@ impl Views {
         }
     }
 
-    /// The latest view of a watched name. The view of a group is computed here, not when its service changes: a service
-    /// can have a hundred groups, and the Raft thread publishes the changes.
+    /// The latest view of a watched name. The view of a group is computed here, not when its
+    /// service changes: a service can have a hundred groups, and the Raft thread publishes the
+    /// changes.
     fn read(&self, name: &ServiceName, watched: &WatchedService) -> Arc<Published> {
         if watched.is_outdated() {
             let _computing = watched.computing.lock();
@@ -214,7 +216,8 @@ impl Views {
         });
         // It may be the name of a group.
         let unknown = || WatchedService::new(1);
-        // The listener is added while the entry is locked, so that `forget` does not remove the entry as unused.
+        // The listener is added while the entry is locked, so that `forget` does not remove the
+        // entry as unused.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);
         let number = watched.listeners().add(Arc::clone(&listener));
@@ -315,7 +318,8 @@ impl Views {
         let absent = || WatchedService::new(0);
         let exists = published.is_service();
         let entry = self.services.entry(service.clone()).or_insert_with(absent);
-        // The view is replaced while the entry is locked, so that the entry is not removed in between.
+        // The view is replaced while the entry is locked, so that the entry is not removed in
+        // between.
         let before = entry.replace(published);
         let watched = Arc::clone(&entry);
         drop(entry);

@@ -1,5 +1,5 @@
-//! A registry that lost all its data and starts empty. Instances report their earlier routes, and callers follow the
-//! new registry.
+//! A registry that lost all its data and starts empty. Instances report their earlier routes, and
+//! callers follow the new registry.
 
 use std::net::TcpListener;
 
@@ -15,7 +15,8 @@ use trimtab_tests::eventually::{PATIENCE, eventually};
 use super::actors::{instance, start_caller};
 use super::{confirmed, switch};
 
-/// The number of services. It is random which group of a service registers first, so each service is one attempt.
+/// The number of services. It is random which group of a service registers first, so each service
+/// is one attempt.
 const SERVICES: usize = 25;
 
 /// Deletes the data of the only replica, and starts the replica again with the same configuration.
@@ -60,8 +61,8 @@ async fn dark_group_gets_no_weight_after_the_registry_lost_its_data() {
     live_groups_keep_their_weight(cluster, &endpoints, 3).await;
 }
 
-/// Most endpoints do not answer, so instances find the new registry at different times, up to 10 seconds after its
-/// start.
+/// Most endpoints do not answer, so instances find the new registry at different times, up to 10
+/// seconds after its start.
 #[tokio::test(flavor = "multi_thread")]
 async fn dark_group_gets_no_weight_though_most_endpoints_accept_connections_and_never_answer() {
     let cluster = Cluster::start(1).await;
@@ -86,8 +87,8 @@ async fn report_replaces_the_route_of_a_first_registration_at_any_time() {
     is_served_by_v1(&cluster).await;
 }
 
-/// Simulates that the registry loses its data twice. v1 had the traffic, and registers only after the second loss. v2
-/// registers first after both losses.
+/// Simulates that the registry loses its data twice. v1 had the traffic, and registers only after
+/// the second loss. v2 registers first after both losses.
 #[tokio::test(flavor = "multi_thread")]
 async fn report_replaces_the_route_of_a_first_registration_in_a_lost_registry() {
     let mut cluster = Cluster::start(1).await;
@@ -181,7 +182,8 @@ async fn live_groups_keep_their_weight(mut cluster: Cluster, endpoints: &str, lo
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_follow_a_registry_that_started_empty() {
     let mut cluster = Cluster::start(1).await;
-    // The revisions of the new registry start again from 1. They stay below this revision for a long time.
+    // The revisions of the new registry start again from 1. They stay below this revision for a
+    // long time.
     for number in 0..50 {
         cluster.register(1, &name(number), "v1", "i").await;
     }

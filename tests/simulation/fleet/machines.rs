@@ -1,4 +1,5 @@
-//! Machines with several instances of a release. One call registers all of them that are not registered.
+//! Machines with several instances of a release. One call registers all of them that are not
+//! registered.
 
 use trimtab_registry::instance::BatchInstance;
 use trimtab_registry::revision::Revision;
@@ -43,7 +44,8 @@ impl Instance {
 }
 
 impl World {
-    /// If an instance will register now, its call also registers the others on its machine that are not registered.
+    /// If an instance will register now, its call also registers the others on its machine that are
+    /// not registered.
     pub(crate) fn gather_company(&mut self, number: usize) {
         let (now, machine) = (self.now, self.fleet[number].machine);
         if !self.fleet[number].is_to_register(now) {

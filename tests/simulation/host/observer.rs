@@ -1,4 +1,5 @@
-//! Updates the leases and the views after a replica applied entries, as the production publisher does.
+//! Updates the leases and the views after a replica applied entries, as the production publisher
+//! does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,7 +82,8 @@ impl SimulatedLessor {
         Some(command)
     }
 
-    /// The planted bug: an instance that was SUSPECT once is removed at the next check, whatever happened since.
+    /// The planted bug: an instance that was SUSPECT once is removed at the next check, whatever
+    /// happened since.
     fn unfence(&mut self, expiries: &mut ExpireLeases, last: u64) {
         for key in std::mem::take(&mut self.stale) {
             expiries.suspect.push(key.clone());

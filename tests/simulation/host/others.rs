@@ -1,4 +1,5 @@
-//! The other replicas, as one process knows them: messages to and from them, and questions about its own removal.
+//! The other replicas, as one process knows them: messages to and from them, and questions about
+//! its own removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,16 +19,16 @@ use super::Host;
 use crate::packet::{Node, Packet, Request};
 use crate::planted::Planted;
 
-/// The time between two questions about its removal in milliseconds, as in production: before and after it knows of the
-/// removal.
+/// The time between two questions about its removal in milliseconds, as in production: before and
+/// after it knows of the removal.
 const ASK_INTERVAL: u64 = 2_000;
 const FAREWELL_INTERVAL: u64 = 200;
 
 /// The time after which a member does not answer a question any more, in milliseconds.
 const ANSWER_TIMEOUT: u64 = 1_000;
 
-/// Outgoing messages, with the data directory that each is for. Also the data directories of the members, and of other
-/// replicas that sent messages.
+/// Outgoing messages, with the data directory that each is for. Also the data directories of the
+/// members, and of other replicas that sent messages.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
     pub(super) messages: Vec<(u64, Message)>,
@@ -84,8 +85,8 @@ impl Outgoing {
 }
 
 impl Host {
-    /// Accepts a message as `handle::deliver` does. Refuses messages for another data directory, and remembers unknown
-    /// senders.
+    /// Accepts a message as `handle::deliver` does. Refuses messages for another data directory,
+    /// and remembers unknown senders.
     pub(super) fn step(
         &mut self,
         (from_disk, to_disk): (u64, u64),
@@ -122,7 +123,8 @@ impl Host {
         }
     }
 
-    /// Checks a sender as `handle::sender` does. The message of an unknown one waits for the answer of a member.
+    /// Checks a sender as `handle::sender` does. The message of an unknown one waits for the answer
+    /// of a member.
     fn is_sender_accepted(&mut self, disk: u64, message: &Message) -> bool {
         let from = message.from;
         match self.replica().membership().sender(from, disk) {
@@ -203,8 +205,8 @@ impl Host {
             })
     }
 
-    /// Handles the message that this replica was removed, which another one knows from the log. Answers to an earlier
-    /// process are about the disk of that process, and are ignored.
+    /// Handles the message that this replica was removed, which another one knows from the log.
+    /// Answers to an earlier process are about the disk of that process, and are ignored.
     pub(super) fn told_of_removal(&mut self, id: u64, word: RemovalNotice) -> Option<Input> {
         if id != self.incarnation {
             return None;

@@ -1,5 +1,5 @@
-//! How a replica answers requests: proposals and reads through the engine, keepalives by the leader, views on watch
-//! streams.
+//! How a replica answers requests: proposals and reads through the engine, keepalives by the
+//! leader, views on watch streams.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -117,7 +117,8 @@ impl Host {
         None
     }
 
-    /// Renews a lease as `lessor_task` does. A missing lease counts as lost only if a read confirms it.
+    /// Renews a lease as `lessor_task` does. A missing lease counts as lost only if a read confirms
+    /// it.
     fn renew(&mut self, id: u64, path: Vec<Node>, via: u64, key: LeaseKey) -> Option<Input> {
         let missing = (self.observer.lessor().inner).renew(via, std::slice::from_ref(&key))?;
         if missing.is_empty() {
@@ -136,7 +137,8 @@ impl Host {
         Some(Input::Read(reply))
     }
 
-    /// Changes the members as `grpc::members` does. A leader hands leadership over before it is removed or replaced.
+    /// Changes the members as `grpc::members` does. A leader hands leadership over before it is
+    /// removed or replaced.
     fn change(&mut self, id: u64, path: Vec<Node>, change: Change) -> Input {
         let own = self.id();
         let makes_way = match change {
@@ -303,8 +305,8 @@ impl Host {
         self.news.0.store(true, Ordering::Relaxed);
     }
 
-    /// How long the registry still counts as new, as in `grpc::context`. Only the process that founded the registry
-    /// knows it.
+    /// How long the registry still counts as new, as in `grpc::context`. Only the process that
+    /// founded the registry knows it.
     fn new_for(&self) -> Option<Duration> {
         let left = NEW_FOR.checked_sub(self.uptime())?;
         (self.has_founded && !left.is_zero()).then_some(left)

@@ -1,4 +1,5 @@
-//! The storage of a replica: the production code, with a copy of the log for checks, and planted bugs.
+//! The storage of a replica: the production code, with a copy of the log for checks, and planted
+//! bugs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -41,7 +42,8 @@ pub(crate) struct SimulatedStore {
     pub(super) last: (u64, u64),
     unwritten: Option<Late>,
     views: Arc<Views>,
-    /// For a planted bug: the registry after the last round, and the later entries that were published.
+    /// For a planted bug: the registry after the last round, and the later entries that were
+    /// published.
     early: (Registry, BTreeSet<u64>),
 }
 
@@ -66,8 +68,8 @@ impl SimulatedStore {
         }
     }
 
-    /// Returns what was applied since the last call: the snapshot, if one was installed, and the entries up to
-    /// `applied`.
+    /// Returns what was applied since the last call: the snapshot, if one was installed, and the
+    /// entries up to `applied`.
     pub(crate) fn applied(&mut self, applied: &Registry) -> (Option<u64>, Vec<Entry>) {
         let rest = self.log.split_off(&(applied.applied().index + 1));
         let entries = std::mem::replace(&mut self.log, rest);
@@ -82,8 +84,8 @@ impl SimulatedStore {
         self.installed.is_some()
     }
 
-    /// Replaces the error of a write in which the process is killed. The process must not handle that error as a disk
-    /// failure.
+    /// Replaces the error of a write in which the process is killed. The process must not handle
+    /// that error as a disk failure.
     fn survived<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if result.is_err() && self.disk.is_doomed() {
             return Err(StorageError::Inconsistent {

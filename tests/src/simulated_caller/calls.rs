@@ -28,7 +28,8 @@ pub struct Picked {
 }
 
 impl Attempts {
-    /// Creates the attempts of a sticky call. The call has a key, or the bucket of an incoming call.
+    /// Creates the attempts of a sticky call. The call has a key, or the bucket of an incoming
+    /// call.
     pub fn sticky(key: Option<StickyKey>, bucket: Option<Bucket>) -> Self {
         Self {
             affinity: Affinity { bucket, key },
@@ -58,7 +59,8 @@ impl Caller {
         })
     }
 
-    /// Ends an attempt. Returns whether to call [`Caller::tick`] now, because too many calls to the endpoint failed.
+    /// Ends an attempt. Returns whether to call [`Caller::tick`] now, because too many calls to the
+    /// endpoint failed.
     pub fn end_call(
         &self,
         picked: Picked,

@@ -16,10 +16,12 @@ use crate::path::{self, Usage};
 
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Files are not replaced at the same time. So a problem counts if it is still there at the second reading.
+/// Files are not replaced at the same time. So a problem counts if it is still there at the second
+/// reading.
 const FAILURES_MIN: u32 = 2;
 
-/// How long a new certificate must be valid before it replaces a valid one, in seconds. Other clocks may be behind.
+/// How long a new certificate must be valid before it replaces a valid one, in seconds. Other
+/// clocks may be behind.
 const CLOCK_MARGIN: u64 = 5;
 
 /// The files that are in use.
@@ -94,7 +96,8 @@ impl Files {
         Ok(())
     }
 
-    /// Keeps the certificate while the new one is not valid yet. The new CAs are used at once, if they accept it.
+    /// Keeps the certificate while the new one is not valid yet. The new CAs are used at once, if
+    /// they accept it.
     fn wait_for(&mut self, begins: u64, ca: Vec<u8>, settings: &Settings) -> Result<(), TlsError> {
         if ca != self.contents.ca {
             let mixed = Contents {

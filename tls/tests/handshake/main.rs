@@ -1,4 +1,5 @@
-//! Both sides over real connections: identities, refusals, expired certificates, and files that change.
+//! Both sides over real connections: identities, refusals, expired certificates, and files that
+//! change.
 
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
@@ -82,7 +83,8 @@ async fn serve(
     (address, served)
 }
 
-/// Connects `client` to `server`. Returns the identity that the server saw, or the errors of both sides.
+/// Connects `client` to `server`. Returns the identity that the server saw, or the errors of both
+/// sides.
 async fn handshake(
     client: &Credentials,
     server: &Credentials,

@@ -1,4 +1,5 @@
-//! Files as other CAs make them: cross-signed intermediates, bundles with old CAs, and certificates that begin later.
+//! Files as other CAs make them: cross-signed intermediates, bundles with old CAs, and certificates
+//! that begin later.
 
 use std::fs;
 use std::ops::Range;

@@ -69,7 +69,8 @@ fn put(instance: &Instance, lease: i64) -> PutRequest {
     }
 }
 
-/// Returns the first key of a service, and the end of the range, which is exclusive. '0' is the character after '/'.
+/// Returns the first key of a service, and the end of the range, which is exclusive. '0' is the
+/// character after '/'.
 fn key_range(service: &str) -> (String, String) {
     (format!("{service}/"), format!("{service}0"))
 }

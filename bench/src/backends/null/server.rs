@@ -86,7 +86,8 @@ fn view(instances: usize) -> Bytes {
 }
 
 impl Null {
-    /// Returns the view of a service. It has 100 instances if the name ends with `-x100`, and 2 instances otherwise.
+    /// Returns the view of a service. It has 100 instances if the name ends with `-x100`, and 2
+    /// instances otherwise.
     fn update(&self, service: String, revision: u64) -> ViewUpdate {
         let view = if service.ends_with("-x100") {
             self.large.clone()

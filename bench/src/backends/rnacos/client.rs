@@ -1,4 +1,5 @@
-//! A client that registers instances in r-nacos. Requests are JSON in the `Payload` message of Nacos.
+//! A client that registers instances in r-nacos. Requests are JSON in the `Payload` message of
+//! Nacos.
 
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ fn body(payload: &Payload) -> &[u8] {
 }
 
 impl RnacosClient {
-    /// Opens a session on each connection. The server requires a session before it accepts other requests.
+    /// Opens a session on each connection. The server requires a session before it accepts other
+    /// requests.
     pub(super) async fn open(channels: Channels, connections: usize) -> Result<Self> {
         let mut sessions = JoinSet::new();
         for connection in 0..connections {

@@ -52,8 +52,9 @@ impl TrimtabClient {
         client.max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    /// Prepares requests that register instances. They are distributed over all connections. The requests are already
-    /// encoded, so that a request needs less CPU time in the load generator than in the server.
+    /// Prepares requests that register instances. They are distributed over all connections. The
+    /// requests are already encoded, so that a request needs less CPU time in the load generator
+    /// than in the server.
     pub(crate) fn prepare_register_many(
         &self,
         requests: &[Vec<Instance>],

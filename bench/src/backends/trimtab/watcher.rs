@@ -1,7 +1,7 @@
 //! A caller that watches a service in Trimtab, and acknowledges each view or delta.
 //!
-//! It decodes messages, like the watchers of the other backends. It does not apply them: in production, this work runs
-//! on the machines of the callers.
+//! It decodes messages, like the watchers of the other backends. It does not apply them: in
+//! production, this work runs on the machines of the callers.
 
 use std::time::Duration;
 

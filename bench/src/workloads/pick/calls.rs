@@ -1,4 +1,5 @@
-//! Measures the CPU time of a caller for a call. The server and the registry run on a different thread.
+//! Measures the CPU time of a caller for a call. The server and the registry run on a different
+//! thread.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -77,8 +78,9 @@ impl Calls {
         })
     }
 
-    /// Returns the CPU time of a call over the channel and of a call through the balancer, in nanoseconds. Both are
-    /// medians of `rounds` measurements. The measurements alternate, so other work on the machine affects both.
+    /// Returns the CPU time of a call over the channel and of a call through the balancer, in
+    /// nanoseconds. Both are medians of `rounds` measurements. The measurements alternate, so other
+    /// work on the machine affects both.
     pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 2]> {
         let (mut channel, mut balancer) = (Vec::new(), Vec::new());
         for _ in 0..rounds {

@@ -36,7 +36,8 @@ struct FakeConnection {
 }
 
 impl Endpoints {
-    /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and 1 % of the calls.
+    /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and
+    /// 1 % of the calls.
     pub(crate) fn canary(count: usize, balancing: Balancing) -> Result<Self, Error> {
         let view = ReceivedView::decode(&trimtab_proto::view::encode(canary(count, balancing)))?;
         let caller = CallerInfo {
@@ -59,7 +60,8 @@ impl Endpoints {
         })
     }
 
-    /// Picks an endpoint for a call. Returns a pointer to the endpoint, or null if no endpoint is available.
+    /// Picks an endpoint for a call. Returns a pointer to the endpoint, or null if no endpoint is
+    /// available.
     pub(crate) fn pick(&self, affinity: &Affinity) -> *const u8 {
         let (picker, now) = (self.picker.load(), Instant::now());
         let picked = pick(&picker, &mut None, &[], affinity, now, &mut rand::rng());
@@ -107,7 +109,8 @@ impl Connection for FakeConnection {
     fn close(&self) {}
 }
 
-/// The affinities of calls: 1,000 keys for consistent hashing, and an empty affinity for other policies.
+/// The affinities of calls: 1,000 keys for consistent hashing, and an empty affinity for other
+/// policies.
 pub(crate) fn affinities(balancing: Balancing) -> Vec<Affinity> {
     let keys = match balancing {
         Balancing::ConsistentHash => 1_000,

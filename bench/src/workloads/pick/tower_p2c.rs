@@ -1,6 +1,7 @@
 //! tower's p2c balancer, which tonic's `Channel::balance_list` uses. All services are always ready.
 //!
-//! In tonic, each call also goes through a queue to the task that owns the balancer. This queue is not measured.
+//! In tonic, each call also goes through a queue to the task that owns the balancer. This queue is
+//! not measured.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};

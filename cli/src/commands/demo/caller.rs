@@ -1,4 +1,5 @@
-//! `trimtab demo caller`: calls the demo's service at a steady rate, and prints a line of JSON for each call.
+//! `trimtab demo caller`: calls the demo's service at a steady rate, and prints a line of JSON for
+//! each call.
 
 use std::io::{self, Write};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! `trimtab demo --edge`: a stock Python client and Envoy follow the same route as callers with this client library.
+//! `trimtab demo --edge`: a stock Python client and Envoy follow the same route as callers with
+//! this client library.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ pub(super) const CLIENTS: [&str; 3] = ["crate", "grpcio", "envoy"];
 /// The number of instances of each release.
 const INSTANCES: usize = 2;
 
-/// The program that makes calls through both stock clients. It prints its calls like `trimtab demo caller`.
+/// The program that makes calls through both stock clients. It prints its calls like
+/// `trimtab demo caller`.
 const CALLER: &str = include_str!("caller.py");
 
 pub(super) async fn run(mut scenario: Scenario<'_>, rate: u32) -> Result<Report, CliError> {

@@ -26,8 +26,8 @@ const REPLICAS: usize = 3;
 /// The number of callers with this client library.
 const CALLERS: u32 = 4;
 
-/// The time limit for a process to become ready. This normally takes much less than a second, but the machine may be
-/// busy.
+/// The time limit for a process to become ready. This normally takes much less than a second, but
+/// the machine may be busy.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The time limit for the last calls of a caller.
@@ -36,7 +36,8 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than a demo.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
-/// The maximum number of attempts to start the replicas. Another program may take a port before a replica does.
+/// The maximum number of attempts to start the replicas. Another program may take a port before a
+/// replica does.
 const PORT_ATTEMPTS: usize = 5;
 
 /// The number of log lines that are quoted if a process fails.
@@ -329,7 +330,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Waits until the instances of a release have ended, after a teardown. Returns how many ended successfully.
+    /// Waits until the instances of a release have ended, after a teardown. Returns how many ended
+    /// successfully.
     pub(super) async fn servers_ended(&mut self, release: &str, limit: Duration) -> usize {
         let mut ended = 0;
         for (_, process) in self.servers.iter_mut().filter(|(of, _)| of == release) {
@@ -358,7 +360,8 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts a program that prints its calls and ends when its stdin closes. Waits for the first call.
+    /// Starts a program that prints its calls and ends when its stdin closes. Waits for the first
+    /// call.
     pub(super) async fn start_caller(
         &mut self,
         name: &str,

@@ -87,7 +87,8 @@ impl Phase {
 }
 
 impl Report {
-    /// `checks` are the checks of the scenario. `callers` is the number of callers that must confirm each change.
+    /// `checks` are the checks of the scenario. `callers` is the number of callers that must
+    /// confirm each change.
     pub(super) fn new(
         phases: Vec<Phase>,
         totals: BTreeMap<&'static str, Calls>,
@@ -221,7 +222,8 @@ mod tests {
     use super::super::calls::{ClientCalls, EndedCall};
     use super::*;
 
-    /// A report about a canary of 10 %. Each entry has a release, the number of its calls, and how many of them failed.
+    /// A report about a canary of 10 %. Each entry has a release, the number of its calls, and how
+    /// many of them failed.
     fn report(calls: &[(Option<&str>, u64, u64)]) -> Report {
         let client = ClientCalls::new("observed");
         for (release, count, errors) in calls {

@@ -18,8 +18,8 @@ use crate::error::{CliError, ExitCode};
 use crate::output::route::route_line;
 use crate::wait;
 
-/// The time limit of a step. It is longer than an election. It is also longer than the registry waits for the callers
-/// of a lost replica.
+/// The time limit of a step. It is longer than an election. It is also longer than the registry
+/// waits for the callers of a lost replica.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The interval between requests for the state of the service.

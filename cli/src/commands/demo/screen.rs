@@ -1,4 +1,5 @@
-//! Prints the steps of a demo on stderr. On a terminal, it also shows the calls of the last second below them.
+//! Prints the steps of a demo on stderr. On a terminal, it also shows the calls of the last second
+//! below them.
 
 use std::collections::VecDeque;
 use std::io::{self, IsTerminal, Write};
@@ -121,7 +122,8 @@ impl Shared {
     }
 }
 
-/// Formats one line for each release: its share of the calls as a bar, calls a second, mean latency, and failures.
+/// Formats one line for each release: its share of the calls as a bar, calls a second, mean
+/// latency, and failures.
 fn live_lines(client: &str, before: &Calls, after: &Calls, seconds: f64) -> String {
     let all = (after.total() - before.total()).max(1) as f64;
     let failed = |errors: u64| match errors {

@@ -1,4 +1,5 @@
-//! `trimtab demo server`: an instance of a release of the demo's service. It ends when its group is torn down.
+//! `trimtab demo server`: an instance of a release of the demo's service. It ends when its group is
+//! torn down.
 
 use std::convert::Infallible;
 use std::io::{self, Write};
@@ -143,7 +144,8 @@ impl Release {
         })
     }
 
-    /// Waits for the duration of a call. Failures are spread evenly, so that a short run has the right share of them.
+    /// Waits for the duration of a call. Failures are spread evenly, so that a short run has the
+    /// right share of them.
     async fn work(&self) -> Result<(), &'static str> {
         sleep(self.latency).await;
         let call = self.calls.fetch_add(1, Ordering::Relaxed);

@@ -57,8 +57,8 @@ impl Address {
         self.port
     }
 
-    /// Returns a warning if the address is probably a mistake: a loopback address, while the registry is on another
-    /// machine.
+    /// Returns a warning if the address is probably a mistake: a loopback address, while the
+    /// registry is on another machine.
     pub(crate) fn warning(&self, endpoints: &str) -> Option<String> {
         let is_local = |host: &str| {
             let host = host.trim_start_matches('[').trim_end_matches(']');

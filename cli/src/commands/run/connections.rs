@@ -1,6 +1,7 @@
 //! Counts the open connections to the program, from the socket tables of Linux.
 //!
-//! Each call in flight has a connection, whatever its protocol and its caller. So no connection means no call.
+//! Each call in flight has a connection, whatever its protocol and its caller. So no connection
+//! means no call.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,8 @@ const IPV6_TABLE: &str = "/proc/net/tcp6";
 
 const LISTEN: &str = "0A";
 
-/// The states in which the program may still have to answer: ESTABLISHED, SYN_RECV, FIN_WAIT1 and CLOSE_WAIT.
+/// The states in which the program may still have to answer: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
+/// CLOSE_WAIT.
 const OPEN: [&str; 4] = ["01", "03", "04", "08"];
 
 /// The local end of a socket.
@@ -42,7 +44,8 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
 fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
     let sockets = tables.lines().filter_map(Socket::parse);
     let mut sockets: Vec<Socket<'_>> = sockets.filter(|socket| socket.port == port).collect();
-    // Other programs can have the same port at other IP addresses. But with NAT, no socket has the program's address.
+    // Other programs can have the same port at other IP addresses. But with NAT, no socket has the
+    // program's address.
     let is_own = |socket: &Socket<'_>| ips.contains(&socket.ip);
     let listens = |socket: &Socket<'_>| socket.state == LISTEN;
     if sockets

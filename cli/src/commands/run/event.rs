@@ -60,7 +60,8 @@ pub(crate) enum RegistryEvent {
     Away(String),
     /// The registry answers again.
     Back,
-    /// The drain ended. Has the names of the callers that have not acked, or the reason why they are not known.
+    /// The drain ended. Has the names of the callers that have not acked, or the reason why they
+    /// are not known.
     Drained(Result<Vec<String>, String>),
     /// The instance is deregistered, or the reason why that is not known.
     Left(Result<(), String>),

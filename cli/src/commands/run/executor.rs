@@ -25,8 +25,8 @@ use crate::commands::run::process::{Process, Program};
 use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 
-/// The signals that are forwarded to the program. The supervisor itself handles the signals that stop the program or
-/// report its end.
+/// The signals that are forwarded to the program. The supervisor itself handles the signals that
+/// stop the program or report its end.
 const PASSED_ON: [(SignalKind, Signal); 6] = [
     (SignalKind::hangup(), Signal::HUP),
     (SignalKind::quit(), Signal::QUIT),
@@ -36,14 +36,15 @@ const PASSED_ON: [(SignalKind, Signal); 6] = [
     (SignalKind::alarm(), Signal::ALARM),
 ];
 
-/// The maximum number of signals that wait to be forwarded. If there are more, equal signals are merged, as the system
-/// does.
+/// The maximum number of signals that wait to be forwarded. If there are more, equal signals are
+/// merged, as the system does.
 const SIGNALS_QUEUED_MAX: usize = 64;
 
 /// The maximum number of registry events that wait. If there are more, the registration task waits.
 const NEWS_QUEUED_MAX: usize = 8;
 
-/// How often to look for the end of a process group. Its last process may not be a child of the supervisor.
+/// How often to look for the end of a process group. Its last process may not be a child of the
+/// supervisor.
 const GROUP_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The data that is needed to supervise a program.
@@ -166,7 +167,8 @@ fn listen() -> io::Result<mpsc::Receiver<Signal>> {
 }
 
 impl Executor {
-    /// Passes `input` to the supervisor and executes its effects. Returns the ending when the supervision has ended.
+    /// Passes `input` to the supervisor and executes its effects. Returns the ending when the
+    /// supervision has ended.
     fn take(&mut self, input: Input) -> Option<Ending> {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {

@@ -1,5 +1,5 @@
-//! Checks whether a program can serve: by an HTTP request, a TCP connection, or the gRPC health protocol. Each can use
-//! TLS.
+//! Checks whether a program can serve: by an HTTP request, a TCP connection, or the gRPC health
+//! protocol. Each can use TLS.
 
 use std::future::ready;
 use std::time::Duration;
@@ -52,8 +52,8 @@ enum Protocol {
 }
 
 impl Check {
-    /// Reads `text`. If it has no address, the check uses `registered`, the address that callers connect to. `own` is
-    /// the certificate of an instance that serves TLS.
+    /// Reads `text`. If it has no address, the check uses `registered`, the address that callers
+    /// connect to. `own` is the certificate of an instance that serves TLS.
     ///
     /// # Errors
     /// The text is not valid. The message has the reason and the valid forms.
@@ -106,7 +106,8 @@ impl Check {
         })
     }
 
-    /// Returns a check of the certificate at `registered`, if the instance serves TLS and this check does not use it.
+    /// Returns a check of the certificate at `registered`, if the instance serves TLS and this
+    /// check does not use it.
     pub(crate) fn handshake(&self, registered: &str) -> Option<Self> {
         (self.own.is_some() && !self.uses_tls).then(|| Self {
             protocol: Protocol::Tcp,

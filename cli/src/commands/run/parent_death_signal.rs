@@ -1,8 +1,9 @@
 //! Makes sure that the program does not outlive the supervisor.
 //!
-//! Linux can send a signal to a process when its parent dies. Each process must request that itself, and Rust has no
-//! safe way to run code between fork and exec. So the supervisor starts this binary again. The new process requests the
-//! signal, and then becomes the program with the same process id and the same files.
+//! Linux can send a signal to a process when its parent dies. Each process must request that
+//! itself, and Rust has no safe way to run code between fork and exec. So the supervisor starts
+//! this binary again. The new process requests the signal, and then becomes the program with the
+//! same process id and the same files.
 
 use std::convert::Infallible;
 use std::env::{self, ArgsOs};
@@ -21,8 +22,8 @@ const NAME: &str = "run-guarded";
 /// This binary, even if its file was replaced after the start.
 const MYSELF: &str = "/proc/self/exe";
 
-/// Returns a command that becomes `program` and dies with this process. Start it on a thread that lives as long as the
-/// process: for Linux, the thread is the parent.
+/// Returns a command that becomes `program` and dies with this process. Start it on a thread that
+/// lives as long as the process: for Linux, the thread is the parent.
 pub(super) fn command(program: &OsStr, name: &OsStr) -> Command {
     let mut command = Command::new(MYSELF);
     let parent = getpid().as_raw_nonzero().to_string();

@@ -25,7 +25,8 @@ pub(crate) struct Program {
     environment: Vec<(&'static str, String)>,
 }
 
-/// The program and its process group. While the group has a process, no other process or group gets its id.
+/// The program and its process group. While the group has a process, no other process or group gets
+/// its id.
 #[derive(Debug)]
 pub(crate) struct Process {
     id: Pid,
@@ -57,8 +58,8 @@ impl Program {
         })
     }
 
-    /// Starts the program in its own process group. So Ctrl-C reaches only the supervisor, which drains the instance
-    /// first.
+    /// Starts the program in its own process group. So Ctrl-C reaches only the supervisor, which
+    /// drains the instance first.
     ///
     /// # Errors
     /// The system cannot start it.
@@ -129,7 +130,8 @@ impl Process {
         self.id.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Sends a signal to the program itself. Its workers may die of a signal that tells it to reload.
+    /// Sends a signal to the program itself. Its workers may die of a signal that tells it to
+    /// reload.
     pub(crate) fn signal(&self, signal: Signal) {
         if self.exit.is_none() {
             // Fails only if the program has already ended.
@@ -137,7 +139,8 @@ impl Process {
         }
     }
 
-    /// Sends the stop signal to the process group, because shells and `npm` do not pass it on to the server.
+    /// Sends the stop signal to the process group, because shells and `npm` do not pass it on to
+    /// the server.
     pub(crate) fn stop(&mut self, signal: Signal) {
         self.is_stopping = true;
         let _ = kill_process_group(self.id, signal);
@@ -154,10 +157,11 @@ impl Process {
         self.exit.is_some()
     }
 
-    /// Reaps every process that has ended: the program, and orphans. Returns how the program ended, if it has ended.
+    /// Reaps every process that has ended: the program, and orphans. Returns how the program ended,
+    /// if it has ended.
     ///
-    /// After the stop signal, all processes of the group must have ended. Otherwise they are killed with the end of
-    /// the program.
+    /// After the stop signal, all processes of the group must have ended. Otherwise they are killed
+    /// with the end of the program.
     pub(crate) fn reap(&mut self) -> Option<ChildExit> {
         while let Ok(Some((id, status))) = wait(WaitOptions::NOHANG) {
             if id == self.id {

@@ -17,7 +17,8 @@ const ATTEMPT: Duration = Duration::from_secs(5);
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MOST: Duration = Duration::from_secs(5);
 
-/// How long an attempt to register may continue after the desired status has changed. Its result is needed to undo it.
+/// How long an attempt to register may continue after the desired status has changed. Its result is
+/// needed to undo it.
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// The task that manages the registration of one instance.
@@ -111,7 +112,8 @@ impl RegistrationTask {
         }
     }
 
-    /// Waits for another desired status, an event, or the next attempt. Returns false if the task must end.
+    /// Waits for another desired status, an event, or the next attempt. Returns false if the task
+    /// must end.
     async fn wait(&mut self, is_done: bool) -> bool {
         // Random, because many programs may wait for the same registry.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));

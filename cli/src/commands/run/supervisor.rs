@@ -28,7 +28,8 @@ const PENDING_AFTER: Duration = Duration::from_secs(5);
 /// The time limit of the deregistration. If it takes longer, the lease expires by itself.
 pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Added to the time limit of a drain. The answer with the callers that have not acked arrives only after that limit.
+/// Added to the time limit of a drain. The answer with the callers that have not acked arrives only
+/// after that limit.
 const DRAIN_ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
 /// The time between two counts of the open connections.
@@ -169,8 +170,8 @@ impl Supervisor {
         }
     }
 
-    /// Registers the instance before its program opens the port. The registry then removes a dead instance at this
-    /// address, whose calls would reach the program.
+    /// Registers the instance before its program opens the port. The registry then removes a dead
+    /// instance at this address, whose calls would reach the program.
     fn started(&mut self, process: u32) {
         self.log(LogEvent::Started { process });
         // A live process may have the port. Its instance must stay until this program is ready.

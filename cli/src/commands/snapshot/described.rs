@@ -115,7 +115,8 @@ impl Described {
         }
     }
 
-    /// Returns warnings about changes that may be missing, or that may be present without a confirmation.
+    /// Returns warnings about changes that may be missing, or that may be present without a
+    /// confirmation.
     pub(super) fn warnings(&self) -> Vec<String> {
         let damage = (self.damage.iter())
             .map(|damage| format!("{damage}: no replica starts from this directory"));

@@ -1,4 +1,5 @@
-//! `trimtab snapshot restore`: creates the data directory of a new cluster with one replica, from a file.
+//! `trimtab snapshot restore`: creates the data directory of a new cluster with one replica, from a
+//! file.
 
 use std::path::PathBuf;
 use std::time::Duration;

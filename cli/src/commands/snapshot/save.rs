@@ -31,7 +31,8 @@ Examples:
   trimtab snapshot save survivor.snap --endpoints 10.0.0.2:7070 --allow-stale
   trimtab snapshot save survivor.snap --data-dir /var/lib/trimtab";
 
-/// The default time to find a replica with a quorum. A replica without a quorum takes 3 seconds to answer.
+/// The default time to find a replica with a quorum. A replica without a quorum takes 3 seconds to
+/// answer.
 const SAVE_DEADLINE: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -43,8 +44,8 @@ pub(super) struct SaveArgs {
     #[arg(long)]
     force: bool,
 
-    /// Without a quorum, save the state of the replica that answers. With --data-dir, save a damaged log up to the
-    /// damage. The latest changes may be missing
+    /// Without a quorum, save the state of the replica that answers. With --data-dir, save a
+    /// damaged log up to the damage. The latest changes may be missing
     #[arg(long)]
     allow_stale: bool,
 

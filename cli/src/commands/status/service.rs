@@ -1,4 +1,5 @@
-//! Shows one service on a terminal: its alarms, its groups, and callers that do not use this client library.
+//! Shows one service on a terminal: its alarms, its groups, and callers that do not use this client
+//! library.
 
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
@@ -18,7 +19,8 @@ use crate::output::table::{BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table
 /// The maximum number of failing instances that are shown.
 const FAILING_SHOWN: usize = 5;
 
-/// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command does.
+/// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command
+/// does.
 pub(super) fn text(status: &ServiceStatus, all: bool, uses_tls: bool) -> String {
     let route = format!(
         "{}, revision {}, route set by revision {}",

@@ -56,8 +56,8 @@ pub(super) fn bootstrap(
     bootstrap
 }
 
-/// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the next stream goes to
-/// another replica.
+/// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the
+/// next stream goes to another replica.
 fn registry(servers: &Servers, tls: Option<&Files>) -> Value {
     let endpoints = servers
         .0

@@ -57,11 +57,11 @@ impl Servers {
         Ok(Servers(each.collect::<Result<_, _>>()?))
     }
 
-    /// Returns one URI for all replicas. With it, a gRPC client fails over from one replica to the next. A second entry
-    /// in its list of servers does not have this effect.
+    /// Returns one URI for all replicas. With it, a gRPC client fails over from one replica to the
+    /// next. A second entry in its list of servers does not have this effect.
     ///
-    /// The URI has one name, or addresses of one family. gRPC for Go and Java supports only `dns`, and no list of
-    /// addresses. For the other clients, several names are resolved here.
+    /// The URI has one name, or addresses of one family. gRPC for Go and Java supports only `dns`,
+    /// and no list of addresses. For the other clients, several names are resolved here.
     pub(super) async fn target(&self) -> Result<String, CliError> {
         if let [(host, port)] = self.0.as_slice() {
             return Ok(if host.contains(':') {

@@ -1,4 +1,5 @@
-//! The TLS settings of clients that verify replicas and instances by themselves: they read the files of a directory.
+//! The TLS settings of clients that verify replicas and instances by themselves: they read the
+//! files of a directory.
 
 use std::fs;
 use std::io::{self, Write};
@@ -13,7 +14,8 @@ use super::servers::Servers;
 use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
 
-/// The names under which the registry refers to the files, in the settings for connections to instances.
+/// The names under which the registry refers to the files, in the settings for connections to
+/// instances.
 const PROVIDER: &str = "trimtab";
 const CERTIFICATE_SECRET: &str = "trimtab-certificate";
 const CA_SECRET: &str = "trimtab-ca";
@@ -25,12 +27,14 @@ pub(super) struct Files {
     ca: String,
     /// The directory with the secrets of Envoy.
     pub(super) secrets: String,
-    /// What the URI in the certificate of each replica begins with. `None`: replicas are known by their host names.
+    /// What the URI in the certificate of each replica begins with. `None`: replicas are known by
+    /// their host names.
     replica_prefix: Option<String>,
 }
 
 impl Files {
-    /// `None`: the client connects without TLS. `secrets`: see [`Files::secrets`]. By default that of the certificate.
+    /// `None`: the client connects without TLS. `secrets`: see [`Files::secrets`]. By default that
+    /// of the certificate.
     pub(super) fn of(
         global: &GlobalArgs,
         secrets: Option<&Path>,
@@ -80,7 +84,8 @@ impl Files {
         })
     }
 
-    /// Writes a file for each secret of Envoy. Envoy reads renewed certificates only if such a file has their paths.
+    /// Writes a file for each secret of Envoy. Envoy reads renewed certificates only if such a file
+    /// has their paths.
     pub(super) fn write_secrets(&self) -> Result<(), CliError> {
         let certificate = json!({
             "certificate_chain": { "filename": self.certificate },
@@ -150,7 +155,8 @@ impl Files {
     }
 }
 
-/// Replaces a file at once. The directory can belong to another user, so this must not write through a link.
+/// Replaces a file at once. The directory can belong to another user, so this must not write
+/// through a link.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("json.new");
     let _ = fs::remove_file(&new);

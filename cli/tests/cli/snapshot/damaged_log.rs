@@ -21,7 +21,8 @@ fn register(registry: &Registry, ports: std::ops::Range<u16>) {
     }
 }
 
-/// The path and content of the segment with the first record that has `text`, and the offset of that text.
+/// The path and content of the segment with the first record that has `text`, and the offset of
+/// that text.
 fn find(data: &str, text: &str) -> (String, Vec<u8>, usize) {
     let segments = names(data)
         .into_iter()

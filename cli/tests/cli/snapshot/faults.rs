@@ -103,8 +103,8 @@ fn damaged_snapshot_is_refused_with_the_damage() {
     );
 }
 
-/// Runs a command that cannot write files longer than this many blocks, as on a full disk. Returns its exit code and
-/// its stderr.
+/// Runs a command that cannot write files longer than this many blocks, as on a full disk. Returns
+/// its exit code and its stderr.
 fn run_on_a_full_disk(blocks: u32, arguments: &[&str]) -> (Option<i32>, String) {
     let command = trimtab(arguments);
     let limit = format!("trap '' XFSZ; ulimit -f {blocks}; exec \"$0\" \"$@\"");
@@ -217,12 +217,14 @@ fn large_snapshot(path: &str) {
     fs::write(path, parts.concat()).unwrap();
 }
 
-/// The minimum and maximum number of restores to kill, each after another time. After the minimum, the test ends when
-/// one restore was killed while it wrote. The duration of a restore depends on the load of the machine.
+/// The minimum and maximum number of restores to kill, each after another time. After the minimum,
+/// the test ends when one restore was killed while it wrote. The duration of a restore depends on
+/// the load of the machine.
 const KILLS_MIN: u32 = 25;
 const KILLS_MAX: u32 = 250;
 
-/// After SIGKILL at any time, the data directory is complete or missing, or commands report the interrupted restore.
+/// After SIGKILL at any time, the data directory is complete or missing, or commands report the
+/// interrupted restore.
 #[test]
 fn killed_restore_is_complete_or_reported_as_interrupted() {
     let directory = tempfile::tempdir().unwrap();

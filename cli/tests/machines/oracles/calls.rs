@@ -1,4 +1,5 @@
-//! Checks the callers: calls succeed and go to a group with weight in the route. No caller returns to an older route.
+//! Checks the callers: calls succeed and go to a group with weight in the route. No caller returns
+//! to an older route.
 
 use std::time::Duration;
 
@@ -8,8 +9,8 @@ use crate::oracles::{Broken, Counts, History};
 use crate::record::{Call, Event};
 use crate::stalls;
 
-/// The maximum time between two successful calls of a caller. A caller starts 50 calls a second, but a busy machine can
-/// delay the caller itself.
+/// The maximum time between two successful calls of a caller. A caller starts 50 calls a second,
+/// but a busy machine can delay the caller itself.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn check(history: &History, broken: &mut Broken, counts: &mut Counts) {
@@ -63,8 +64,8 @@ fn call(event: &Event) -> Option<&Call> {
     }
 }
 
-/// Pairs of a time and a revision, sorted by time. At this time, the registry had confirmed that all callers use at
-/// least this revision.
+/// Pairs of a time and a revision, sorted by time. At this time, the registry had confirmed that
+/// all callers use at least this revision.
 fn confirmations(history: &History) -> Vec<(u64, u64)> {
     let mut all: Vec<(u64, u64)> = (history.scripts.values().flatten())
         .filter_map(|event| match event {

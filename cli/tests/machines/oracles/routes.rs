@@ -1,4 +1,5 @@
-//! Checks that the registry's history of route changes contains all acknowledged changes, with the acknowledged routes.
+//! Checks that the registry's history of route changes contains all acknowledged changes, with the
+//! acknowledged routes.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use crate::record::Event;
 /// The route at each revision.
 pub(super) struct Routes {
     by_revision: BTreeMap<u64, String>,
-    /// The oldest revision in the registry's history. The registry deletes older changes, so they can be missing here.
+    /// The oldest revision in the registry's history. The registry deletes older changes, so they
+    /// can be missing here.
     complete_from: u64,
 }
 

@@ -1,5 +1,6 @@
-//! Checks the views of the replicas. Live instances stay, and killed instances are removed in time. No replica returns
-//! to an older revision. Replicas without a failure answer reads and show changes without a long delay.
+//! Checks the views of the replicas. Live instances stay, and killed instances are removed in time.
+//! No replica returns to an older revision. Replicas without a failure answer reads and show
+//! changes without a long delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use crate::oracles::{Broken, Counts, History};
 use crate::record::{Event, Question, Shown};
 use crate::stalls;
 
-/// The maximum time between two answers of a replica, and the maximum delay of a change in its watches. A replica
-/// without a failure is much faster, even on a busy machine.
+/// The maximum time between two answers of a replica, and the maximum delay of a change in its
+/// watches. A replica without a failure is much faster, even on a busy machine.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn check(history: &History, broken: &mut Broken, counts: &mut Counts) {

@@ -14,17 +14,20 @@ use crate::clock;
 use crate::parts::{SERVICE, told_to_finish};
 use crate::record::{Answer, Call, Event, Recorder};
 
-/// The time between two calls. It is short, so that there are usually several calls between two changes.
+/// The time between two calls. It is short, so that there are usually several calls between two
+/// changes.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 /// A call without an answer within this time counts as failed.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// If a call has no answer after this time, the client also sends it to another endpoint. TCP waits longer before each
-/// retransmission, so after packet loss a connection can be silent for longer than [`CALL_TIMEOUT`].
+/// If a call has no answer after this time, the client also sends it to another endpoint. TCP waits
+/// longer before each retransmission, so after packet loss a connection can be silent for longer
+/// than [`CALL_TIMEOUT`].
 const HEDGE_AFTER: Duration = Duration::from_secs(2);
 
-/// The maximum number of concurrent calls. A caller starts only 500 calls within [`CALL_TIMEOUT`], so no call waits.
+/// The maximum number of concurrent calls. A caller starts only 500 calls within [`CALL_TIMEOUT`],
+/// so no call waits.
 const IN_FLIGHT_MAX: u32 = 1_000;
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -133,7 +133,8 @@ impl Work {
             .ok()
             .filter(|outcome| !outcome.changes.is_empty());
         let revision = changed.map(|outcome| outcome.revision);
-        // If nothing changed, the expected revision can be outdated. The script then reads the route again.
+        // If nothing changed, the expected revision can be outdated. The script then reads the
+        // route again.
         self.known = revision;
         self.note(called, ask, answered(outcome));
         if let Some(revision) = revision.filter(|_| rand::random_bool(0.5)) {
@@ -168,7 +169,8 @@ impl Work {
         }));
     }
 
-    /// Waits until all callers use `revision`, for at most [`CONFIRMED_WITHIN`]. Records an event if they do.
+    /// Waits until all callers use `revision`, for at most [`CONFIRMED_WITHIN`]. Records an event
+    /// if they do.
     async fn confirm(&self, revision: u64) {
         let mut acks = self.operator.acks(&[SERVICE.to_owned()], revision);
         let confirmed = async {
@@ -192,7 +194,8 @@ fn share(chance: &mut impl Rng) -> u32 {
     chance.random_range(1..WHOLE_BASIS_POINTS)
 }
 
-/// Converts the outcome of a change. A refusal and a wrong expected revision are answers. Other errors stay errors.
+/// Converts the outcome of a change. A refusal and a wrong expected revision are answers. Other
+/// errors stay errors.
 fn answered(outcome: Result<ShiftOutcome, Error>) -> Result<Answered, Error> {
     match outcome {
         Ok(outcome) => Ok(match outcome.changes.first() {
@@ -207,8 +210,8 @@ fn answered(outcome: Result<ShiftOutcome, Error>) -> Result<Answered, Error> {
     }
 }
 
-/// The answer for a conflict because of a wrong expected revision. `None` for other conflicts. Only the error message
-/// contains the current revision.
+/// The answer for a conflict because of a wrong expected revision. `None` for other conflicts. Only
+/// the error message contains the current revision.
 fn mismatch(reason: &str) -> Option<Answered> {
     let (_, rest) = reason.split_once("is at revision ")?;
     let (current, _) = rest.split_once(',')?;

@@ -1,4 +1,5 @@
-//! Replicas and instances lose a fifth of their packets. If the kernel supports netem, the other packets are delayed.
+//! Replicas and instances lose a fifth of their packets. If the kernel supports netem, the other
+//! packets are delayed.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! No replica reaches one zone, but callers do. The instances of the zone become SUSPECT, stay registered, and recover.
+//! No replica reaches one zone, but callers do. The instances of the zone become SUSPECT, stay
+//! registered, and recover.
 
 use std::path::Path;
 
@@ -12,7 +13,8 @@ const DARK: &str = ZONES[1];
 
 pub(super) fn play(directory: &Path) -> Ended {
     let setting = Setting {
-        // Mass-expiry protection of a zone needs at least 3 silent instances. With this setting, a zone has 4.
+        // Mass-expiry protection of a zone needs at least 3 silent instances. With this setting, a
+        // zone has 4.
         per_zone: 2,
         ..Setting::default()
     };

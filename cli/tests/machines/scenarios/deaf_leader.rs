@@ -1,4 +1,5 @@
-//! The leader receives no packets from the other replicas, but they receive its packets. Then the reverse.
+//! The leader receives no packets from the other replicas, but they receive its packets. Then the
+//! reverse.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The disk of the leader is full for some seconds. The replica leaves consensus, serves reads, and recovers.
+//! The disk of the leader is full for some seconds. The replica leaves consensus, serves reads, and
+//! recovers.
 
 use std::fs::File;
 use std::io::{ErrorKind, Write};

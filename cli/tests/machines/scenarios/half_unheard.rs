@@ -1,4 +1,5 @@
-//! The leader has no connection to two of three zones. Their keepalives go to other replicas. No instance is removed.
+//! The leader has no connection to two of three zones. Their keepalives go to other replicas. No
+//! instance is removed.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The leader loses its network for some seconds. The other replicas elect a new leader, and an instance is killed.
+//! The leader loses its network for some seconds. The other replicas elect a new leader, and an
+//! instance is killed.
 
 use std::path::Path;
 use std::time::Duration;

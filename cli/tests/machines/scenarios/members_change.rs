@@ -1,4 +1,5 @@
-//! A new replica joins and gets a vote. Then the leader is removed from the cluster. Requests continue meanwhile.
+//! A new replica joins and gets a vote. Then the leader is removed from the cluster. Requests
+//! continue meanwhile.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,7 +13,8 @@ use crate::stage::{Setting, Stage};
 /// The id of the new replica. The first replicas have the ids 1 to 3.
 const NEW: u64 = 4;
 
-/// The pause after each membership change. It is long enough for some route changes and some hundred calls.
+/// The pause after each membership change. It is long enough for some route changes and some
+/// hundred calls.
 const BETWEEN: Duration = Duration::from_secs(2);
 
 pub(super) fn play(directory: &Path) -> Ended {

@@ -1,5 +1,5 @@
-//! The process of the leader is stopped for two TTLs or longer, then the process of a follower. No live instance is
-//! removed, even with the shortest TTL.
+//! The process of the leader is stopped for two TTLs or longer, then the process of a follower. No
+//! live instance is removed, even with the shortest TTL.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Two of three replicas lose their network. No change is acknowledged, but reads and calls continue.
+//! Two of three replicas lose their network. No change is acknowledged, but reads and calls
+//! continue.
 
 use std::path::Path;
 use std::time::Duration;

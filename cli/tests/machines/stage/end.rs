@@ -1,4 +1,5 @@
-//! The end of a scenario: the cluster must be healthy again, and the records of all processes must pass the checks.
+//! The end of a scenario: the cluster must be healthy again, and the records of all processes must
+//! pass the checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::process::Process;
 use crate::record::Event;
 use crate::stage::Stage;
 
-/// The maximum time from the end of the TTL to the removal of a killed instance. It covers an election, the grace
-/// period of the new leader, and a busy machine.
+/// The maximum time from the end of the TTL to the removal of a killed instance. It covers an
+/// election, the grace period of the new leader, and a busy machine.
 const GONE_SLACK: Duration = Duration::from_secs(10);
 
 impl Stage {

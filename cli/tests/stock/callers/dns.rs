@@ -1,4 +1,5 @@
-//! A caller that uses only DNS. It runs `dig`, and calls the first address of each answer over HTTP/1.1.
+//! A caller that uses only DNS. It runs `dig`, and calls the first address of each answer over
+//! HTTP/1.1.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -30,10 +31,11 @@ pub(crate) struct ByName {
 struct Resolver {
     dig: PathBuf,
     questions: PathBuf,
-    /// The DNS addresses of the replicas. The first one gets the queries. If it does not answer, it moves to the end.
+    /// The DNS addresses of the replicas. The first one gets the queries. If it does not answer, it
+    /// moves to the end.
     servers: Vec<String>,
-    /// The addresses from the last answers. The caller uses them while no replica answers. Resolvers that serve stale
-    /// answers do the same.
+    /// The addresses from the last answers. The caller uses them while no replica answers.
+    /// Resolvers that serve stale answers do the same.
     last: Vec<String>,
 }
 
@@ -94,7 +96,8 @@ impl Resolver {
         dig.arg(&self.questions);
         let said = dig.output().expect("dig starts").stdout;
         let said = String::from_utf8_lossy(&said);
-        // `dig` prints each query before its answers. An answer has a name, TTL, class, type and address.
+        // `dig` prints each query before its answers. An answer has a name, TTL, class, type and
+        // address.
         let answers = said.split(';').filter_map(|answer| {
             let mut lines = answer.lines().skip(1);
             lines.find_map(|line| line.split_once("\tA\t"))

@@ -1,4 +1,5 @@
-//! Callers that run as separate programs. Those in Python and JavaScript print a line of JSON for each call.
+//! Callers that run as separate programs. Those in Python and JavaScript print a line of JSON for
+//! each call.
 
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +24,8 @@ pub(crate) fn grpcio(ground: &Ground<'_>, calls: &Calls) -> Process {
     python(ground, "grpcio", &format!("xds:///{SERVICE}"), RATE, calls)
 }
 
-/// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with its xDS client.
+/// Starts a Node.js caller that connects to the registry over xDS. `xds_client` is the package with
+/// its xDS client.
 pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> Process {
     let mut node = command(&ground.installs.node);
     let rate = RATE.to_string();
@@ -32,7 +34,8 @@ pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> P
     start(ground, &xds_client.replace('/', "-"), node, calls)
 }
 
-/// Makes one call through grpc-go. Returns the output of `grpcurl`, which contains the response headers.
+/// Makes one call through grpc-go. Returns the output of `grpcurl`, which contains the response
+/// headers.
 pub(crate) fn grpc_go(ground: &Ground<'_>) -> String {
     // This version of grpc-go accepts one server address, not a list.
     let server = ground.registry.xds();
@@ -51,8 +54,8 @@ pub(crate) fn grpc_go(ground: &Ground<'_>) -> String {
     String::from_utf8_lossy(&ended.stdout).into_owned()
 }
 
-/// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for HTTP/1.1. `rate` is the
-/// number of calls per second.
+/// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for
+/// HTTP/1.1. `rate` is the number of calls per second.
 pub(crate) fn python(
     ground: &Ground<'_>,
     name: &str,

@@ -1,5 +1,5 @@
-//! All kinds of callers call one service at the same time, while its releases, instances and replicas change. Each row
-//! of the table is a check.
+//! All kinds of callers call one service at the same time, while its releases, instances and
+//! replicas change. Each row of the table is a check.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -35,7 +35,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     stage.call(&Kind::ALL, installs);
     let mut table = Table::default();
     shares(&stage, &mut table);
-    // Stop the DNS caller. With it, the drain of each release would wait 5 seconds for the TTL of earlier answers.
+    // Stop the DNS caller. With it, the drain of each release would wait 5 seconds for the TTL of
+    // earlier answers.
     stage.silence(Kind::Dns);
     switches(&stage, &mut table);
     releases_come_and_go(&mut stage, &mut table);
@@ -64,7 +65,8 @@ fn shares(stage: &Stage, table: &mut Table) {
     }
 }
 
-/// Switches between v1 and v2. Each switch starts as soon as all callers have applied the switch before it.
+/// Switches between v1 and v2. Each switch starts as soon as all callers have applied the switch
+/// before it.
 fn switches(stage: &Stage, table: &mut Table) {
     let began = now();
     let mut latest: HashMap<Kind, f64> = HashMap::new();
@@ -82,7 +84,8 @@ fn switches(stage: &Stage, table: &mut Table) {
         &format!("failed in {TIMES} switches"),
         failures(stage, began),
     );
-    // A client may apply a change after its ack. There is no limit for this delay, so the check always passes.
+    // A client may apply a change after its ack. There is no limit for this delay, so the check
+    // always passes.
     let cells = each(stage, |caller| {
         Cell::judged(format!("{:.0} ms", latest[&caller.kind] * 1_000.0), true)
     });
@@ -92,7 +95,8 @@ fn switches(stage: &Stage, table: &mut Table) {
     );
 }
 
-/// Each new release starts without weight, gets half of the calls, loses them again, and is torn down.
+/// Each new release starts without weight, gets half of the calls, loses them again, and is torn
+/// down.
 fn releases_come_and_go(stage: &mut Stage, table: &mut Table) {
     stage.console.switch("v1");
     let began = now();
@@ -112,7 +116,8 @@ fn releases_come_and_go(stage: &mut Stage, table: &mut Table) {
 
 /// Release v1 has two instances. One gets three times the capacity of the other.
 fn capacity(stage: &Stage, table: &mut Table) {
-    // By default, the client crate prefers the less loaded instance. Then the shares differ from the capacity.
+    // By default, the client crate prefers the less loaded instance. Then the shares differ from
+    // the capacity.
     stage.console.take_turns();
     stage.console.adjust("v1-1", Adjustment::Capacity(300));
     let since = soon();
@@ -156,14 +161,15 @@ fn a_release_dies(stage: &mut Stage, table: &mut Table) {
         Cell::judged(format!("{failed} in {last:.1} s"), true)
     });
     table.row("failed when all of a release with 50 % was killed", cells);
-    // The new instances have the ids of the killed ones, as after a restart by a supervisor. With new ids, less than
-    // half of the release would be READY for a moment. Then xDS and DNS would also return the killed instances.
+    // The new instances have the ids of the killed ones, as after a restart by a supervisor. With
+    // new ids, less than half of the release would be READY for a moment. Then xDS and DNS would
+    // also return the killed instances.
     stage.add("v2", "v2-1");
     stage.add("v2", "v2-2");
 }
 
-/// Kills the leader, then a second replica, then all replicas. Switches the release after the first kill, and after the
-/// restart of all replicas.
+/// Kills the leader, then a second replica, then all replicas. Switches the release after the first
+/// kill, and after the restart of all replicas.
 fn replicas_die(stage: &mut Stage, table: &mut Table) {
     let all = stage.registry.ids();
     let leader = stage.console.leader();
@@ -205,8 +211,9 @@ fn follow(stage: &Stage, release: &str) {
     }
 }
 
-/// The number of calls that a check of this share needs. A group with this share then gets at least one call, except
-/// with a probability below [`CHANCE_MIN`]. The number is also large enough to distinguish 50% from 60%.
+/// The number of calls that a check of this share needs. A group with this share then gets at least
+/// one call, except with a probability below [`CHANCE_MIN`]. The number is also large enough to
+/// distinguish 50% from 60%.
 fn calls_needed(share: f64) -> usize {
     let rarer = share.min(1.0 - share);
     if rarer <= 0.0 {

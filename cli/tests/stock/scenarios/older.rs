@@ -1,4 +1,5 @@
-//! Older gRPC clients also follow the weights: grpc-go 1.44 in `grpcurl`, and two versions of grpc-js-xds.
+//! Older gRPC clients also follow the weights: grpc-go 1.44 in `grpcurl`, and two versions of
+//! grpc-js-xds.
 
 use std::path::Path;
 
@@ -13,8 +14,8 @@ use crate::stage::Stage;
 /// The number of calls that are checked for each version of the Node.js client.
 const CALLS: usize = 1_000;
 
-/// The number of calls through grpc-go. Each call starts a process, so the number is small. It is enough to detect that
-/// a release with 50% gets no call.
+/// The number of calls through grpc-go. Each call starts a process, so the number is small. It is
+/// enough to detect that a release with 50% gets no call.
 const CALLS_OF_GO: u64 = 30;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {

@@ -1,4 +1,5 @@
-//! Stock clients connect to a replica and to instances over TLS. `trimtab xds bootstrap` prints their configuration.
+//! Stock clients connect to a replica and to instances over TLS. `trimtab xds bootstrap` prints
+//! their configuration.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -50,8 +51,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         assert!(failure.is_none(), "{client}: {failure:?}");
     }
 
-    // The certificate of this server has another identity than the certificate that registered it. So clients send it
-    // no calls.
+    // The certificate of this server has another identity than the certificate that registered it.
+    // So clients send it no calls.
     let cart = registry.certificate("service/cart");
     let _impostor = start_server(&ground, "v2", &catalog, Some(&cart));
     registry.print(&["wait", SERVICE, "v2", "--timeout", "30s"]);
@@ -65,7 +66,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     }
 }
 
-/// Starts a server with the certificate `serves`, or without TLS. Registers it with the certificate `registers`.
+/// Starts a server with the certificate `serves`, or without TLS. Registers it with the certificate
+/// `registers`.
 fn start_server(
     ground: &Ground<'_>,
     group: &str,

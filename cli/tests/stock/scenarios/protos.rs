@@ -1,4 +1,5 @@
-//! The xDS messages in `proto` have only the fields that Trimtab uses. This test compares them with the official ones.
+//! The xDS messages in `proto` have only the fields that Trimtab uses. This test compares them with
+//! the official ones.
 
 use std::io::Write;
 use std::path::Path;

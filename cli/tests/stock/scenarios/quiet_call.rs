@@ -1,4 +1,5 @@
-//! A call without data for 25 seconds, to a gRPC server that closes connections with too many pings.
+//! A call without data for 25 seconds, to a gRPC server that closes connections with too many
+//! pings.
 
 use std::path::Path;
 use std::sync::mpsc;

@@ -1,4 +1,5 @@
-//! An Envoy refuses its listener, because another process uses the port. The status of the service shows the error.
+//! An Envoy refuses its listener, because another process uses the port. The status of the service
+//! shows the error.
 
 use std::net::TcpListener;
 use std::path::Path;

@@ -11,8 +11,8 @@ use crate::stage::Stage;
 /// The stock clients that report their calls. Other tests cover the reports of the client crate.
 const STOCK: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
-/// The minimum number of calls to the canary in the 10 seconds that the status covers. One kind of client makes at most
-/// 1,500, so at least two kinds have reported.
+/// The minimum number of calls to the canary in the 10 seconds that the status covers. One kind of
+/// client makes at most 1,500, so at least two kinds have reported.
 const CALLS_MIN: u64 = 2_000;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {

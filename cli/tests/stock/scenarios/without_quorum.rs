@@ -1,5 +1,5 @@
-//! All instances of a release die while the registry has no quorum. The registry cannot remove them, but the callers
-//! stop calling them.
+//! All instances of a release die while the registry has no quorum. The registry cannot remove
+//! them, but the callers stop calling them.
 
 use std::path::Path;
 
@@ -10,10 +10,12 @@ use crate::calls::now;
 use crate::installs::Installs;
 use crate::stage::Stage;
 
-/// Envoy is not in this test. It tries dead instances again every few seconds, so some calls fail (docs/xds/envoy.md).
+/// Envoy is not in this test. It tries dead instances again every few seconds, so some calls fail
+/// (docs/xds/envoy.md).
 const STOCK: [Kind; 2] = [Kind::Grpcio, Kind::GrpcJs];
 
-/// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens it again.
+/// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens
+/// it again.
 const CALLS: usize = 15 * 300;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {

@@ -10,8 +10,8 @@ use crate::metrics::CallCounters;
 use crate::outcome::Outcome;
 use crate::view::InstanceStatus;
 
-/// A cancelled call counts as a failure of the endpoint if it lasted this many times the expected latency. Callers
-/// cancel calls at their own deadlines.
+/// A cancelled call counts as a failure of the endpoint if it lasted this many times the expected
+/// latency. Callers cancel calls at their own deadlines.
 const CANCELLED_LATENCIES: u32 = 8;
 
 /// A call that is cancelled earlier than this never counts as a failure.
@@ -36,7 +36,8 @@ pub trait Connection {
     fn close(&self);
 }
 
-/// An instance of the newest view, with its connection. A new view replaces the endpoint and keeps the connection.
+/// An instance of the newest view, with its connection. A new view replaces the endpoint and keeps
+/// the connection.
 #[derive(Debug)]
 pub struct Endpoint<C> {
     /// The id of the instance, unique within the service.
@@ -55,7 +56,8 @@ pub struct Endpoint<C> {
     /// The connection to the instance's address.
     pub connection: Arc<C>,
     pub(crate) group_load: Arc<GroupLoad>,
-    /// Counters of calls to this instance. `None` unless the process counts calls for each instance.
+    /// Counters of calls to this instance. `None` unless the process counts calls for each
+    /// instance.
     pub(crate) metrics: Option<CallCounters>,
 }
 
@@ -76,14 +78,16 @@ impl<C: Connection> Endpoint<C> {
         self.group_load.call_started(now);
     }
 
-    /// Records the time from the start of a call to the response headers. Call it only if the response is not a failure
-    /// of the endpoint. The time after the headers depends on the request, so it is not recorded.
+    /// Records the time from the start of a call to the response headers. Call it only if the
+    /// response is not a failure of the endpoint. The time after the headers depends on the
+    /// request, so it is not recorded.
     pub fn response_started(&self, started: Instant, now: Instant) {
         let latency = now.saturating_duration_since(started);
         self.stats().latency().record(now, latency);
     }
 
-    /// Records the end of a call. `has_response` is whether [`Endpoint::response_started`] was called for it.
+    /// Records the end of a call. `has_response` is whether [`Endpoint::response_started`] was
+    /// called for it.
     ///
     /// Returns whether the endpoint has just reached the limit of consecutive failures. Then call
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.

@@ -14,16 +14,16 @@ use crate::balance::picker_state::EndpointGroupState;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
 
-/// Round robin skips at most this many endpoints that disconnected after the picker was built. Then it picks any
-/// available endpoint.
+/// Round robin skips at most this many endpoints that disconnected after the picker was built. Then
+/// it picks any available endpoint.
 const TURNS_SKIPPED_MAX: usize = 8;
 
-/// A retry uses the best of this many picks. If half of a group hangs, one retry in a thousand still goes to an
-/// endpoint that hangs.
+/// A retry uses the best of this many picks. If half of a group hangs, one retry in a thousand
+/// still goes to an endpoint that hangs.
 const PICKS_PER_RETRY: usize = 5;
 
-/// Latencies that differ by less than this factor count as equal. Smaller differences are noise. With few calls, they
-/// would send all calls to one endpoint.
+/// Latencies that differ by less than this factor count as equal. Smaller differences are noise.
+/// With few calls, they would send all calls to one endpoint.
 const LATENCY_TOLERANCE: f64 = 2.0;
 
 /// Marks an entry of the hash table whose endpoint takes no calls now.
@@ -53,7 +53,8 @@ struct GroupEndpoint<T> {
 
 #[derive(Debug)]
 struct ConsistentHash {
-    /// The table contains all endpoints of the group, so that it does not change when connections change.
+    /// The table contains all endpoints of the group, so that it does not change when connections
+    /// change.
     table: Arc<Table>,
     /// For each endpoint of the table, its position in [`EndpointGroup::endpoints`].
     endpoints: Box<[u16]>,
@@ -225,8 +226,8 @@ impl<T> EndpointGroup<T> {
     }
 }
 
-/// Returns the endpoint that should finish its next call first. This depends on its calls in flight relative to its
-/// capacity, and on its latency. Returns `first` if both are equal.
+/// Returns the endpoint that should finish its next call first. This depends on its calls in flight
+/// relative to its capacity, and on its latency. Returns `first` if both are equal.
 fn less_loaded<'a, T>(
     first: &'a GroupEndpoint<T>,
     second: &'a GroupEndpoint<T>,
@@ -256,8 +257,8 @@ fn id_and_capacity<T>(candidate: &Candidate<T>) -> (u64, u32) {
 // === impl ConsistentHash ===
 
 impl ConsistentHash {
-    /// `all` has the id hash and the capacity of each endpoint of the group. `active` has the endpoints that take
-    /// calls, with their positions in `all`.
+    /// `all` has the id hash and the capacity of each endpoint of the group. `active` has the
+    /// endpoints that take calls, with their positions in `all`.
     fn new<T>(
         all: Vec<(u64, u32)>,
         active: &[(usize, Candidate<T>)],

@@ -82,11 +82,12 @@ impl<C: Connection> EndpointSet<C> {
         &self.weights
     }
 
-    /// Applies a new view. Endpoints that are still listed keep their connections. `connect` opens connections to the
-    /// new endpoints, by address and TLS identity.
+    /// Applies a new view. Endpoints that are still listed keep their connections. `connect` opens
+    /// connections to the new endpoints, by address and TLS identity.
     ///
-    /// `cluster` is the cluster that sent the view. `None`: an earlier process cached it. Its addresses may belong to other
-    /// processes by now. So its endpoints are not retained when the next view drops them.
+    /// `cluster` is the cluster that sent the view. `None`: an earlier process cached it. Its
+    /// addresses may belong to other processes by now. So its endpoints are not retained when the
+    /// next view drops them.
     pub fn apply_view(
         &mut self,
         view: Arc<View>,
@@ -121,8 +122,8 @@ impl<C: Connection> EndpointSet<C> {
         }
     }
 
-    /// Releases retained endpoints, updates the subset and detects outliers. Returns whether the picker must be rebuilt
-    /// for another reason than a change of connections.
+    /// Releases retained endpoints, updates the subset and detects outliers. Returns whether the
+    /// picker must be rebuilt for another reason than a change of connections.
     pub fn tick(
         &mut self,
         now: Instant,
@@ -140,7 +141,8 @@ impl<C: Connection> EndpointSet<C> {
         released || has_ejections || self.warm_up.weights(&self.view, now) != self.weights
     }
 
-    /// The time of the next call to [`EndpointSet::tick`]. Call it earlier if a connection changes or calls fail.
+    /// The time of the next call to [`EndpointSet::tick`]. Call it earlier if a connection changes
+    /// or calls fail.
     pub fn next_tick(&self, now: Instant) -> Instant {
         let release = self.retained.next_release().into_iter();
         let times = release.chain(self.warm_up.next_step(now));
@@ -195,8 +197,8 @@ impl<C: Connection> EndpointSet<C> {
         instances.filter_map(candidate).collect()
     }
 
-    /// Selects the instances of a group to connect to: all instances, or this caller's subset. In the subset, another
-    /// instance replaces a disconnected instance.
+    /// Selects the instances of a group to connect to: all instances, or this caller's subset. In
+    /// the subset, another instance replaces a disconnected instance.
     fn select(&self, group: &Group, endpoints: &Endpoints<C>, spare: &mut usize) -> Vec<bool> {
         let Some(size) = self.subset_size(group) else {
             return vec![true; group.instances.len()];
@@ -259,7 +261,8 @@ impl<C: Connection> EndpointSet<C> {
             let group_load = self.loads.group(&group.name);
             let selected = self.select(group, &former, &mut spare);
             for (instance, is_selected) in group.instances.iter().zip(selected) {
-                // A connection closes after its last call. From that, a draining instance learns that it may stop.
+                // A connection closes after its last call. From that, a draining instance learns
+                // that it may stop.
                 let is_selected = is_selected && instance.status != InstanceStatus::Draining;
                 let has_moved = |endpoint: &Endpoint<C>| {
                     *endpoint.connection.address() != instance.address

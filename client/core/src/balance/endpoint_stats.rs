@@ -72,7 +72,8 @@ impl EndpointStats {
         }
     }
 
-    /// Sets the state of the connection. A new connection may lead to another process, so it resets the latency.
+    /// Sets the state of the connection. A new connection may lead to another process, so it resets
+    /// the latency.
     pub fn set_state(&self, state: ConnectionState) {
         match state {
             ConnectionState::Connecting => {}
@@ -92,7 +93,8 @@ impl EndpointStats {
         self.is_connected() && self.free_streams.load(Ordering::Relaxed) > 0
     }
 
-    /// Sets the number of free streams: how many more calls the connection can carry now. Returns the previous number.
+    /// Sets the number of free streams: how many more calls the connection can carry now. Returns
+    /// the previous number.
     pub fn set_free_streams(&self, free: u32) -> u32 {
         self.free_streams.swap(free, Ordering::Relaxed)
     }
@@ -103,7 +105,8 @@ impl EndpointStats {
         self.is_verified.load(Ordering::Acquire)
     }
 
-    /// Records that the instance is in a view. `by_registry` is false if the view is from the disk cache.
+    /// Records that the instance is in a view. `by_registry` is false if the view is from the disk
+    /// cache.
     pub(crate) fn set_listed(&self, by_registry: bool) {
         let is_verified = by_registry && self.state() != ConnectionState::Disconnected;
         self.is_verified.store(is_verified, Ordering::Release);

@@ -1,4 +1,5 @@
-//! Selects the groups that take calls: groups with weight, or other groups if none of these can be reached.
+//! Selects the groups that take calls: groups with weight, or other groups if none of these can be
+//! reached.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,8 +13,9 @@ use crate::view::GroupState;
 /// 100 percent in basis points.
 const WHOLE: u64 = 10_000;
 
-/// An endpoint is preferred if it is READY and not ejected. If the preferred endpoints have less than half of the
-/// connected capacity, the group is in panic: all connected endpoints take calls. This is Envoy's panic threshold.
+/// An endpoint is preferred if it is READY and not ejected. If the preferred endpoints have less
+/// than half of the connected capacity, the group is in panic: all connected endpoints take calls.
+/// This is Envoy's panic threshold.
 const PANIC_DIVISOR: u64 = 2;
 
 /// An endpoint that may take calls.
@@ -52,8 +54,8 @@ pub(crate) struct Fallback {
     pub(crate) in_panic: Vec<Arc<str>>,
 }
 
-/// The kind of groups that takes the calls. A level is used if no group of the levels before it can be reached,
-/// and the route's policy allows it.
+/// The kind of groups that takes the calls. A level is used if no group of the levels before it can
+/// be reached, and the route's policy allows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
@@ -137,8 +139,8 @@ fn choose_level<T>(groups: &[CandidateGroup<T>], policy: FallbackPolicy) -> Fall
 // === impl CandidateGroup ===
 
 impl<T> CandidateGroup<T> {
-    /// Whether an endpoint is connected, or is being connected for the first time. Otherwise the first of many
-    /// connections would take all calls. An attempt to connect is short.
+    /// Whether an endpoint is connected, or is being connected for the first time. Otherwise the
+    /// first of many connections would take all calls. An attempt to connect is short.
     pub(crate) fn is_reachable(&self) -> bool {
         let mut candidates = self.candidates.iter();
         candidates.any(|candidate| candidate.state != ConnectionState::Disconnected)
@@ -154,8 +156,8 @@ impl<T> CandidateGroup<T> {
         }
     }
 
-    /// Whether the preferred endpoints are too few to take all calls of the group. A group without a READY endpoint is
-    /// not in panic.
+    /// Whether the preferred endpoints are too few to take all calls of the group. A group without
+    /// a READY endpoint is not in panic.
     pub(crate) fn is_in_panic(&self) -> bool {
         let connected = || {
             self.candidates
@@ -169,9 +171,9 @@ impl<T> CandidateGroup<T> {
         connected().any(|candidate| candidate.is_ready) && preferred * PANIC_DIVISOR < whole
     }
 
-    /// Returns the endpoints that take the group's calls, with their positions among all candidates. These are the
-    /// connected endpoints that are preferred. If the group is in panic or has no READY endpoint, they are all
-    /// connected endpoints.
+    /// Returns the endpoints that take the group's calls, with their positions among all
+    /// candidates. These are the connected endpoints that are preferred. If the group is in panic
+    /// or has no READY endpoint, they are all connected endpoints.
     pub(crate) fn into_active(self) -> Vec<(usize, Candidate<T>)> {
         let mut candidates = self.candidates.iter();
         let any_ready = candidates.any(|candidate| candidate.is_ready && candidate.is_connected());
@@ -205,7 +207,8 @@ impl<T> Candidate<T> {
     }
 }
 
-/// The weights for groups without weight in the route, in basis points: their shares of the capacity.
+/// The weights for groups without weight in the route, in basis points: their shares of the
+/// capacity.
 pub(crate) fn weights_by_capacity<T>(groups: &[CandidateGroup<T>]) -> Vec<u32> {
     let total: u64 = groups.iter().map(CandidateGroup::capacity).sum();
     let weight = |group: &CandidateGroup<T>| (group.capacity() * WHOLE / total.max(1)).max(1);

@@ -5,14 +5,15 @@ use crate::sticky::{BUCKETS, Bucket};
 /// Intervals of buckets, in the order of the groups' names.
 #[derive(Debug, Default)]
 pub(crate) struct HashBuckets {
-    /// The end of each interval, exclusive, and the position of its group among the groups that take calls.
+    /// The end of each interval, exclusive, and the position of its group among the groups that
+    /// take calls.
     intervals: Box<[(u16, usize)]>,
 }
 
 impl HashBuckets {
-    /// `groups` has the weight of each group, and its position among the groups that take calls. The position is `None`
-    /// for a group that takes no calls. Its interval is divided among the other groups by weight, so that their own
-    /// buckets do not move.
+    /// `groups` has the weight of each group, and its position among the groups that take calls.
+    /// The position is `None` for a group that takes no calls. Its interval is divided among the
+    /// other groups by weight, so that their own buckets do not move.
     pub(crate) fn new(groups: &[(u32, Option<usize>)]) -> Self {
         let active: Vec<(u32, usize)> = groups
             .iter()

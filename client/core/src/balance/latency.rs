@@ -8,8 +8,8 @@ const DECAY: Duration = Duration::from_secs(5);
 
 /// Exponentially weighted moving average of the latencies of one endpoint.
 ///
-/// It averages over time. A peak-EWMA would take one slow response as the latency of the endpoint. With few calls, the
-/// endpoint would then get no calls for seconds.
+/// It averages over time. A peak-EWMA would take one slow response as the latency of the endpoint.
+/// With few calls, the endpoint would then get no calls for seconds.
 #[derive(Debug, Default)]
 pub(crate) struct LatencyAverage(Mutex<Option<Average>>);
 
@@ -37,8 +37,8 @@ impl LatencyAverage {
         average.updated = average.updated.max(now);
     }
 
-    /// Adds the duration of a call that failed. It never lowers the average: an endpoint that fails at once is not
-    /// fast.
+    /// Adds the duration of a call that failed. It never lowers the average: an endpoint that fails
+    /// at once is not fast.
     pub(crate) fn record_failure(&self, now: Instant, duration: Duration) {
         if self
             .get(now, false)
@@ -48,8 +48,8 @@ impl LatencyAverage {
         }
     }
 
-    /// Returns the average, or `None` before the first response. The average of an idle endpoint decays, so that a slow
-    /// endpoint is tried again.
+    /// Returns the average, or `None` before the first response. The average of an idle endpoint
+    /// decays, so that a slow endpoint is tried again.
     pub(crate) fn get(&self, now: Instant, is_idle: bool) -> Option<Duration> {
         let average = (*self.lock())?;
         let decay = if is_idle { average.decay(now) } else { 1.0 };

@@ -1,4 +1,5 @@
-//! Divides the endpoints of a group into three parts: the caller's zone, zones with spare capacity, and the rest.
+//! Divides the endpoints of a group into three parts: the caller's zone, zones with spare capacity,
+//! and the rest.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,7 +28,8 @@ pub(crate) struct Tier {
     round_robin: Option<Arc<WeightedRoundRobin>>,
 }
 
-/// How the endpoints of a group share its calls. Local endpoints come first, then the endpoints that take spillover.
+/// How the endpoints of a group share its calls. Local endpoints come first, then the endpoints
+/// that take spillover.
 #[derive(Debug)]
 pub(crate) struct LocalityWeights {
     pub(crate) local: Vec<u32>,
@@ -96,8 +98,8 @@ impl LocalityWeights {
         }
     }
 
-    /// Returns the weights for a caller in `zone`. `registered` has the zones of all endpoints of the group. Sorts
-    /// `endpoints`.
+    /// Returns the weights for a caller in `zone`. `registered` has the zones of all endpoints of
+    /// the group. Sorts `endpoints`.
     pub(crate) fn by_zone<T>(
         zone: &str,
         registered: impl Iterator<Item = Arc<str>>,

@@ -6,24 +6,26 @@ use std::sync::Arc;
 
 /// The possible numbers of slots. They are primes, so that any step visits every slot.
 ///
-/// Up to 655 endpoints, a table has at least a hundred slots for each endpoint. That keeps their shares within about
-/// one percent of each other. Larger groups have the largest table (128 KiB). With 10,000 endpoints, an endpoint has
-/// six or seven slots.
+/// Up to 655 endpoints, a table has at least a hundred slots for each endpoint. That keeps their
+/// shares within about one percent of each other. Larger groups have the largest table (128 KiB).
+/// With 10,000 endpoints, an endpoint has six or seven slots.
 const SIZES: [u32; 8] = [251, 503, 1_009, 4_093, 8_191, 16_381, 32_749, 65_537];
 const SLOTS_PER_ENDPOINT: usize = 100;
 
-/// The maximum number of endpoints in a table. Larger groups have no table. A service may have 20,000 endpoints.
+/// The maximum number of endpoints in a table. Larger groups have no table. A service may have
+/// 20,000 endpoints.
 const ENDPOINTS_MAX: usize = u16::MAX as usize;
 
-/// Random ids need about 11 probes for each slot. Ids can be chosen so that they have the same preferences, and need
-/// thousands. Beyond this limit, endpoints claim the free slots in order.
+/// Random ids need about 11 probes for each slot. Ids can be chosen so that they have the same
+/// preferences, and need thousands. Beyond this limit, endpoints claim the free slots in order.
 const PROBES_PER_SLOT_MAX: u32 = 32;
 
-/// The lookup table of Maglev (D. E. Eisenbud and others, "Maglev: a fast and reliable software network load balancer",
-/// NSDI 2016, section 3.4).
+/// The lookup table of Maglev (D. E. Eisenbud and others, "Maglev: a fast and reliable software
+/// network load balancer", NSDI 2016, section 3.4).
 ///
-/// Each endpoint has an order of preference over the slots. The endpoints take turns to claim a free slot, in
-/// proportion to their capacity. Processes that know the same endpoints have the same table.
+/// Each endpoint has an order of preference over the slots. The endpoints take turns to claim a
+/// free slot, in proportion to their capacity. Processes that know the same endpoints have the same
+/// table.
 #[derive(Debug)]
 pub(crate) struct Table {
     endpoints: Box<[(u64, u32)]>,
@@ -37,8 +39,8 @@ struct Preference {
 }
 
 impl Table {
-    /// `endpoints` has the id hash and the capacity of each endpoint. No capacity is 0. Returns `current` if it has the
-    /// same endpoints.
+    /// `endpoints` has the id hash and the capacity of each endpoint. No capacity is 0. Returns
+    /// `current` if it has the same endpoints.
     pub(crate) fn renew(current: &mut Option<Arc<Self>>, endpoints: Vec<(u64, u32)>) -> Arc<Self> {
         match current {
             Some(current) if *current.endpoints == *endpoints => Arc::clone(current),

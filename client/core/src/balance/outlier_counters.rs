@@ -30,8 +30,9 @@ impl Default for OutlierCounters {
 }
 
 impl OutlierCounters {
-    /// Counts a call that ended. Returns whether the endpoint has just reached the limit of consecutive failures. A
-    /// lost connection does not count, because a disconnected endpoint takes no calls anyway.
+    /// Counts a call that ended. Returns whether the endpoint has just reached the limit of
+    /// consecutive failures. A lost connection does not count, because a disconnected endpoint
+    /// takes no calls anyway.
     pub(crate) fn record(&self, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Success => {
@@ -56,7 +57,8 @@ impl OutlierCounters {
         self.is_ejected.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the ejection. The next failure ejects the endpoint again. A success resets its consecutive failures.
+    /// Ends the ejection. The next failure ejects the endpoint again. A success resets its
+    /// consecutive failures.
     pub(crate) fn half_open(&self) {
         let limit = self.failure_limit.load(Ordering::Relaxed);
         self.consecutive_failures

@@ -1,11 +1,11 @@
 //! Ejects endpoints that fail more calls than the rest of their group.
 //!
-//! The rules are those of Envoy's outlier detection. Consecutive failures eject at once. A low success rate ejects at
-//! the end of an interval. Each ejection of an endpoint lasts longer than the previous ejection. There are two
-//! differences:
+//! The rules are those of Envoy's outlier detection. Consecutive failures eject at once. A low
+//! success rate ejects at the end of an interval. Each ejection of an endpoint lasts longer than
+//! the previous ejection. There are two differences:
 //!
-//! - An endpoint is compared with its own group. If a whole release is bad, its endpoints are not ejected: the operator
-//!   must see the failures.
+//! - An endpoint is compared with its own group. If a whole release is bad, its endpoints are not
+//!   ejected: the operator must see the failures.
 //! - After an ejection the first failure ejects again (half-open).
 //!
 //! Slow endpoints are not ejected. Least-loaded balancing gives them fewer calls.
@@ -22,22 +22,24 @@ use crate::policy::OutlierPolicy;
 /// How often success rates are compared.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(10);
 
-/// The maximum duration of an ejection, without the jitter. A longer first ejection in the policy raises it.
+/// The maximum duration of an ejection, without the jitter. A longer first ejection in the policy
+/// raises it.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
 
-/// The maximum random extension of an ejection, as a part of its duration. So callers that ejected an endpoint together
-/// do not return to it together.
+/// The maximum random extension of an ejection, as a part of its duration. So callers that ejected
+/// an endpoint together do not return to it together.
 const EJECTION_JITTER: f64 = 0.1;
 
-/// The minimum number of endpoints whose success rates are compared, and the minimum number of calls to each.
+/// The minimum number of endpoints whose success rates are compared, and the minimum number of
+/// calls to each.
 const RATE_ENDPOINTS_MIN: usize = 5;
 const RATE_CALLS_MIN: u32 = 100;
 
 /// An outlier's success rate is at least this many standard deviations below the mean.
 const RATE_DEVIATIONS: f64 = 1.9;
 
-/// An outlier's success rate is at least this far below the mean. If nearly all calls succeed, the deviation is close
-/// to 0.
+/// An outlier's success rate is at least this far below the mean. If nearly all calls succeed, the
+/// deviation is close to 0.
 const RATE_GAP_MIN: f64 = 0.05;
 
 /// An endpoint that may be ejected.
@@ -46,7 +48,8 @@ pub(crate) struct Host<'a> {
     pub(crate) id: &'a Arc<str>,
     pub(crate) group: &'a Arc<str>,
     pub(crate) counters: &'a OutlierCounters,
-    /// Whether the endpoint is READY and connected. Other endpoints take no calls, so they are not ejected.
+    /// Whether the endpoint is READY and connected. Other endpoints take no calls, so they are not
+    /// ejected.
     pub(crate) is_serving: bool,
 }
 
@@ -61,7 +64,8 @@ pub(crate) struct OutlierDetector {
 /// Ejections of one endpoint.
 #[derive(Debug, Default)]
 struct Ejections {
-    /// The number of recent ejections. Each interval with a success and without an ejection lowers it by 1.
+    /// The number of recent ejections. Each interval with a success and without an ejection lowers
+    /// it by 1.
     count: u32,
     /// The end of the current ejection.
     until: Option<Instant>,
@@ -97,8 +101,8 @@ impl OutlierDetector {
         }
     }
 
-    /// The time of the next call to [`OutlierDetector::detect`]. Call it earlier if an endpoint reaches the limit of
-    /// consecutive failures.
+    /// The time of the next call to [`OutlierDetector::detect`]. Call it earlier if an endpoint
+    /// reaches the limit of consecutive failures.
     pub(crate) fn next_check(&self) -> Instant {
         let ejections = self.ejections.values();
         let ends = ejections.filter_map(|ejections| ejections.until);
@@ -224,8 +228,8 @@ impl EjectionChange {
     }
 }
 
-/// The number of further endpoints of each group that may be ejected. The policy sets the percentage. One endpoint may
-/// always be ejected, but never all.
+/// The number of further endpoints of each group that may be ejected. The policy sets the
+/// percentage. One endpoint may always be ejected, but never all.
 fn ejection_quotas<'a>(
     hosts: &[Host<'a>],
     policy: &OutlierPolicy,

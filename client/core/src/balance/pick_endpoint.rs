@@ -9,8 +9,9 @@ use crate::balance::endpoint::Endpoint;
 use crate::balance::picker::Picker;
 use crate::sticky::{Affinity, Bucket};
 
-/// A call that failed at two endpoints of a group leaves the group if the group has at most this share of the calls. So
-/// calls survive a bad release in its first stages, and the retries of a large group do not overload a small group.
+/// A call that failed at two endpoints of a group leaves the group if the group has at most this
+/// share of the calls. So calls survive a bad release in its first stages, and the retries of a
+/// large group do not overload a small group.
 const LEFT_SHARE_MAX: f64 = 0.5;
 
 /// The group of a call for which no endpoint is available yet.
@@ -38,9 +39,11 @@ pub struct PickContext {
     pub bucket: Option<Bucket>,
 }
 
-/// Picks an endpoint that is available now. If there is none, it stores the group for the next try in `choice`.
+/// Picks an endpoint that is available now. If there is none, it stores the group for the next try
+/// in `choice`.
 ///
-/// `choice` is `None` for the first attempt of a call. `tried` has the endpoints of earlier attempts.
+/// `choice` is `None` for the first attempt of a call. `tried` has the endpoints of earlier
+/// attempts.
 pub fn pick<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
     choice: &mut Option<GroupChoice>,
@@ -82,8 +85,8 @@ pub fn pick<'a, C>(
     Some((endpoint?, context))
 }
 
-/// Picks another endpoint of the call's group, unless the call leaves the group. If there is none, it picks an endpoint
-/// of another group. The last choice is an endpoint that was tried before.
+/// Picks another endpoint of the call's group, unless the call leaves the group. If there is none,
+/// it picks an endpoint of another group. The last choice is an endpoint that was tried before.
 fn pick_for_retry<'a, C>(
     picker: &'a Picker<Arc<Endpoint<C>>>,
     home: Option<usize>,

@@ -1,6 +1,7 @@
 //! Picks the group and the endpoint of the next call.
 //!
-//! A picker is built when a view or a connection changes. After that it is read-only, and all calls share it.
+//! A picker is built when a view or a connection changes. After that it is read-only, and all calls
+//! share it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -205,8 +206,8 @@ impl<T> Picker<T> {
         group.pick_for_retry(key, accepts, now, rng)
     }
 
-    /// Like [`Picker::pick_for_retry`], but in any group except `except`. The group is drawn by share, among the groups
-    /// that have such an endpoint.
+    /// Like [`Picker::pick_for_retry`], but in any group except `except`. The group is drawn by
+    /// share, among the groups that have such an endpoint.
     pub(crate) fn pick_other_group(
         &self,
         except: Option<usize>,

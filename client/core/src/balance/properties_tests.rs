@@ -92,8 +92,8 @@ proptest! {
         }
     }
 
-    /// Ejected and SUSPECT endpoints take calls only if the others have less than half of the connected capacity. So no
-    /// endpoint gets more than twice its share.
+    /// Ejected and SUSPECT endpoints take calls only if the others have less than half of the
+    /// connected capacity. So no endpoint gets more than twice its share.
     #[test]
     fn no_endpoint_gets_more_than_twice_its_part(
         endpoints in proptest::collection::vec(

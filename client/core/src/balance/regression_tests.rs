@@ -68,7 +68,8 @@ fn new_endpoint_does_not_get_all_calls() {
             let calls = (0..endpoints * 10)
                 .filter(|_| pick(&picker, 0, &mut rng).unwrap().number == endpoints - 1);
             let to_new = calls.count();
-            // Each pick compares two random endpoints. The new endpoint wins, and takes part in 2 of `endpoints` picks.
+            // Each pick compares two random endpoints. The new endpoint wins, and takes part in 2
+            // of `endpoints` picks.
             let most = if balancing == Balancing::RoundRobin {
                 11
             } else {

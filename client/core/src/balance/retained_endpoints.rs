@@ -1,14 +1,16 @@
 //! Keeps connected endpoints for a minute after a view dropped them, as a last resort.
 //!
-//! The rule is Envoy's: a healthy endpoint stays routable when discovery no longer lists it. It protects callers from a
-//! registry that drops endpoints by mistake. A retained endpoint takes calls only while no READY endpoint of its group
-//! is connected, or while too many of them are ejected or SUSPECT (panic).
+//! The rule is Envoy's: a healthy endpoint stays routable when discovery no longer lists it. It
+//! protects callers from a registry that drops endpoints by mistake. A retained endpoint takes
+//! calls only while no READY endpoint of its group is connected, or while too many of them are
+//! ejected or SUSPECT (panic).
 //!
-//! An endpoint is retained if it was READY when the view dropped it, and its connection has not broken since the
-//! registry last listed it. An instance that leaves as planned is DRAINING first, so it is not retained. Endpoints of a
-//! group that is being torn down or was rolled back are not retained. Nor are endpoints without weight if the policy
-//! forbids each fallback. If the view reports that addresses were reused, no endpoint is
-//! retained: another process may have the address.
+//! An endpoint is retained if it was READY when the view dropped it, and its connection has not
+//! broken since the registry last listed it. An instance that leaves as planned is DRAINING first,
+//! so it is not retained. Endpoints of a group that is being torn down or was rolled back are not
+//! retained. Nor are endpoints without weight if the policy forbids each fallback. If the view
+//! reports that addresses were reused, no endpoint is retained: another process may have the
+//! address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +19,8 @@ use std::time::{Duration, Instant};
 use crate::policy::FallbackPolicy;
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
-/// The maximum time for which an endpoint is retained. Instances that were dropped by mistake register again within
-/// seconds. An operator needs longer to repair a broken registry.
+/// The maximum time for which an endpoint is retained. Instances that were dropped by mistake
+/// register again within seconds. An operator needs longer to repair a broken registry.
 pub(crate) const RETENTION: Duration = Duration::from_secs(60);
 
 /// Endpoints that the newest view no longer lists, by id.
@@ -33,8 +35,8 @@ struct Retained {
 }
 
 impl RetainedEndpoints {
-    /// Updates the retained endpoints when `next` replaces `current`. `reused`: addresses were reused since `current`.
-    /// Returns the number of newly retained endpoints.
+    /// Updates the retained endpoints when `next` replaces `current`. `reused`: addresses were
+    /// reused since `current`. Returns the number of newly retained endpoints.
     pub(crate) fn apply_view(
         &mut self,
         current: &View,
@@ -86,8 +88,8 @@ impl RetainedEndpoints {
         self.0.len().saturating_sub(before)
     }
 
-    /// Releases endpoints after [`RETENTION`], or when their connection breaks. Returns whether any endpoint was
-    /// released.
+    /// Releases endpoints after [`RETENTION`], or when their connection breaks. Returns whether any
+    /// endpoint was released.
     pub(crate) fn release(&mut self, is_healthy: impl Fn(&Instance) -> bool, now: Instant) -> bool {
         let before = self.0.len();
         self.0

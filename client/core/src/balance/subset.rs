@@ -1,8 +1,9 @@
 //! Selects the endpoints of a large group that this caller connects to.
 //!
-//! It uses rendezvous hashing (Thaler, Ravishankar: "Using name-based mappings to increase hit rates", 1998). Each
-//! caller ranks the endpoints by a hash of both ids, and takes the first endpoints that are alive. An endpoint that is
-//! added or removed changes at most one place of each subset.
+//! It uses rendezvous hashing (Thaler, Ravishankar: "Using name-based mappings to increase hit
+//! rates", 1998). Each caller ranks the endpoints by a hash of both ids, and takes the first
+//! endpoints that are alive. An endpoint that is added or removed changes at most one place of each
+//! subset.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -34,10 +35,11 @@ impl SubsetSelector {
         }
     }
 
-    /// Selects endpoints in the order of their rank until `size` of them are alive. The others before them are selected
-    /// too, so that they can return to the subset.
+    /// Selects endpoints in the order of their rank until `size` of them are alive. The others
+    /// before them are selected too, so that they can return to the subset.
     ///
-    /// Those that need a connection take the places that no alive endpoint has. Then they use up `spare` connections.
+    /// Those that need a connection take the places that no alive endpoint has. Then they use up
+    /// `spare` connections.
     pub(crate) fn select(
         self,
         size: usize,

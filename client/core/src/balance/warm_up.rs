@@ -1,4 +1,5 @@
-//! Raises the share of a new group slowly. Each caller counts from the moment at which it received the view.
+//! Raises the share of a new group slowly. Each caller counts from the moment at which it received
+//! the view.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,8 +26,8 @@ struct Current {
 }
 
 impl WarmUp {
-    /// Call it when the view `next` replaces `current`. The first view starts no warm-up, as there are no earlier
-    /// weights.
+    /// Call it when the view `next` replaces `current`. The first view starts no warm-up, as there
+    /// are no earlier weights.
     pub(crate) fn apply_view(&mut self, current: &View, next: &View, now: Instant) {
         let before = self.weights(current, now);
         let has_weight = |name: &Arc<str>| {
@@ -101,8 +102,8 @@ impl Current {
         steps.saturating_add(1).min(STEPS)
     }
 
-    /// The weight at the current step, between the old and the new weight. A group with weight gets at least 1 basis
-    /// point.
+    /// The weight at the current step, between the old and the new weight. A group with weight gets
+    /// at least 1 basis point.
     fn weight(&self, group: &Group, now: Instant) -> u32 {
         if matches!(group.state, GroupState::Retiring | GroupState::RolledBack) {
             return group.weight;

@@ -5,10 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rand::{Rng, RngExt};
 
-/// The maximum number of turns in a round. If the sum of the weights is larger, the weights are rounded.
+/// The maximum number of turns in a round. If the sum of the weights is larger, the weights are
+/// rounded.
 const TURNS_MAX: u64 = 16_384;
 
-/// The minimum number of turns in a round with a random order. A shorter round would repeat too soon.
+/// The minimum number of turns in a round with a random order. A shorter round would repeat too
+/// soon.
 const RANDOM_TURNS_MIN: u64 = 2_048;
 
 /// The order of the turns in a round.
@@ -16,16 +18,17 @@ const RANDOM_TURNS_MIN: u64 = 2_048;
 pub(crate) enum Order {
     /// The turns of an item are evenly spaced.
     Even,
-    /// The turns of an item are at random places, one in each equal part of the round. Otherwise a caller whose calls repeat
-    /// in a fixed order could send all calls of one kind to the same group.
+    /// The turns of an item are at random places, one in each equal part of the round. Otherwise a
+    /// caller whose calls repeat in a fixed order could send all calls of one kind to the same
+    /// group.
     Random,
 }
 
-/// Repeats a round in which each item has turns in proportion to its weight. Each process starts at a random turn, so that
-/// the first calls of many processes have the right shares too.
+/// Repeats a round in which each item has turns in proportion to its weight. Each process starts at
+/// a random turn, so that the first calls of many processes have the right shares too.
 ///
-/// After any number of turns, the turns of an item differ from its share by less than 2 (n - 1) with n items. In an even
-/// order they differ by half of that.
+/// After any number of turns, the turns of an item differ from its share by less than 2 (n - 1)
+/// with n items. In an even order they differ by half of that.
 #[derive(Debug)]
 pub(crate) struct WeightedRoundRobin {
     /// A hash of each item's name, and its weight.
@@ -105,8 +108,8 @@ fn greatest_common_divisor(a: u64, b: u64) -> u64 {
     }
 }
 
-/// Divides the round into equal parts for each item, one for each of its turns. `place` returns the place of a turn in its
-/// part, from 0 to 1.
+/// Divides the round into equal parts for each item, one for each of its turns. `place` returns the
+/// place of a turn in its part, from 0 to 1.
 fn round_of(turns: &[u64], mut place: impl FnMut() -> f64) -> Box<[u32]> {
     let mut order: Vec<(f64, u32)> = Vec::new();
     for (item, turns) in (0..).zip(turns) {

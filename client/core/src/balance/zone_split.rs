@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 /// Divides one caller's calls to a group between its own zone and other zones.
 ///
-/// It assumes that all zones have the same number of callers. So the fair part of each zone is the same share of the
-/// group's capacity. A zone with its fair part or more keeps its own calls. A zone with less keeps the calls that it
-/// has capacity for. The rest goes to zones with more than their fair part, in proportion to the excess. So each zone
-/// is called in proportion to its capacity. If the callers of a zone make `q` times as many calls as the average, the
-/// zone gets at most `1 + q` times its part.
+/// It assumes that all zones have the same number of callers. So the fair part of each zone is the
+/// same share of the group's capacity. A zone with its fair part or more keeps its own calls. A
+/// zone with less keeps the calls that it has capacity for. The rest goes to zones with more than
+/// their fair part, in proportion to the excess. So each zone is called in proportion to its
+/// capacity. If the callers of a zone make `q` times as many calls as the average, the zone gets at
+/// most `1 + q` times its part.
 ///
 /// The arithmetic is that of Envoy's zone aware routing.
 #[derive(Debug, Clone, PartialEq)]
@@ -21,7 +22,8 @@ pub(crate) struct ZoneSplit {
 }
 
 impl ZoneSplit {
-    /// `capacities` has each zone in which the group is registered, with the capacity of the endpoints that take calls.
+    /// `capacities` has each zone in which the group is registered, with the capacity of the
+    /// endpoints that take calls.
     pub(crate) fn new(own: &str, capacities: &BTreeMap<Arc<str>, u64>) -> Self {
         let total: u64 = capacities.values().sum();
         let capacity = capacities.get(own).copied().unwrap_or(0);
@@ -39,8 +41,8 @@ impl ZoneSplit {
         }
     }
 
-    /// The weight of an endpoint in another zone, for the calls that leave the caller's zone. If no zone has spare
-    /// capacity, the weights are the capacities.
+    /// The weight of an endpoint in another zone, for the calls that leave the caller's zone. If no
+    /// zone has spare capacity, the weights are the capacities.
     pub(crate) fn spillover_weight(&self, zone: &str, capacity: u32) -> f64 {
         let per_unit = if self.spillover.is_empty() {
             1.0

@@ -1,7 +1,7 @@
 //! Responses that have arrived and are not applied yet.
 //!
-//! To apply a delta takes a time that grows with the size of the view. A large service can change faster than that. So the
-//! waiting deltas of a service become one.
+//! To apply a delta takes a time that grows with the size of the view. A large service can change
+//! faster than that. So the waiting deltas of a service become one.
 
 use std::collections::{BTreeMap, HashMap};
 use std::mem::take;
@@ -9,7 +9,8 @@ use std::mem::take;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{Instance, InstanceStatusChange, ViewDelta, WatchResponse};
 
-/// Returns responses with the same effect as `responses`, with consecutive deltas of each service merged.
+/// Returns responses with the same effect as `responses`, with consecutive deltas of each service
+/// merged.
 pub fn merge_deltas(responses: Vec<WatchResponse>) -> Vec<WatchResponse> {
     // Each response, and the later deltas that continue it.
     let mut chains: Vec<(WatchResponse, Vec<ViewDelta>)> = Vec::new();

@@ -13,10 +13,12 @@ use crate::policy::{
 };
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
-/// The maximum weight and capacity in the protocol. Larger values are clamped, so that sums do not overflow.
+/// The maximum weight and capacity in the protocol. Larger values are clamped, so that sums do not
+/// overflow.
 const PARTS_MAX: u32 = 10_000;
 
-/// Creates a view from a message and from instances with their groups. The instances must be sorted by id.
+/// Creates a view from a message and from instances with their groups. The instances must be sorted
+/// by id.
 pub(super) fn view_from_wire(
     message: &wire::View,
     instances: impl Iterator<Item = (Arc<str>, Instance)>,
@@ -101,7 +103,8 @@ fn duration_from_wire(duration: Option<prost_types::Duration>) -> Duration {
         .unwrap_or_default()
 }
 
-/// A duration that protobuf cannot represent becomes the longest possible duration. The registry refuses it.
+/// A duration that protobuf cannot represent becomes the longest possible duration. The registry
+/// refuses it.
 impl From<&Policy> for wire::RoutePolicy {
     fn from(policy: &Policy) -> Self {
         let duration = |duration: Duration| {

@@ -1,8 +1,8 @@
 //! Decides when this process may use a registry other than the known registry.
 //!
-//! Another registry can answer at a known endpoint for two reasons. The known registry was replaced, or a single
-//! replica lost its data and founded a new registry. So this process first searches for the known registry at the other
-//! endpoints.
+//! Another registry can answer at a known endpoint for two reasons. The known registry was
+//! replaced, or a single replica lost its data and founded a new registry. So this process first
+//! searches for the known registry at the other endpoints.
 
 use std::time::{Duration, Instant};
 
@@ -11,8 +11,8 @@ use crate::watch::search::search_min;
 /// How long callers search for the known registry.
 pub const CALLERS_SEARCH: Duration = Duration::from_secs(10);
 
-/// How long instances search for the known registry. It is shorter, so that callers find the instances in the new
-/// registry.
+/// How long instances search for the known registry. It is shorter, so that callers find the
+/// instances in the new registry.
 pub const INSTANCES_SEARCH: Duration = Duration::from_secs(5);
 
 /// Records at which endpoints another registry answers.
@@ -43,7 +43,8 @@ impl OtherRegistry {
         }
     }
 
-    /// Call it when the endpoint at `position` did not answer. It may be a replica of the known registry.
+    /// Call it when the endpoint at `position` did not answer. It may be a replica of the known
+    /// registry.
     pub fn no_answer(&mut self, position: usize) {
         if let Some(answered) = self.answered.get_mut(position) {
             *answered = false;

@@ -1,7 +1,8 @@
 //! The client's side of a watch stream.
 //!
-//! The owner of the stream sends what [`WatchProtocol::next_request`] returns, passes in each response, and calls
-//! [`WatchProtocol::on_timeout`] at [`WatchProtocol::next_timeout`]. Times count from the opening of the stream.
+//! The owner of the stream sends what [`WatchProtocol::next_request`] returns, passes in each
+//! response, and calls [`WatchProtocol::on_timeout`] at [`WatchProtocol::next_timeout`]. Times
+//! count from the opening of the stream.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +24,8 @@ mod updates;
 /// The time for a replica to accept the stream and to send its welcome.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of unsent messages. It is enough for a subscription and an ack for each service.
+/// The maximum number of unsent messages. It is enough for a subscription and an ack for each
+/// service.
 const OUTBOX_MAX: usize = 4 * SUBSCRIPTIONS_MAX;
 
 /// The maximum number of load reports in one message.
@@ -47,7 +49,8 @@ const REPORT_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The maximum time for which views of an earlier registry stay in use. The new registry sets it.
 const KEEP_VIEWS_MAX: Duration = Duration::from_secs(10);
 
-/// Which replicas may serve the stream, in addition to replicas of the known registry that have a leader.
+/// Which replicas may serve the stream, in addition to replicas of the known registry that have a
+/// leader.
 #[derive(Debug, Clone, Copy)]
 pub struct AcceptedReplicas {
     /// Whether to accept replicas without a leader, because no known replica has a leader.
@@ -63,12 +66,13 @@ pub enum DisconnectReason {
     Idle,
     /// The replica is stopping. Its clients must reconnect at random times within this period.
     GoingAway(Option<Duration>),
-    /// The stream is old. Callers change their replica from time to time: a removed replica would not tell them that it is
-    /// revoked.
+    /// The stream is old. Callers change their replica from time to time: a removed replica would
+    /// not tell them that it is revoked.
     Moving,
     /// The replica has no leader. Another replica may have a leader.
     Stale,
-    /// The replica had a leader during this stream, and has none now. Earlier searches for a leader are outdated.
+    /// The replica had a leader during this stream, and has none now. Earlier searches for a leader
+    /// are outdated.
     LostLeader,
     /// The replica does not belong to the known registry.
     OtherRegistry,
@@ -110,7 +114,8 @@ pub struct WatchProtocol {
     acks_at: Option<Duration>,
     /// The time of the last response or timeout.
     now: Duration,
-    /// Until when views of an earlier registry stay in use. A new registry may not know all instances yet.
+    /// Until when views of an earlier registry stay in use. A new registry may not know all
+    /// instances yet.
     keep_views_until: Option<Duration>,
     has_reported: bool,
 }
@@ -328,7 +333,8 @@ impl WatchProtocol {
                 self.acks_at = Some(due.min(state.ack_at));
             } else if applied > state.acked {
                 state.acked = applied;
-                // The calls in flight must arrive before the ack, because a teardown relies on both.
+                // The calls in flight must arrive before the ack, because a teardown relies on
+                // both.
                 self.outbox.extend(calls_in_flight(watched));
                 self.outbox.push_back(Request::Ack(wire::Ack {
                     service: watched.name.to_string(),
@@ -338,7 +344,8 @@ impl WatchProtocol {
         }
     }
 
-    /// Accepts the replica's registry, unless this process must first search for the known registry.
+    /// Accepts the replica's registry, unless this process must first search for the known
+    /// registry.
     fn on_welcome(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -346,7 +353,8 @@ impl WatchProtocol {
     ) -> Result<(), DisconnectReason> {
         let known = subscriptions.cluster();
         let (cluster, restored_from) = (welcome.cluster_id, welcome.restored_from);
-        // A restored registry is another one too: a replica that was removed could have restored it.
+        // A restored registry is another one too: a replica that was removed could have restored
+        // it.
         let is_known = cluster == 0 || [0, cluster].contains(&known);
         if !is_known && !self.accepted.other_registry {
             return Err(DisconnectReason::OtherRegistry);
@@ -373,8 +381,8 @@ impl WatchProtocol {
         Ok(())
     }
 
-    /// Queues a report of the load since the last report. The first report contains all groups. Does nothing while
-    /// messages wait, so that reports do not accumulate.
+    /// Queues a report of the load since the last report. The first report contains all groups.
+    /// Does nothing while messages wait, so that reports do not accumulate.
     pub fn report_load(&mut self, subscriptions: &Subscriptions, now: Instant) {
         if !self.outbox.is_empty() {
             return;
@@ -414,8 +422,8 @@ fn report_interval(welcome: &wire::Welcome) -> Duration {
 /// `cluster` is the cluster that is expected to answer.
 fn subscribe(watched: &WatchedService, cluster: u64) -> wire::Subscribe {
     let (known_revision, known_checksum, known_digest) = match &watched.state {
-        // A replica sends nothing while its view is older than the known revision. So only revisions of the same
-        // cluster may be sent.
+        // A replica sends nothing while its view is older than the known revision. So only
+        // revisions of the same cluster may be sent.
         ViewState::Present {
             view,
             checksum,

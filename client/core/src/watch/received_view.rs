@@ -1,7 +1,7 @@
 //! A view as the registry sent it, to which deltas apply.
 //!
-//! A digest of the whole view shows whether a delta leads to the view that the registry has (`ViewDelta` in
-//! `view.proto`).
+//! A digest of the whole view shows whether a delta leads to the view that the registry has
+//! (`ViewDelta` in `view.proto`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,8 @@ impl ReceivedView {
     /// Decodes a whole view.
     ///
     /// # Errors
-    /// [`Error::Malformed`]: the checksum is wrong, or the bytes are not a view of that service and revision.
+    /// [`Error::Malformed`]: the checksum is wrong, or the bytes are not a view of that service and
+    /// revision.
     pub fn decode(update: &wire::ViewUpdate) -> Result<Self, Error> {
         let mut head = trimtab_proto::view::decode(update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
@@ -141,7 +142,8 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     head.groups = groups.into_values().collect();
 }
 
-/// Returns the instances after a delta, by id and with their groups. Also returns the change of the digest.
+/// Returns the instances after a delta, by id and with their groups. Also returns the change of the
+/// digest.
 fn change_instances(view: &View, delta: &wire::ViewDelta) -> Result<(Instances, u64), Error> {
     let all = view.groups.iter().flat_map(|group| {
         let instances = group.instances.iter().cloned();
@@ -252,8 +254,8 @@ mod tests {
         ReceivedView::decode(&update(view)).unwrap()
     }
 
-    /// A delta to revision 12 and the view after it. Half of the calls go to v2. One instance is added, one is removed,
-    /// and one is suspect.
+    /// A delta to revision 12 and the view after it. Half of the calls go to v2. One instance is
+    /// added, one is removed, and one is suspect.
     fn step() -> (wire::ViewDelta, wire::View) {
         let mut after = sample();
         after.revision = 12;

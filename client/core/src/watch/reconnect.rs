@@ -9,12 +9,13 @@ use crate::watch::other_registry::{CALLERS_SEARCH, OtherRegistry};
 use crate::watch::protocol::{AcceptedReplicas, DisconnectReason};
 use crate::watch::search::search_min;
 
-/// The first delay spreads the reconnects of the clients of a lost replica. The maximum delay limits how late they
-/// notice that the registry is back.
+/// The first delay spreads the reconnects of the clients of a lost replica. The maximum delay
+/// limits how late they notice that the registry is back.
 const DELAY_FIRST: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// The maximum period over which a stopping replica may spread its clients. They receive no updates in that period.
+/// The maximum period over which a stopping replica may spread its clients. They receive no updates
+/// in that period.
 const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 
 /// Selects the replica of the next watch stream, and the wait before it.
@@ -22,8 +23,8 @@ const GOING_AWAY_MAX: Duration = Duration::from_secs(5);
 pub struct Reconnect {
     replicas: usize,
     backoff: Backoff,
-    /// The number of consecutive replicas without a leader. If no replica has a leader, the quorum is lost, and their
-    /// views are used.
+    /// The number of consecutive replicas without a leader. If no replica has a leader, the quorum
+    /// is lost, and their views are used.
     stale: usize,
     /// When the first of these replicas was left.
     stale_since: Option<Instant>,
@@ -51,8 +52,9 @@ impl Reconnect {
         }
     }
 
-    /// Call it when the stream to the replica at `position` ended, with the time `now`. Returns the wait before the
-    /// next replica is tried. `None`: no service is watched, so use the same replica later.
+    /// Call it when the stream to the replica at `position` ended, with the time `now`. Returns the
+    /// wait before the next replica is tried. `None`: no service is watched, so use the same
+    /// replica later.
     pub fn on_disconnect(
         &mut self,
         (position, now): (usize, Instant),

@@ -70,8 +70,8 @@ pub struct WatchedService {
     pub(super) first_user: UserId,
     pub(super) state: ViewState,
     loads: Arc<Loads>,
-    /// The balancers of the service. For each: the cluster and the revision of the newest view from the registry that
-    /// it uses.
+    /// The balancers of the service. For each: the cluster and the revision of the newest view from
+    /// the registry that it uses.
     users: BTreeMap<UserId, (u64, u64)>,
 }
 
@@ -124,8 +124,8 @@ impl Source {
     }
 }
 
-/// Checks the registry's rule for service names. For an invalid name, the registry would end the stream of all
-/// services.
+/// Checks the registry's rule for service names. For an invalid name, the registry would end the
+/// stream of all services.
 fn check_name(service: &str) -> Result<(), Error> {
     let is_allowed = |byte: &u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     let is_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
@@ -149,7 +149,8 @@ impl Subscriptions {
     /// Adds a balancer of a service.
     ///
     /// # Errors
-    /// [`Error::Invalid`]: the name is not valid, or this process watches the maximum number of services.
+    /// [`Error::Invalid`]: the name is not valid, or this process watches the maximum number of
+    /// services.
     pub fn subscribe(&mut self, service: &str) -> Result<UserId, Error> {
         check_name(service)?;
         let is_watched = self.services.contains_key(service);
@@ -168,7 +169,8 @@ impl Subscriptions {
         Ok(user)
     }
 
-    /// Removes a balancer. The watch of the service ends with its last balancer. Returns whether the watch ended.
+    /// Removes a balancer. The watch of the service ends with its last balancer. Returns whether
+    /// the watch ended.
     pub fn unsubscribe(&mut self, service: &str, user: UserId) -> bool {
         let Some(watched) = self.services.get_mut(service) else {
             return false;

@@ -32,8 +32,8 @@ use crate::validation_error::Invalid;
 message!(Snapshot {
     1 applied: Option<Wire<Position>> = [message, optional],
     2 cluster_version: u32 = [uint32],
-    // Each element is a separately encoded `StoredService`: the messages of all services at once would take several
-    // times the memory of the registry.
+    // Each element is a separately encoded `StoredService`: the messages of all services at once
+    // would take several times the memory of the registry.
     3 services: Vec<Bytes> = [bytes = "bytes", repeated],
     4 cluster: Option<Wire<ClusterState>> = [message, optional],
 });

@@ -274,7 +274,8 @@ fn request_from_before_what_is_remembered_is_refused() {
     world.grow("s", "v1", 1);
     too_early(world.refused(&lost));
 
-    // After the restore of a backup, the registry does not know the requests that were answered after the backup.
+    // After the restore of a backup, the registry does not know the requests that were answered
+    // after the backup.
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     let lost = switch_to("v2", starting(&world, "a"));
     let index = world.registry.applied().index + 1_000;

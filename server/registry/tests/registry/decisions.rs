@@ -1,4 +1,5 @@
-//! Decisions of operators hold: against scripts, against other rollbacks, and against reported routes.
+//! Decisions of operators hold: against scripts, against other rollbacks, and against reported
+//! routes.
 
 use trimtab_registry::outcome::Effect;
 use trimtab_registry::rejection::Rejection;

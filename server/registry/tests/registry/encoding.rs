@@ -1,7 +1,8 @@
-//! The encoding of commands and snapshots. Replicas of other releases read these bytes from their logs.
+//! The encoding of commands and snapshots. Replicas of other releases read these bytes from their
+//! logs.
 //!
-//! If a test fails because a field or a command is new, run it with `UPDATE_GOLDEN=1`. After a release, no other change
-//! of the bytes is allowed.
+//! If a test fails because a field or a command is new, run it with `UPDATE_GOLDEN=1`. After a
+//! release, no other change of the bytes is allowed.
 
 use std::path::PathBuf;
 

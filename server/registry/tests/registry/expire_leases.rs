@@ -1,4 +1,5 @@
-//! The leader's decisions about leases take effect only on leases that have not changed since the decision.
+//! The leader's decisions about leases take effect only on leases that have not changed since the
+//! decision.
 
 use trimtab_registry::command::{Adjustment, ExpireLeases, Expiry};
 use trimtab_registry::event::Event;
@@ -32,7 +33,8 @@ fn decide(world: &mut World, asked: ExpireLeases) -> ExpiryResult {
     }
 }
 
-/// A registry with one instance, which is SUSPECT. Also returns its lease, and the revision at which it became SUSPECT.
+/// A registry with one instance, which is SUSPECT. Also returns its lease, and the revision at
+/// which it became SUSPECT.
 fn suspected() -> (World, LeaseKey, Revision) {
     let mut world = World::with(&[("v1", 1)]);
     let key = world.lease("s", "v1-0");

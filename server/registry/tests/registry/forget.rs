@@ -1,4 +1,5 @@
-//! Services without instances: the time at which the last instance left, and the removal of the service.
+//! Services without instances: the time at which the last instance left, and the removal of the
+//! service.
 
 use trimtab_registry::event::Event;
 use trimtab_registry::limits::HISTORY_TOTAL_MAX;
@@ -47,7 +48,8 @@ fn service_without_instances_is_forgotten_and_another_one_is_not() {
 fn registry_of_many_services_keeps_fewer_changes_of_each() {
     let mut world = World::with(&[("v1", 1), ("v2", 1)]);
     for number in 0..20_000 {
-        // Each instance has its own address. Otherwise the registry compares each registration with all others.
+        // Each instance has its own address. Otherwise the registry compares each registration with
+        // all others.
         world.register(&format!("s{number}"), "v1", &format!("a{number}"));
     }
     for _ in 0..40 {

@@ -133,8 +133,8 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     }
 }
 
-/// Checks the salt of a changed route. A new salt is set when a second group gets weight. It stays the same until one
-/// group has all weight.
+/// Checks the salt of a changed route. A new salt is set when a second group gets weight. It stays
+/// the same until one group has all weight.
 fn check_salt(change: &RouteChange) {
     let (old, new) = (change.before.as_ref().unwrap(), &change.after);
     let is_split = |route: &Route| route.weights.iter().len() > 1;
@@ -144,7 +144,8 @@ fn check_salt(change: &RouteChange) {
         (false, true) => change.revision,
     };
     match change.restored {
-        // The test `steps_back_restore_the_very_bytes` compares the salt with that of the earlier route.
+        // The test `steps_back_restore_the_very_bytes` compares the salt with that of the earlier
+        // route.
         Some(_) => assert_eq!(is_split(new), new.salt > Revision(0)),
         None => assert_eq!(new.salt, expected),
     }

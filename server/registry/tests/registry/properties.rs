@@ -91,8 +91,8 @@ proptest! {
         assert_eq!(reborn(&world.registry), world.registry);
     }
 
-    /// One replica applies all commands. Another replica starts from a snapshot of the first one, and decodes and
-    /// applies the remaining commands.
+    /// One replica applies all commands. Another replica starts from a snapshot of the first one,
+    /// and decodes and applies the remaining commands.
     #[test]
     fn replicas_agree(steps in vec(steps(), 1..60), middle in any::<proptest::sample::Index>()) {
         let middle = middle.index(steps.len());
@@ -118,8 +118,8 @@ proptest! {
         prop_assert_eq!(other, world.registry);
     }
 
-    /// Each shift adds a route, and each rollback of the last change removes one. In any order, a rollback restores the
-    /// earlier route byte for byte.
+    /// Each shift adds a route, and each rollback of the last change removes one. In any order, a
+    /// rollback restores the earlier route byte for byte.
     #[test]
     fn steps_back_restore_the_very_bytes(moves in vec(prop::option::weighted(0.6, targets()), 1..90)) {
         let mut world = World::default();
@@ -150,8 +150,9 @@ proptest! {
         }
     }
 
-    /// The rollback of a group restores the weights of the last route in which the group had no weight. If other
-    /// groups were changed since, those with weight keep their proportions. The policy stays the same.
+    /// The rollback of a group restores the weights of the last route in which the group had no
+    /// weight. If other groups were changed since, those with weight keep their proportions. The
+    /// policy stays the same.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
         moves in vec((targets(), prop::option::of(policies())), 1..40),

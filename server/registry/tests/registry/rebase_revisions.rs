@@ -1,4 +1,5 @@
-//! A restored registry continues at a later position. Its views are newer for every watcher, and otherwise equal.
+//! A restored registry continues at a later position. Its views are newer for every watcher, and
+//! otherwise equal.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -175,7 +176,8 @@ fn answered_request_is_known_after_the_restore() {
 }
 
 proptest! {
-    /// A restored registry answers all further commands like the original one. Only the revisions of views may differ.
+    /// A restored registry answers all further commands like the original one. Only the revisions
+    /// of views may differ.
     #[test]
     fn rebased_registry_behaves_as_the_original(
         before in vec(steps(), 0..40),
@@ -218,7 +220,8 @@ proptest! {
         }
     }
 
-    /// The revisions of lost changes do not occur in the restored registry. A rollback to the last of them is refused.
+    /// The revisions of lost changes do not occur in the restored registry. A rollback to the last
+    /// of them is refused.
     #[test]
     fn lost_revisions_are_not_used_again(
         before in vec(steps(), 0..30),

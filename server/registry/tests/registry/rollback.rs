@@ -1,4 +1,5 @@
-//! Rollbacks of a release. They work after later changes, and do not restore a release that was rolled back.
+//! Rollbacks of a release. They work after later changes, and do not restore a release that was
+//! rolled back.
 
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::limits::HISTORY_MAX;

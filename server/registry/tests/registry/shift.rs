@@ -43,7 +43,8 @@ fn an_even_canary_counts_ready_capacity() {
 
 #[test]
 fn an_even_canary_is_not_refused_for_rounding() {
-    // 1 of 202 is 49.5 basis points. This is rounded up to 50, which is more than the group's part of the capacity.
+    // 1 of 202 is 49.5 basis points. This is rounded up to 50, which is more than the group's part
+    // of the capacity.
     let mut world = World::with(&[("v1", 201), ("v2", 1)]);
     world.shift(even("v2")).unwrap();
     assert_eq!(world.weights("s"), "v1=9950 v2=50");

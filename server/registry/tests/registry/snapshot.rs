@@ -1,4 +1,5 @@
-//! A snapshot contains the whole registry, and does not change with it. An inconsistent snapshot is refused.
+//! A snapshot contains the whole registry, and does not change with it. An inconsistent snapshot is
+//! refused.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,8 @@ fn empty_registry_is_restored() {
     assert_eq!(decode(&encode(&Registry::new())), Some(Registry::new()));
 }
 
-/// Instances with equal attributes share one copy of them in memory. Otherwise, 100,000 instances need 100,000 copies.
+/// Instances with equal attributes share one copy of them in memory. Otherwise, 100,000 instances
+/// need 100,000 copies.
 #[test]
 fn instances_share_their_attributes() {
     let world = full_world();
@@ -84,8 +86,8 @@ fn snapshot_does_not_change_with_the_registry() {
     assert_ne!(encode(&world.registry.snapshot()), before);
 }
 
-/// Checksums of the storage may not detect all damage. After a change of one bit, a snapshot is refused, or it is
-/// another valid snapshot.
+/// Checksums of the storage may not detect all damage. After a change of one bit, a snapshot is
+/// refused, or it is another valid snapshot.
 #[test]
 fn contradictions_are_refused() {
     let good = encode(&full_world().registry);

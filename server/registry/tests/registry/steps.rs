@@ -26,7 +26,8 @@ const IDENTITIES: [&str; 2] = ["spiffe://trimtab/operator/ann", "dns:cart.corp"]
 
 const ADDRESSES: [&str; 3] = ["10.0.0.1:80", "10.0.0.1:81", "web.test:80"];
 
-/// The description of a command. [`Step::command`] looks up its leases and revisions in the current registry.
+/// The description of a command. [`Step::command`] looks up its leases and revisions in the current
+/// registry.
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     Register {

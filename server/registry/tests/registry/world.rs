@@ -47,8 +47,8 @@ pub(crate) fn without_audited_changes(mut events: Vec<Event>) -> Vec<Event> {
 }
 
 impl World {
-    /// A registry with service "s". Each of `groups` has the given number of ready instances, with capacity 100 each.
-    /// The first group has all weight.
+    /// A registry with service "s". Each of `groups` has the given number of ready instances, with
+    /// capacity 100 each. The first group has all weight.
     pub(crate) fn with(groups: &[(&str, usize)]) -> Self {
         let mut world = Self::default();
         for (name, count) in groups {
@@ -155,7 +155,8 @@ impl World {
     }
 }
 
-/// Checks that two registries are equal, except for the position of the last entry and the remembered requests.
+/// Checks that two registries are equal, except for the position of the last entry and the
+/// remembered requests.
 pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
     assert_eq!(a.services().len(), b.services().len());
     for (a, b) in a.services().zip(b.services()) {
@@ -164,7 +165,8 @@ pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
     }
 }
 
-/// Checks that two services are equal, except for the revision of the view and the remembered requests.
+/// Checks that two services are equal, except for the revision of the view and the remembered
+/// requests.
 pub(crate) fn assert_same_but_for_the_view(old: &Service, new: &Service) {
     assert_eq!(old.name(), new.name());
     assert_eq!(old.route(), new.route());

@@ -5,7 +5,8 @@ use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 /// Maximum number of conflicts described for a service.
 const DESCRIBED_MAX: usize = 3;
 
-/// Returns an alarm for each address that two processes registered, if the registry cannot decide which one has it.
+/// Returns an alarm for each address that two processes registered, if the registry cannot decide
+/// which one has it.
 pub(crate) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) -> Vec<String> {
     let all = (claims.iter().map(claim_alarm)).chain(conflicts.iter().filter_map(alarm));
     let mut alarms: Vec<String> = all.take(DESCRIBED_MAX).collect();
@@ -18,7 +19,8 @@ pub(crate) fn alarms(conflicts: &[AddressConflict], claims: &[UnprovenClaim]) ->
     alarms
 }
 
-/// Otherwise a service could make operators drain instances of others, by registering their addresses.
+/// Otherwise a service could make operators drain instances of others, by registering their
+/// addresses.
 fn alarm(conflict: &AddressConflict) -> Option<String> {
     let (correct_service, correct) = conflict.holder()?;
     let mut others = conflict.instances.iter();
@@ -38,12 +40,14 @@ fn alarm(conflict: &AddressConflict) -> Option<String> {
     ))
 }
 
-/// The claim may be false. So the alarm names its identity, and advises the drain of a live instance only after a check.
+/// The claim may be false. So the alarm names its identity, and advises the drain of a live
+/// instance only after a check.
 fn claim_alarm(claim: &UnprovenClaim) -> String {
     let ((service, earlier), (later_service, later)) = (&claim.earlier, &claim.later);
     let (id, later_id) = (earlier.id(), later.id());
     let advice = if earlier.suspect_since().is_some() {
-        // The lease ends within its TTL. A drain without an end would stay when the process starts again.
+        // The lease ends within its TTL. A drain without an end would stay when the process starts
+        // again.
         let seconds = earlier.ttl().as_millis().div_ceil(1_000);
         format!(
             "{id} sends no keepalives. If its process has ended: trimtab instance drain {service} {id} --for {seconds}s"

@@ -12,7 +12,8 @@ use crate::load::canary_analysis::{failed_part, fails_less, may_be_chance, much_
 use crate::load::group_load::Load;
 use crate::load::reports::Called;
 
-/// A service that fails at least this part of its calls has an alarm, also without another release to compare with.
+/// A service that fails at least this part of its calls has an alarm, also without another release
+/// to compare with.
 const FAILED_PART_ALARM: f64 = 0.05;
 
 /// Minimum number of failures. Fewer may have one cause, such as a broken connection.
@@ -39,8 +40,8 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Alarms about releases that clearly fail more calls than another release. If there are none: an alarm if the whole
-    /// service fails.
+    /// Alarms about releases that clearly fail more calls than another release. If there are none:
+    /// an alarm if the whole service fails.
     pub(in crate::admin) fn failures(view: &ServiceView, observation: &Observation) -> Vec<String> {
         let service = &view.service;
         let failing =
@@ -85,8 +86,8 @@ impl<'a> Calls<'a> {
         slow.collect()
     }
 
-    /// Alarms about releases whose share of the calls differs much from their weight. Valid only when all counted calls
-    /// are later than the last change of the route.
+    /// Alarms about releases whose share of the calls differs much from their weight. Valid only
+    /// when all counted calls are later than the last change of the route.
     pub(in crate::admin) fn shares(&self) -> Vec<String> {
         let policy = &self.view.route.policy;
         let all: u64 = self.groups.iter().map(|(_, load)| load.calls).sum();

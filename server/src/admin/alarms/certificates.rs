@@ -13,7 +13,8 @@ use trimtab_tls::{Role, RoleMapping, TlsError};
 use crate::auth::access::issue_command;
 use crate::replica::context::Context;
 
-/// Maximum number of identities per replica. The certificates of a whole company can end on the same day.
+/// Maximum number of identities per replica. The certificates of a whole company can end on the
+/// same day.
 const IDENTITIES_MAX: usize = 1_000;
 
 /// Maximum number of alarms about clients.

@@ -10,7 +10,8 @@ use crate::api::dns::records::ServiceRecords;
 
 pub const TTL: Duration = Duration::from_secs(5);
 
-/// Maximum time that a response is used: its TTL, plus time for delivery and for resolvers that round to seconds.
+/// Maximum time that a response is used: its TTL, plus time for delivery and for resolvers that
+/// round to seconds.
 const CACHED_FOR: Duration = Duration::from_millis(5_500);
 
 /// The services that were queried within `CACHED_FOR`.
@@ -69,8 +70,8 @@ impl CachedResponses {
         true
     }
 
-    /// Returns the services whose oldest cached revision changed, with that revision. It is `None` when no response is
-    /// cached any more. `newest` returns the latest revision of a service.
+    /// Returns the services whose oldest cached revision changed, with that revision. It is `None`
+    /// when no response is cached any more. `newest` returns the latest revision of a service.
     pub fn expire(
         &mut self,
         now: Duration,

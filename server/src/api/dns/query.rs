@@ -82,7 +82,8 @@ impl Query {
 }
 
 impl ServiceQuery {
-    /// The service, and the group if the name is `GROUP.SERVICE`. `None`: no service can have this name.
+    /// The service, and the group if the name is `GROUP.SERVICE`. `None`: no service can have this
+    /// name.
     pub fn parse(&self) -> Option<(ServiceName, Option<GroupName>)> {
         let (service, group) = self.labels.split_last()?;
         let service = ServiceName::parse(service).ok()?;

@@ -62,8 +62,8 @@ impl ServiceRecords {
         self.groups.iter().any(|known| ends(&known.name))
     }
 
-    /// Addresses of the group `only`, or of one group that is chosen at random by weight. The first address is chosen
-    /// at random by capacity, because most callers use only that.
+    /// Addresses of the group `only`, or of one group that is chosen at random by weight. The first
+    /// address is chosen at random by capacity, because most callers use only that.
     pub fn addresses(
         &self,
         only: Option<&GroupName>,

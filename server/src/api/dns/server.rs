@@ -24,8 +24,8 @@ use crate::api::dns::{tcp, udp};
 use crate::callers::acks::{ConnectionId, DNS};
 use crate::replica::context::Context;
 
-/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A client that needs
-/// more records retries over TCP.
+/// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
+/// client that needs more records retries over TCP.
 const DATAGRAM_BYTES_MAX: u16 = 1_232;
 
 /// Maximum number of TCP connections.
@@ -104,7 +104,8 @@ struct Handler {
     address: Option<IpAddr>,
     context: Context,
     resolvers: Mutex<Resolvers>,
-    /// Locked while records are built: for a large service this takes milliseconds, and each change needs it only once.
+    /// Locked while records are built: for a large service this takes milliseconds, and each change
+    /// needs it only once.
     building: Mutex<()>,
 }
 
@@ -131,7 +132,8 @@ impl Handler {
         });
         watchers.subscribe(connection, service.clone());
         drop(resolvers);
-        // A change made before the subscription did not wait for this response, so the response must contain it.
+        // A change made before the subscription did not wait for this response, so the response
+        // must contain it.
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
         resolvers.cached.responded(self.now(), service, &latest);
@@ -230,7 +232,8 @@ impl Handler {
         zone.answer(name, wanted, recipient, find, &mut rand::rng())
     }
 
-    /// The encoded response to a query. `None` for other messages: two servers would respond to each other for ever.
+    /// The encoded response to a query. `None` for other messages: two servers would respond to
+    /// each other for ever.
     fn answer(&self, query: &[u8], from: IpAddr, size_max: SizeMax) -> Option<Vec<u8>> {
         let asked = Header::from_bytes(query).ok()?.metadata;
         if asked.message_type != MessageType::Query {

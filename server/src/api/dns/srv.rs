@@ -1,7 +1,8 @@
 //! Selects the SRV records of a response, and their weights (pure).
 //!
-//! A response can have fewer records than the service has instances. The weights of its records still have the shares of
-//! the groups. The selection depends only on the view and the client, so all replicas give a client the same records.
+//! A response can have fewer records than the service has instances. The weights of its records
+//! still have the shares of the groups. The selection depends only on the view and the client, so
+//! all replicas give a client the same records.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,10 +16,12 @@ use crate::api::dns::query::{ZONE, address_label};
 /// Maximum number of SRV records in a response.
 pub const TARGETS_MAX: usize = 128;
 
-/// Size of a record without its target: a compressed name, type, class, TTL, length, priority, weight and port.
+/// Size of a record without its target: a compressed name, type, class, TTL, length, priority,
+/// weight and port.
 const RECORD_BYTES: usize = 18;
 
-/// HAProxy divides each weight by this number and rounds up. So weights are multiples of it, except one in each group.
+/// HAProxy divides each weight by this number and rounds up. So weights are multiples of it, except
+/// one in each group.
 const WEIGHT_STEP: u64 = 256;
 
 /// The largest weight of a response. With larger weights, rounding changes the shares less.
@@ -98,8 +101,8 @@ pub(super) fn select<'a>(
     }
 }
 
-/// Divides `count` records among the groups (Adams's method). Each group gets one, the largest share first. Each further
-/// record goes to the group with the most weight for each record.
+/// Divides `count` records among the groups (Adams's method). Each group gets one, the largest
+/// share first. Each further record goes to the group with the most weight for each record.
 fn allot(groups: &mut [Allotment<'_>], count: usize) {
     let priority = |group: &Allotment<'_>| {
         let load = (group.weight << 16).checked_div(group.count as u64);
@@ -152,7 +155,8 @@ fn capacity(candidates: &[&Candidate]) -> u64 {
 }
 
 impl<'a> Allotment<'a> {
-    /// The instances for a client, by rendezvous hashing. An instance that comes or goes replaces at most one other.
+    /// The instances for a client, by rendezvous hashing. An instance that comes or goes replaces
+    /// at most one other.
     fn choose(&self, client: u64) -> Vec<&'a Candidate> {
         let rank = |candidate: &Candidate| {
             xxh3_64_with_seed(&candidate.address_hash.to_le_bytes(), client)

@@ -1,4 +1,5 @@
-//! Receives DNS queries over TCP. The listener of the DNS library accepts any number of connections.
+//! Receives DNS queries over TCP. The listener of the DNS library accepts any number of
+//! connections.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -20,7 +21,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of queued responses on a connection.
 const RESPONSES_QUEUED_MAX: usize = 16;
 
-/// Answers queries until this future is dropped. Above the limit, a new connection replaces an old one.
+/// Answers queries until this future is dropped. Above the limit, a new connection replaces an old
+/// one.
 pub(super) async fn serve(
     mut listener: TcpListener,
     connection_limit: ConnectionLimit,

@@ -1,7 +1,8 @@
 //! Receives DNS queries over UDP.
 //!
-//! Each response has the address as source that the query was sent to. Resolvers ignore any other response. For a socket
-//! on all addresses, the kernel would choose the source by its routing table.
+//! Each response has the address as source that the query was sent to. Resolvers ignore any other
+//! response. For a socket on all addresses, the kernel would choose the source by its routing
+//! table.
 
 use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};

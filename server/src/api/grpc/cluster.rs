@@ -31,7 +31,8 @@ use crate::replica::quota;
 /// A replica that is more entries behind than this has an alarm.
 const LAG_ALARM_ENTRIES: u64 = 1_000;
 
-/// Free disk space below which there is an alarm, or twice the size of a snapshot if that is larger.
+/// Free disk space below which there is an alarm, or twice the size of a snapshot if that is
+/// larger.
 const DISK_ALARM_BYTES: u64 = 64 << 20;
 
 /// An alarm is raised when less than a tenth of the connections is left.

@@ -33,8 +33,8 @@ use crate::replica::errors::from_invalid;
 
 pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 
-/// Maximum time for a replica to get all confirmed changes before a watch stream begins. Callers wait 2 seconds for the
-/// stream.
+/// Maximum time for a replica to get all confirmed changes before a watch stream begins. Callers
+/// wait 2 seconds for the stream.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The encoded field `possibly_stale = true` of a `ResolveResponse`.

@@ -70,7 +70,8 @@ impl Drop for Session {
         self.client.set_served_certificate(None);
         let leases = self.leases.keys().cloned().collect();
         let is_stopping = self.context.stop.is_cancelled();
-        // Otherwise the owner of an expired certificate could make all instances of its service SUSPECT.
+        // Otherwise the owner of an expired certificate could make all instances of its service
+        // SUSPECT.
         let broken = !self.ended && !is_stopping && !self.client.is_expired();
         // Otherwise a client could fill the queue to the leader with invented leases.
         let broken = if broken { self.confirmed } else { 0 };
@@ -134,7 +135,8 @@ impl Session {
                     let requests = self.with_waiting(request);
                     self.renew(requests).await;
                 }
-                // Without this condition, clients could open thousands of streams that each change wakes.
+                // Without this condition, clients could open thousands of streams that each change
+                // wakes.
                 Ok(()) = self.notices.changed(), if has_leases => {
                     let retire = self.newly_retiring();
                     let reused = self.context.keepalives.reused(self.leases.keys());
@@ -156,8 +158,9 @@ impl Session {
         }
     }
 
-    /// Returns `first` and the requests that have arrived after it, to renew all their leases together. A client may
-    /// send one request for each of thousands of leases, and each message to the leader takes about 20 ms.
+    /// Returns `first` and the requests that have arrived after it, to renew all their leases
+    /// together. A client may send one request for each of thousands of leases, and each message to
+    /// the leader takes about 20 ms.
     fn with_waiting(&mut self, first: KeepaliveRequest) -> Vec<KeepaliveRequest> {
         let mut leases = first.leases.len();
         let mut requests = vec![first];
@@ -345,7 +348,8 @@ impl Session {
         if !mem::take(&mut self.has_new_routes) {
             return Vec::new();
         }
-        // Services whose leases have all ended are removed, so the map has at most one entry for each lease.
+        // Services whose leases have all ended are removed, so the map has at most one entry for
+        // each lease.
         if self.sent_routes.len() > LEASES_PER_RENEWAL_MAX {
             let held: HashSet<_> = self
                 .leases

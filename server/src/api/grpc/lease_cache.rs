@@ -1,7 +1,7 @@
 //! The leases of one keepalive stream, found again without parsing their names.
 //!
-//! A process sends its leases in the same order each time. So a lease is first expected after the previous one, and
-//! only otherwise found by its name.
+//! A process sends its leases in the same order each time. So a lease is first expected after the
+//! previous one, and only otherwise found by its name.
 
 use std::collections::HashMap;
 
@@ -11,8 +11,8 @@ use trimtab_registry::rejection::Invalid;
 
 use crate::{convert, sparse_map};
 
-/// The number of moves between streams when this stream last got the lease; `None` for a new lease. See
-/// [`crate::lease::keepalive::KeepaliveStreams::hold`].
+/// The number of moves between streams when this stream last got the lease; `None` for a new lease.
+/// See [`crate::lease::keepalive::KeepaliveStreams::hold`].
 pub(super) type HeldAsOf = Option<u64>;
 
 #[derive(Debug, Default)]

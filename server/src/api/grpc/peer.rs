@@ -40,8 +40,8 @@ pub struct PeerService {
 }
 
 impl PeerService {
-    /// Creates the service. `closing` ends it later than the client services, because a leadership transfer needs
-    /// it.
+    /// Creates the service. `closing` ends it later than the client services, because a leadership
+    /// transfer needs it.
     pub fn new(context: Context, closing: CancellationToken) -> PeerService {
         PeerService { context, closing }
     }

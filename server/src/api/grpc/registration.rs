@@ -33,7 +33,8 @@ use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, unexpected_outcome};
 use crate::replica::quota::SnapshotSize;
 
-/// Maximum number of registrations of one call that are proposed together. Large ones would delay the messages of Raft.
+/// Maximum number of registrations of one call that are proposed together. Large ones would delay
+/// the messages of Raft.
 const PROPOSED_TOGETHER_MAX: usize = 100;
 
 /// Keepalives per TTL.
@@ -99,8 +100,8 @@ impl RegistrationService {
         }
     }
 
-    /// Lets this replica apply all earlier registrations, if the certificate of the client has expired: it may only
-    /// register an instance again.
+    /// Lets this replica apply all earlier registrations, if the certificate of the client has
+    /// expired: it may only register an instance again.
     async fn catch_up_for(&self, client: &ClientConnection) -> Result<(), Status> {
         if client.is_expired() {
             self.context.handle.read_barrier().await?;
@@ -108,8 +109,9 @@ impl RegistrationService {
         Ok(())
     }
 
-    /// Returns an instance that is new, or would change: its lease is in use, or it has other attributes. Instances whose
-    /// leases ended are not new. `None` if there is none, or if the registry may have lost its data.
+    /// Returns an instance that is new, or would change: its lease is in use, or it has other
+    /// attributes. Instances whose leases ended are not new. `None` if there is none, or if the
+    /// registry may have lost its data.
     fn changed_instance<'a>(&self, asked: &'a RegisterBatch) -> Option<&'a InstanceId> {
         if self.context.new_for().is_some() || self.context.registers_within().is_some() {
             return None;
@@ -129,7 +131,8 @@ impl RegistrationService {
         all.find(is_changed).map(|(id, _)| id)
     }
 
-    /// Refuses changes of an instance on another host, if the certificate of the client has expired.
+    /// Refuses changes of an instance on another host, if the certificate of the client has
+    /// expired.
     async fn require_own_host(
         &self,
         client: &ClientConnection,
@@ -169,7 +172,8 @@ impl RegistrationService {
         })
     }
 
-    /// Waits until the client may propose changes of these sizes, in bytes. Without TLS, clients are not limited.
+    /// Waits until the client may propose changes of these sizes, in bytes. Without TLS, clients
+    /// are not limited.
     async fn permit(
         &self,
         client: &ClientConnection,
@@ -247,7 +251,8 @@ impl Registration for RegistrationService {
         self.room_for(count(&requests)?)?;
         for request in &requests {
             self.context.require_registry(&client, request.cluster_id)?;
-            // To refuse each of 1,000 instances would take milliseconds. Names that are invalid are refused below.
+            // To refuse each of 1,000 instances would take milliseconds. Names that are invalid are
+            // refused below.
             if let Ok(service) = ServiceName::parse(&request.service) {
                 client.require_service(&service)?;
             }

@@ -35,7 +35,8 @@ use crate::convert;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
 
-/// A stream of acks counts as this number of subscriptions. Each round of it is a request to all replicas.
+/// A stream of acks counts as this number of subscriptions. Each round of it is a request to all
+/// replicas.
 const ACKS_SUBSCRIPTIONS: usize = 512;
 
 /// How long a shift waits for the load reported to other replicas.
@@ -44,8 +45,8 @@ const LOADS_WITHIN: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct RoutingService {
     context: Context,
-    /// Held while a service is described. The description of a large service takes milliseconds, and many at a time would
-    /// delay the heartbeats between replicas.
+    /// Held while a service is described. The description of a large service takes milliseconds,
+    /// and many at a time would delay the heartbeats between replicas.
     describing: Arc<Mutex<()>>,
 }
 
@@ -88,8 +89,8 @@ impl RoutingService {
         self.context.handle.read(read).await.unwrap_or_default()
     }
 
-    /// Finds a release that would get more calls although it clearly fails more of them. Load is not part of the
-    /// replicated state, so `apply` cannot check this.
+    /// Finds a release that would get more calls although it clearly fails more of them. Load is
+    /// not part of the replicated state, so `apply` cannot check this.
     async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
         let routes = shift.shifts.iter().map(|shift| (shift.service.clone(), 0));
         let routes: Vec<(ServiceName, u64)> = routes.collect();
@@ -105,8 +106,8 @@ impl RoutingService {
         if !error_rate_guard::may_refuse(&observation) {
             return Ok((None, silent));
         }
-        // A dry run returns the resulting weights, also for an even share, and detects repeated requests. `force`
-        // skips the other guards, which are checked later.
+        // A dry run returns the resulting weights, also for an even share, and detects repeated
+        // requests. `force` skips the other guards, which are checked later.
         let mut plan = shift.clone();
         plan.change.force = true;
         match self.decide(Command::Shift(plan), true).await? {
@@ -118,8 +119,8 @@ impl RoutingService {
         }
     }
 
-    /// Refuses a teardown while callers may still use the group. Sets the expected route revision to the one that
-    /// was checked. Returns warnings.
+    /// Refuses a teardown while callers may still use the group. Sets the expected route revision
+    /// to the one that was checked. Returns warnings.
     async fn check_unused(
         &self,
         teardown: &mut Teardown,

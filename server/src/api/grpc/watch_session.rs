@@ -28,8 +28,8 @@ const WELCOMES_PER_SECOND: u64 = 5_000;
 /// Minimum time over which callers leave a replica that stops.
 const LEAVE_WITHIN_MIN: Duration = Duration::from_millis(100);
 
-/// Maximum time over which callers leave a replica that stops. The other replicas wait 8 seconds for these callers
-/// (`CLIENTS_RETURN_WITHIN`).
+/// Maximum time over which callers leave a replica that stops. The other replicas wait 8 seconds
+/// for these callers (`CLIENTS_RETURN_WITHIN`).
 const LEAVE_WITHIN_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of requests of one stream that are handled before other tasks can run.
@@ -56,8 +56,8 @@ pub(super) struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // This also applies if the caller ended the stream: it may be connecting to another replica, and uses its last
-        // view until then.
+        // This also applies if the caller ended the stream: it may be connecting to another
+        // replica, and uses its last view until then.
         self.stream.stream_broke(self.context.started.elapsed());
     }
 }
@@ -178,8 +178,8 @@ impl HttpBody for Session {
             me.answers.push_back(goodbye);
             me.ending = Some(Ok(()));
         }
-        // Most wake-ups are for a change of a service, so updates are sent first. Polling for requests takes the lock
-        // of the connection.
+        // Most wake-ups are for a change of a service, so updates are sent first. Polling for
+        // requests takes the lock of the connection.
         if me.ending.is_none()
             && !std::mem::replace(&mut me.has_sent, false)
             && let Poll::Ready(bytes) = me.poll_answer(wakes)

@@ -340,8 +340,9 @@ impl WatchedService {
         self.subscription.notify();
     }
 
-    /// The update for the current state of the service. `None` if this replica is behind the caller. If `is_current`, the
-    /// caller has a newer view only from a replica that was not one of the cluster.
+    /// The update for the current state of the service. `None` if this replica is behind the
+    /// caller. If `is_current`, the caller has a newer view only from a replica that was not one of
+    /// the cluster.
     fn next_update(&mut self, service: &ServiceName, is_current: bool) -> Option<Update> {
         let published = self.subscription.latest();
         let revision = published.revision();
@@ -365,7 +366,8 @@ impl WatchedService {
                 });
                 return Some(Update::own(unchanged));
             }
-            // If the caller has another view of that revision, it detects that by the digest of the delta.
+            // If the caller has another view of that revision, it detects that by the digest of the
+            // delta.
             self.sent_revision = Some(known_view.known_revision).filter(|known| *known > 0);
         } else if self.sent_revision == Some(revision) {
             // The watcher was woken for a view that it has read already.

@@ -1,7 +1,7 @@
 //! Decodes the requests and encodes the responses of xDS streams.
 //!
-//! The generated services are not used. They decode any number of fields, and each stream keeps a buffer as large as its
-//! largest response.
+//! The generated services are not used. They decode any number of fields, and each stream keeps a
+//! buffer as large as its largest response.
 
 use futures_util::{Stream, StreamExt, stream};
 use http::Response;

@@ -1,6 +1,7 @@
 //! Resolves host names of instances, because xDS clients accept only IP addresses.
 //!
-//! The names of each service are looked up on their own. So a slow name server delays only the services that use it.
+//! The names of each service are looked up on their own. So a slow name server delays only the
+//! services that use it.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -21,7 +22,8 @@ const REFRESH_EVERY: Duration = Duration::from_secs(30);
 /// Timeout of a lookup. After a failure the previous address stays.
 const LOOKUP_TAKES: Duration = Duration::from_secs(5);
 
-/// A service waits for its first lookups at most this time. Then instances whose names are not resolved are left out.
+/// A service waits for its first lookups at most this time. Then instances whose names are not
+/// resolved are left out.
 const PENDING_MAX: Duration = Duration::from_secs(5);
 
 /// How often to look for services that have waited too long.
@@ -67,8 +69,8 @@ struct Hosts {
     is_busy: bool,
     /// Since when there have always been names whose first lookup is in progress.
     pending_since: Option<Instant>,
-    /// Whether that was too long ago. New names do not begin a new wait: otherwise one service could delay the updates of
-    /// all services of a client.
+    /// Whether that was too long ago. New names do not begin a new wait: otherwise one service
+    /// could delay the updates of all services of a client.
     is_overdue: bool,
 }
 
@@ -103,7 +105,8 @@ impl HostResolver {
         }
     }
 
-    /// Drops names that the newest view does not have, if there are many. A service can register new names at any rate.
+    /// Drops names that the newest view does not have, if there are many. A service can register
+    /// new names at any rate.
     pub(super) fn drop_unused(&self, view: &ServiceView) {
         let mut services = self.services();
         let Some(hosts) = services.get_mut(&view.service) else {

@@ -137,7 +137,8 @@ fn take(
         let latest = shared.views.latest(&service);
         for calls in &stats.upstream_locality_stats {
             let group = answered_by(calls).unwrap_or_else(|| routed.clone());
-            // Ignore unknown groups, so that a client cannot make this replica store names without bound.
+            // Ignore unknown groups, so that a client cannot make this replica store names without
+            // bound.
             if !latest.has_group(&group) {
                 continue;
             }

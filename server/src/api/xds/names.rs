@@ -2,7 +2,8 @@
 
 use trimtab_registry::name::{GroupName, ServiceName, TlsIdentity};
 
-/// Route name for an Envoy that serves several services on one listener. It is not a valid service name.
+/// Route name for an Envoy that serves several services on one listener. It is not a valid service
+/// name.
 pub const EDGE_ROUTE: &str = "trimtab:edge";
 
 /// Domain suffix of service names in URLs, as in the client crate.
@@ -79,8 +80,8 @@ pub fn tls_identity(cluster: &str) -> Option<String> {
     Some(identity.replace("%2F", "/").replace("%25", "%"))
 }
 
-/// The service that a target names: `catalog`, `catalog:8080`, `catalog.trimtab` or `catalog.trimtab:8080`. Case is
-/// ignored.
+/// The service that a target names: `catalog`, `catalog:8080`, `catalog.trimtab` or
+/// `catalog.trimtab:8080`. Case is ignored.
 pub fn service(target: &str) -> Option<ServiceName> {
     let target = &target.to_ascii_lowercase();
     let host = match target.rsplit_once(':') {

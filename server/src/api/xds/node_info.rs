@@ -18,7 +18,8 @@ use crate::callers::acks::DNS;
 /// Maximum length of the name and version of a program.
 const KIND_LENGTH_MAX: usize = 64;
 
-/// Maximum length of the path in `trimtab.certificates`. Each cluster that is sent to the client has it twice.
+/// Maximum length of the path in `trimtab.certificates`. Each cluster that is sent to the client
+/// has it twice.
 const PATH_BYTES_MAX: usize = 256;
 
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -29,8 +30,8 @@ pub struct ClientInfo {
     pub kind: String,
     /// Settings for an Envoy at the edge.
     pub edge: EdgeConfig,
-    /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client calls instances
-    /// without TLS.
+    /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
+    /// calls instances without TLS.
     pub certificates: Option<CertificateSource>,
 }
 

@@ -1,7 +1,7 @@
 //! Builds xDS resources (pure).
 //!
-//! Equal content has equal bytes, and so the same version on every replica. A client that moves to another
-//! replica gets no update. Comments name the clients that need a field.
+//! Equal content has equal bytes, and so the same version on every replica. A client that moves to
+//! another replica gets no update. Comments name the clients that need a field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,14 +38,16 @@ pub const EDGE_LISTENER: &str = "trimtab-edge";
 /// Connect timeout of Envoy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could use up all its files.
+/// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could
+/// use up all its files.
 const CONNECTIONS_MAX: u32 = 4_096;
 
-/// Envoy appends `1` to the value of this header of each request. A service can register the address of the Envoy itself. Then a request
-/// would go round until the Envoy has no memory left.
+/// Envoy appends `1` to the value of this header of each request. A service can register the
+/// address of the Envoy itself. Then a request would go round until the Envoy has no memory left.
 const HOP_HEADER: &str = "x-trimtab-hop";
 
-/// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies between them keep the header.
+/// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies
+/// between them keep the header.
 const HOPS_MAX: usize = 8;
 
 /// Envoy retries only calls that the instance has not processed.
@@ -56,9 +58,9 @@ const RETRIES: u32 = 2;
 const EJECTION_TIME: Duration = Duration::from_secs(1);
 const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// In percent. Envoy moves calls to the next priority when the healthy part of a cluster, times this factor, is below
-/// 100 %. With this value one healthy instance of 20,000 is enough. So the share of a release does not depend on the
-/// health of its instances.
+/// In percent. Envoy moves calls to the next priority when the healthy part of a cluster, times
+/// this factor, is below 100 %. With this value one healthy instance of 20,000 is enough. So the
+/// share of a release does not depend on the health of its instances.
 const OVERPROVISIONING_FACTOR: u32 = 100 * 20_000;
 
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -164,7 +166,8 @@ fn same_stream() -> ConfigSource {
     }
 }
 
-/// The route of one service. gRPC clients do not forward requests, and some reject a route that detects loops.
+/// The route of one service. gRPC clients do not forward requests, and some reject a route that
+/// detects loops.
 pub fn route(host: Host<'_>, is_envoy: bool) -> Resource {
     let route = RouteConfiguration {
         name: host.service.to_owned(),
@@ -241,8 +244,8 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
     let action = RouteAction {
         weighted_clusters: Some(WeightedCluster {
             clusters: clusters.collect(),
-            // Without it, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0 sends all calls to the
-            // first cluster.
+            // Without it, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0 sends all
+            // calls to the first cluster.
             total_weight: Some(host.weights.iter().map(|(_, weight)| weight).sum()),
         }),
         // Disables Envoy's timeout of 15 seconds.
@@ -266,8 +269,8 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
     }
 }
 
-/// The cluster with this name. It depends on nothing else of the service, so groups that are gone can still be served.
-/// `certificates`: where this client finds its certificate.
+/// The cluster with this name. It depends on nothing else of the service, so groups that are gone
+/// can still be served. `certificates`: where this client finds its certificate.
 pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource {
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
@@ -304,7 +307,8 @@ pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource
             outlier_detection: Some(outlier_detection()),
             transport_socket: tls
                 .map(|(identity, source)| upstream_tls::transport_socket(identity, source)),
-            // Envoy calls ejected instances only when all are ejected. With 0 it would fail those calls.
+            // Envoy calls ejected instances only when all are ejected. With 0 it would fail those
+            // calls.
             common_lb_config: Some(CommonLbConfig {
                 healthy_panic_threshold: Some(Percent { value: 1.0 }),
             }),
@@ -318,8 +322,8 @@ pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource
     )
 }
 
-/// Lets Envoy detect that all instances of a group are gone. Only failed connections count, not errors returned
-/// by an instance. gRPC clients do not enforce it.
+/// Lets Envoy detect that all instances of a group are gone. Only failed connections count, not
+/// errors returned by an instance. gRPC clients do not enforce it.
 fn outlier_detection() -> OutlierDetection {
     OutlierDetection {
         interval: prost_types::Duration::try_from(EJECTION_TIME).ok(),
@@ -333,11 +337,12 @@ fn outlier_detection() -> OutlierDetection {
     }
 }
 
-/// The endpoints of a group, and of the groups that take its calls while the client cannot connect to any of
-/// them. `tiers` has the group's own endpoints first. An address is used in the first tier that has it.
+/// The endpoints of a group, and of the groups that take its calls while the client cannot connect
+/// to any of them. `tiers` has the group's own endpoints first. An address is used in the first
+/// tier that has it.
 ///
-/// Envoy uses the weight of each endpoint, gRPC clients that of each locality. So endpoints of equal capacity
-/// form a locality.
+/// Envoy uses the weight of each endpoint, gRPC clients that of each locality. So endpoints of
+/// equal capacity form a locality.
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>]) -> Resource {
     // gRPC rejects duplicate addresses and gaps between priorities.
     let mut known = BTreeSet::new();

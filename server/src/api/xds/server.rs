@@ -1,11 +1,13 @@
-//! The xDS server. Its port is closed until the replica has caught up, and at times while there is no leader.
+//! The xDS server. Its port is closed until the replica has caught up, and at times while there is
+//! no leader.
 //!
-//! xDS clients trust every response: a service that is missing in it is deleted, and its calls fail. So a replica
-//! that has not caught up does not listen.
+//! xDS clients trust every response: a service that is missing in it is deleted, and its calls
+//! fail. So a replica that has not caught up does not listen.
 //!
-//! xDS clients also stay connected as long as they can. A replica without a leader may have old weights. It
-//! closes all connections and the port for 10 s, so that clients connect to another replica. Then it serves for
-//! 50 s, for clients that reach no other replica, and repeats this until there is a leader.
+//! xDS clients also stay connected as long as they can. A replica without a leader may have old
+//! weights. It closes all connections and the port for 10 s, so that clients connect to another
+//! replica. Then it serves for 50 s, for clients that reach no other replica, and repeats this
+//! until there is a leader.
 
 use std::future::ready;
 use std::io;
@@ -118,8 +120,8 @@ async fn caught_up(context: &Context) {
     }
 }
 
-/// Waits until clients should connect to another replica: this one lost the leader, or has served for
-/// [`SERVED_FOR`] without one. Never returns for a single replica.
+/// Waits until clients should connect to another replica: this one lost the leader, or has served
+/// for [`SERVED_FOR`] without one. Never returns for a single replica.
 async fn should_close(context: &Context) {
     let mut no_leader = context.no_leader.clone();
     loop {

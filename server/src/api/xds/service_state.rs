@@ -1,4 +1,5 @@
-//! State of one service on one xDS stream: what was sent, and which clusters the client may still call (pure).
+//! State of one service on one xDS stream: what was sent, and which clusters the client may still
+//! call (pure).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,21 +11,23 @@ use super::resources::{self, Resource};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::TypeSubscription;
 
-/// How long to keep the last endpoints when the registry says that there are none. As in the client crate, the
-/// registry may be wrong.
+/// How long to keep the last endpoints when the registry says that there are none. As in the client
+/// crate, the registry may be wrong.
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(60);
 
-/// How long to wait for calls that already chose a cluster, before its last instance may leave. gRPC subscribes to the
-/// cluster until these calls are sent or, in some languages, answered.
+/// How long to wait for calls that already chose a cluster, before its last instance may leave.
+/// gRPC subscribes to the cluster until these calls are sent or, in some languages, answered.
 pub(super) const DRAIN_TIME: Duration = Duration::from_secs(5);
 
-/// Maximum number of retained clusters of a service. A service can create and remove groups at any rate.
+/// Maximum number of retained clusters of a service. A service can create and remove groups at any
+/// rate.
 const RETAINED_MAX: usize = 2 * GROUPS_MAX;
 
 /// Memory of a retained cluster without its endpoints, in bytes.
 const RETAINED_BYTES: usize = 256;
 
-/// The weights of a snapshot. A stream keeps an old route for long, and the endpoints can have megabytes.
+/// The weights of a snapshot. A stream keeps an old route for long, and the endpoints can have
+/// megabytes.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
     pub(super) weights: Arc<[(String, u32)]>,
@@ -105,8 +108,8 @@ impl ServiceState {
         }
     }
 
-    /// Whether another process registered the address of an instance since the current snapshot. Calls would
-    /// reach that process.
+    /// Whether another process registered the address of an instance since the current snapshot.
+    /// Calls would reach that process.
     fn has_reused_address(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let before = self
             .snapshot
@@ -115,7 +118,8 @@ impl ServiceState {
         snapshot.is_some_and(|snapshot| snapshot.address_reuse > before)
     }
 
-    /// Whether an operator has forbidden a group that the client may call now. The registry cannot be wrong about that.
+    /// Whether an operator has forbidden a group that the client may call now. The registry cannot
+    /// be wrong about that.
     fn forbids_a_group(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
         let both = self.snapshot.as_deref().zip(snapshot);
         both.is_some_and(|(current, next)| {
@@ -152,7 +156,8 @@ impl ServiceState {
         pending_outage.chain(sent_by).min()
     }
 
-    /// This stream's part of the memory of its retained clusters. Streams that keep the same endpoints share them.
+    /// This stream's part of the memory of its retained clusters. Streams that keep the same
+    /// endpoints share them.
     pub(super) fn retained_bytes(&self) -> usize {
         let resources = self
             .retained
@@ -205,7 +210,8 @@ impl ServiceState {
                 self.retained.insert(name.clone(), retained);
             }
         }
-        // A client with `ignore_resource_deletion` would call the instances of a removed service for ever, also revoked ones.
+        // A client with `ignore_resource_deletion` would call the instances of a removed service
+        // for ever, also revoked ones.
         if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
@@ -238,8 +244,8 @@ impl ServiceState {
         }
     }
 
-    /// Drops clusters that the client can no longer call: no route in use has them, and it does not subscribe to
-    /// them. Returns whether there were any.
+    /// Drops clusters that the client can no longer call: no route in use has them, and it does not
+    /// subscribe to them. Returns whether there were any.
     pub(super) fn drop_unused(&mut self, is_named: impl Fn(&String) -> bool) -> bool {
         let last_sent = self.last_sent.iter().chain(&self.acked);
         let routes: Vec<&Route> = last_sent.chain(&self.sendable).collect();
@@ -258,8 +264,8 @@ impl ServiceState {
         self.retained.len() < before
     }
 
-    /// The newest revision that the client uses completely: the route, its clusters with their endpoints, and
-    /// clusters that earlier calls may still use. 0: none.
+    /// The newest revision that the client uses completely: the route, its clusters with their
+    /// endpoints, and clusters that earlier calls may still use. 0: none.
     pub(super) fn acked_revision(
         &self,
         clusters: &TypeSubscription,
@@ -290,8 +296,8 @@ impl ServiceState {
                 revision = revision.min(sent.revision);
             }
         }
-        // If the client uses the current snapshot, confirm the pending one too. Then instances that wait for
-        // their callers can leave before the delay is over.
+        // If the client uses the current snapshot, confirm the pending one too. Then instances that
+        // wait for their callers can leave before the delay is over.
         let pending_outage = self
             .pending_outage
             .as_ref()

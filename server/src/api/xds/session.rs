@@ -28,7 +28,8 @@ use crate::views::store::{Subscription, Views};
 /// Maximum number of changed services that are read before other streams have a turn.
 const CHANGES_PER_TURN: usize = 64;
 
-/// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024 services.
+/// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024
+/// services.
 const REQUESTS_PER_TURN: usize = 4;
 
 /// How often a stream that cannot send reads the changes of its services.
@@ -65,7 +66,8 @@ pub(super) struct Session {
     has_ended: bool,
     /// Why the stream must end at the next poll.
     error: Option<XdsError>,
-    /// Wakes the task of the stream. That task polls the session only while the client has room for a response.
+    /// Wakes the task of the stream. That task polls the session only while the client has room for
+    /// a response.
     waker: Waker,
 }
 
@@ -108,8 +110,8 @@ impl Session {
         }
     }
 
-    /// The responses of the session. A task keeps it up to date while its client reads nothing. Otherwise each such stream
-    /// would keep another old snapshot in memory.
+    /// The responses of the session. A task keeps it up to date while its client reads nothing.
+    /// Otherwise each such stream would keep another old snapshot in memory.
     pub(super) fn responses(
         self,
     ) -> impl futures_util::Stream<Item = Result<DiscoveryResponse, Status>> {

@@ -25,8 +25,8 @@ pub struct ServiceSnapshot {
     pub service: ServiceName,
     /// The revision of its view.
     pub revision: u64,
-    /// Clusters that get calls, sorted by name. The weights are above 0 and their sum is a `u32`, because clients
-    /// reject others.
+    /// Clusters that get calls, sorted by name. The weights are above 0 and their sum is a `u32`,
+    /// because clients reject others.
     pub weights: Arc<[(String, u32)]>,
     /// Endpoints of clusters that have any or get calls.
     pub clusters: BTreeMap<String, Endpoints>,
@@ -34,7 +34,8 @@ pub struct ServiceSnapshot {
     pub is_callable: bool,
     /// The groups with instances that get calls, or may get them as a fallback.
     pub usable: Vec<GroupName>,
-    /// The groups that must get no calls: they were rolled back, or the policy forbids them as a fallback.
+    /// The groups that must get no calls: they were rolled back, or the policy forbids them as a
+    /// fallback.
     pub forbidden: Vec<GroupName>,
     /// As in [`ServiceView::address_reuse`].
     pub address_reuse: u64,
@@ -56,12 +57,13 @@ struct GroupPart<'a> {
 }
 
 impl ServiceSnapshot {
-    /// Builds the snapshot of a view. `find` resolves an address, because xDS clients connect only to IP
-    /// addresses.
+    /// Builds the snapshot of a view. `find` resolves an address, because xDS clients connect only
+    /// to IP addresses.
     ///
-    /// A cluster has one TLS setting for all its endpoints. For clients that have a certificate, a group has a cluster
-    /// for each TLS identity of its instances, and one for those without TLS. Each gets the share of its capacity. So
-    /// calls continue while a group moves to TLS. Clients without a certificate try all instances without TLS.
+    /// A cluster has one TLS setting for all its endpoints. For clients that have a certificate, a
+    /// group has a cluster for each TLS identity of its instances, and one for those without TLS.
+    /// Each gets the share of its capacity. So calls continue while a group moves to TLS. Clients
+    /// without a certificate try all instances without TLS.
     pub fn of(
         view: &ServiceView,
         has_certificate: bool,
@@ -174,12 +176,13 @@ fn capacity(members: &[Member<'_>]) -> u64 {
         .sum()
 }
 
-/// Endpoints that take a group's calls while the client cannot connect to any of its own, in order: groups with
-/// weight, the heaviest first, then groups that had traffic before.
+/// Endpoints that take a group's calls while the client cannot connect to any of its own, in order:
+/// groups with weight, the heaviest first, then groups that had traffic before.
 ///
-/// A client detects by itself that all instances of a release are gone, also when the registry has no quorum. Groups
-/// that never had traffic are left out: a client whose own network fails for a moment would call them. They are added
-/// at the end only while the client calls SUSPECT instances, which may all be dead.
+/// A client detects by itself that all instances of a release are gone, also when the registry has
+/// no quorum. Groups that never had traffic are left out: a client whose own network fails for a
+/// moment would call them. They are added at the end only while the client calls SUSPECT instances,
+/// which may all be dead.
 fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Member<'a>>> {
     let mut weighted: Vec<_> = parts.iter().filter(|part| part.group.weight > 0).collect();
     let instances: usize = parts.iter().map(|part| part.members.len()).sum();

@@ -29,8 +29,8 @@ struct CachedSnapshot {
 
 #[derive(Debug)]
 pub(super) enum CacheLookup {
-    /// The snapshot, if the service is registered. The flag is true if it has host names, whose addresses may
-    /// change.
+    /// The snapshot, if the service is registered. The flag is true if it has host names, whose
+    /// addresses may change.
     Ready(Option<Arc<ServiceSnapshot>>, bool),
     /// Host names are being resolved.
     Pending,

@@ -1,17 +1,18 @@
 //! The protocol of one xDS stream as a state machine (pure).
 //!
-//! Calls fail if updates come in the wrong order: a route with a cluster that the client does not have, or a
-//! cluster removed while a route uses it. So, on each stream:
+//! Calls fail if updates come in the wrong order: a route with a cluster that the client does not
+//! have, or a cluster removed while a route uses it. So, on each stream:
 //!
-//! 1. A client that subscribes to all clusters (Envoy) gets a route after it has accepted the clusters in it and
-//!    their endpoints. A client that subscribes by name (gRPC) learns the names from the route, so it gets the
-//!    route at once.
-//! 2. A cluster that is gone or empty stays unchanged until the client has accepted a route without it, or
-//!    unsubscribes.
+//! 1. A client that subscribes to all clusters (Envoy) gets a route after it has accepted the
+//!    clusters in it and their endpoints. A client that subscribes by name (gRPC) learns the names
+//!    from the route, so it gets the route at once.
+//! 2. A cluster that is gone or empty stays unchanged until the client has accepted a route without
+//!    it, or unsubscribes.
 //! 3. An update without any callable endpoint is applied after a minute (`OUTAGE_DELAY`).
-//! 4. Before its last instance may leave, a cluster waits for calls that already chose it (`DRAIN_TIME`).
-//! 5. Each resource type has at most one unacknowledged response. Later changes are sent together, and a rejected
-//!    resource is not sent again until it changes.
+//! 4. Before its last instance may leave, a cluster waits for calls that already chose it
+//!    (`DRAIN_TIME`).
+//! 5. Each resource type has at most one unacknowledged response. Later changes are sent together,
+//!    and a rejected resource is not sent again until it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -58,15 +59,16 @@ pub struct Stream {
     services: BTreeMap<ServiceName, ServiceState>,
     registered: BTreeSet<ServiceName>,
     actions: Vec<Action>,
-    /// Whether services were updated since the last [`Stream::advance`]. It visits all services, so it runs once for many updates.
+    /// Whether services were updated since the last [`Stream::advance`]. It visits all services, so
+    /// it runs once for many updates.
     has_updates: bool,
     /// Until when a client that has a view gets no responses.
     new_until: Duration,
 }
 
 impl Stream {
-    /// Creates a stream. Until `new_until` the registry counts as new and instances may still register. A client
-    /// with a view of the previous registry keeps it until then.
+    /// Creates a stream. Until `new_until` the registry counts as new and instances may still
+    /// register. A client with a view of the previous registry keeps it until then.
     pub fn new(new_until: Duration) -> Stream {
         Stream {
             new_until,
@@ -128,7 +130,8 @@ impl Stream {
             .filter(|service| self.registered.contains(service))
             .collect();
         self.registered = there.into_iter().collect();
-        // Otherwise one more service would end the stream, and the client would keep its last routes for ever.
+        // Otherwise one more service would end the stream, and the client would keep its last
+        // routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
         // Once, when the last place is taken.
@@ -162,8 +165,8 @@ impl Stream {
         }
     }
 
-    /// Number of the services and names that it follows. A long name counts more than once. So do old endpoints
-    /// that only this stream keeps in memory.
+    /// Number of the services and names that it follows. A long name counts more than once. So do
+    /// old endpoints that only this stream keeps in memory.
     pub fn subscriptions(&self) -> usize {
         let names: usize = self
             .subscriptions
@@ -346,8 +349,8 @@ impl Stream {
         }
     }
 
-    /// Allows routes to be sent if the client has their clusters, drops clusters that are no longer used, and reports
-    /// acks.
+    /// Allows routes to be sent if the client has their clusters, drops clusters that are no longer
+    /// used, and reports acks.
     fn advance(&mut self) {
         self.has_updates = false;
         let [clusters, endpoints, listeners, routes] = &mut self.subscriptions;
@@ -421,7 +424,8 @@ impl Stream {
             Type::Route => self.routes(),
         };
         if kind == Type::Cluster && self.subscription(kind).is_wildcard {
-            // A client that dropped a cluster also dropped its endpoints, so they must be sent again.
+            // A client that dropped a cluster also dropped its endpoints, so they must be sent
+            // again.
             for name in contents.keys() {
                 if !self.subscriptions[kind as usize].was_sent(name) {
                     self.subscriptions[Type::Endpoints as usize].resend(name);

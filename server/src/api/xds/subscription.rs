@@ -25,14 +25,15 @@ const NOT_FOUND: i32 = 5;
 /// Maximum length of a stored rejection reason.
 const REASON_BYTES_MAX: usize = 512;
 
-/// Maximum number of words of a rejection reason that can name a resource. Envoy sends at most 4 KB.
+/// Maximum number of words of a rejection reason that can name a resource. Envoy sends at most 4
+/// KB.
 const REASON_WORDS_MAX: usize = 65_536;
 
 /// How long to wait for an ack before the next response is sent.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Size at which a response to a client that subscribes by name ends; the rest comes in the next one. gRPC clients
-/// accept 4 MiB, and 20,000 instances take 1.3 MB.
+/// Size at which a response to a client that subscribes by name ends; the rest comes in the next
+/// one. gRPC clients accept 4 MiB, and 20,000 instances take 1.3 MB.
 const RESPONSE_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A version of a resource that was sent.
@@ -96,10 +97,11 @@ pub(super) struct TypeSubscription {
 }
 
 impl TypeSubscription {
-    /// Handles a request: its names, and the ack or rejection in it. Returns whether the names changed.
+    /// Handles a request: its names, and the ack or rejection in it. Returns whether the names
+    /// changed.
     ///
-    /// The names count even if the request acknowledges an older response: a client can subscribe to more while a
-    /// response is on its way.
+    /// The names count even if the request acknowledges an older response: a client can subscribe
+    /// to more while a response is on its way.
     pub(super) fn handle_request(
         &mut self,
         kind: Type,
@@ -215,7 +217,8 @@ impl TypeSubscription {
         self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
     }
 
-    /// Whether the client acknowledged the last sent version. The value says whether the resource has endpoints.
+    /// Whether the client acknowledged the last sent version. The value says whether the resource
+    /// has endpoints.
     pub(super) fn has_endpoints(&self, name: &str) -> Option<bool> {
         let last = self.last_sent.get(name)?.as_ref()?;
         let acked = self.accepted.get(name)?;
@@ -266,7 +269,8 @@ impl TypeSubscription {
             std::mem::take(&mut self.last_sent)
         };
         let mut bytes = 0;
-        // Otherwise a large service that changes all the time would be sent again and again, and later ones never.
+        // Otherwise a large service that changes all the time would be sent again and again, and
+        // later ones never.
         let left_over = self.left_over.take();
         let first = left_over.map(|name| contents.split_off(&name));
         for (name, content) in first.unwrap_or_default().into_iter().chain(contents) {
@@ -331,7 +335,8 @@ fn version(last_sent: &BTreeMap<String, Option<SentVersion>>) -> String {
     format!("{:016x}", checksum(&bytes))
 }
 
-/// The parts of a text that can name a cluster or service. A name with other characters counts as its first part.
+/// The parts of a text that can name a cluster or service. A name with other characters counts as
+/// its first part.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     let is_part = |character: char| character.is_ascii_alphanumeric() || "-_/.".contains(character);
     let words = text.split(move |character| !is_part(character));

@@ -12,7 +12,8 @@ use trimtab_proto::xds::v1::{
 const TLS_CONTEXT: &str =
     "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext";
 
-/// The certificate provider in the bootstrap of gRPC clients. They reject clusters with an unknown one.
+/// The certificate provider in the bootstrap of gRPC clients. They reject clusters with an unknown
+/// one.
 const PROVIDER: &str = "trimtab";
 
 /// Secrets of Envoy. Each has a file with its name, and `.json`.
@@ -30,7 +31,8 @@ pub enum CertificateSource {
 
 /// Lets clients connect only to servers that prove `identity`: a URI, or `dns:` and DNS names.
 pub(super) fn transport_socket(identity: &str, source: &CertificateSource) -> TransportSocket {
-    // The other names of the certificate are not compared, because these clients accept any name in a list.
+    // The other names of the certificate are not compared, because these clients accept any name in
+    // a list.
     let (san_type, name) = match identity.strip_prefix("dns:") {
         Some(names) => (SanType::Dns, names.split(',').next().unwrap_or(names)),
         None => (SanType::Uri, identity),

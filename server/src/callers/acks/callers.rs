@@ -29,8 +29,8 @@ const CHANGES_KEPT_MIN: usize = 1_024;
 pub(crate) enum Caller {
     /// The hash of an id, as in [`ServiceCallers::ids`].
     Id(u64),
-    /// An xDS client: its node id, its program and its host. Otherwise another client could take its place after the loss
-    /// of a replica.
+    /// An xDS client: its node id, its program and its host. Otherwise another client could take
+    /// its place after the loss of a replica.
     Stock(Arc<str>),
 }
 
@@ -39,7 +39,8 @@ pub(crate) enum Caller {
 pub(crate) struct CallerLog {
     /// Number of all changes since the start.
     changes: u64,
-    /// The last changes, the oldest first. If another replica needs more of them, the whole list is shorter.
+    /// The last changes, the oldest first. If another replica needs more of them, the whole list is
+    /// shorter.
     last: VecDeque<CallerChange>,
     /// Length of the list. A caller counts once for each of its services.
     callers: usize,
@@ -52,10 +53,12 @@ struct CallerChange {
     is_added: bool,
 }
 
-/// Identifies a caller: a hash of its id and secret, as in [`ServiceCallers::ids`]. Without an id, the secret is the hash.
+/// Identifies a caller: a hash of its id and secret, as in [`ServiceCallers::ids`]. Without an id,
+/// the secret is the hash.
 ///
-/// DNS and xDS callers have no secret, so their hash can be computed. It is always odd, and that of other callers is even.
-/// Otherwise a client could choose its own secret so that it has the hash of such a caller, and acknowledge for it.
+/// DNS and xDS callers have no secret, so their hash can be computed. It is always odd, and that of
+/// other callers is even. Otherwise a client could choose its own secret so that it has the hash of
+/// such a caller, and acknowledge for it.
 pub fn hash(watcher_id: &str, secret: u64) -> u64 {
     let id = trimtab_proto::checksum(watcher_id.as_bytes());
     match (watcher_id, secret) {
@@ -112,8 +115,8 @@ impl Caller {
         Caller::Stock(format!("{name} ({kind}) at {host}").into())
     }
 
-    /// Whether it counts after its stream broke. An xDS client has no fixed id, so it would count twice when it is
-    /// back.
+    /// Whether it counts after its stream broke. An xDS client has no fixed id, so it would count
+    /// twice when it is back.
     pub(crate) fn is_listed_when_broken(&self) -> bool {
         matches!(self, Caller::Id(_))
     }
@@ -181,7 +184,8 @@ impl Watchers {
         table.caller_log.version()
     }
 
-    /// The changes of the list of callers since `known`, or the whole list. `run` stands for this run of the process.
+    /// The changes of the list of callers since `known`, or the whole list. `run` stands for this
+    /// run of the process.
     pub fn caller_list(
         &self,
         now: Duration,
@@ -246,8 +250,8 @@ mod tests {
     }
 
     impl Copy {
-        /// Updates the copy, and checks that it is equal to the whole list. Returns the number of services in the
-        /// update; `None` if it was the whole list.
+        /// Updates the copy, and checks that it is equal to the whole list. Returns the number of
+        /// services in the update; `None` if it was the whole list.
         fn update(&mut self, now: Duration, watchers: &Watchers) -> Option<usize> {
             let update = watchers.caller_list(now, 7, self.version);
             let is_whole = update.since == 0;

@@ -26,8 +26,8 @@ impl Watchers {
         connection
     }
 
-    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its number is 0. Returns
-    /// the number of groups to which the caller has calls in flight.
+    /// Sets the calls in flight of a caller to some groups. Each group must exist, unless its
+    /// number is 0. Returns the number of groups to which the caller has calls in flight.
     pub fn set_in_flight(
         &self,
         connection: ConnectionId,

@@ -35,7 +35,8 @@ impl Observation {
         }
     }
 
-    /// The callers of a service that are not connected again. Several replicas may report the same caller.
+    /// The callers of a service that are not connected again. Several replicas may report the same
+    /// caller.
     pub fn absent(&self, service: &ServiceName) -> Absent {
         if self.losses.is_empty() {
             return Absent::default();
@@ -156,8 +157,8 @@ mod tests {
         })
     }
 
-    /// The callers that are still missing when these callers are connected: the number with the client crate, the
-    /// number by xDS, and the seconds left.
+    /// The callers that are still missing when these callers are connected: the number with the
+    /// client crate, the number by xDS, and the seconds left.
     fn waits(lost: &LostCallers, now: u64, clients: &[&str], stock: u32) -> (usize, u32, u64) {
         let services = [catalog()];
         let mut observation = Observation {

@@ -62,7 +62,8 @@ impl Draining {
             .retain(|_, drain| !drain.leases.remove(key) || !drain.leases.is_empty());
     }
 
-    /// Remaining time in which the instances of a group may stay; `None` if the group does not drain.
+    /// Remaining time in which the instances of a group may stay; `None` if the group does not
+    /// drain.
     pub(super) fn left(&self, now: Instant, group: &GroupKey) -> Option<Duration> {
         self.0.get(group).map(|drain| drain.left(now))
     }

@@ -1,5 +1,5 @@
-//! Instances that were removed because their keepalives stopped (pure). They may register again with an expired
-//! certificate: their machine may have been paused, or its network cut.
+//! Instances that were removed because their keepalives stopped (pure). They may register again
+//! with an expired certificate: their machine may have been paused, or its network cut.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
@@ -10,7 +10,8 @@ use trimtab_registry::event::{Event, InstanceChangeKind};
 use trimtab_registry::instance::{Capacity, Instance, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 
-/// Minimum number of removed instances that are remembered. The maximum is twice this, plus those of one command.
+/// Minimum number of removed instances that are remembered. The maximum is twice this, plus those
+/// of one command.
 const REMEMBERED_MIN: usize = 20_000;
 
 /// What an instance keeps when it registers again.

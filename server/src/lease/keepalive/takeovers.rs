@@ -11,8 +11,8 @@ use trimtab_registry::name::{InstanceId, ServiceName};
 /// How long a takeover is remembered.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
-/// Minimum number of takeovers within [`REMEMBERED_FOR`] to report an id. Several processes use it, or its process
-/// restarts repeatedly.
+/// Minimum number of takeovers within [`REMEMBERED_FOR`] to report an id. Several processes use it,
+/// or its process restarts repeatedly.
 const TOO_MANY: usize = 3;
 
 /// Maximum number of takeovers that are remembered.
@@ -23,8 +23,8 @@ const REMEMBERED_MAX: usize = 10_000;
 pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
 
 impl Takeovers {
-    /// Finds takeovers in applied events. A registration that takes over an id ends the old lease just before its own
-    /// lease begins.
+    /// Finds takeovers in applied events. A registration that takes over an id ends the old lease
+    /// just before its own lease begins.
     pub(super) fn applied(&mut self, now: Instant, events: &[Event]) {
         for pair in events.windows(2) {
             if let [

@@ -6,7 +6,8 @@ use super::*;
 
 const GRACE: Duration = Duration::from_secs(2);
 
-/// Registers two instances of different processes with the same address. Returns the lease of the first.
+/// Registers two instances of different processes with the same address. Returns the lease of the
+/// first.
 fn reused(leader: &mut Leader) -> LeaseKey {
     for (id, process_id) in [("old", 1), ("new", 2)] {
         let mut asked = registration("", "catalog", id);

@@ -1,4 +1,5 @@
-//! Random keepalives, broken streams, lost proposals and elections: only instances without keepalives are removed.
+//! Random keepalives, broken streams, lost proposals and elections: only instances without
+//! keepalives are removed.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! The memory of the request data that arrives on an HTTP/2 connection (pure).
 //!
-//! The HTTP/2 library keeps up to 1 MB until the requests read it. It does not tell how much it keeps.
+//! The HTTP/2 library keeps up to 1 MB until the requests read it. It does not tell how much it
+//! keeps.
 
 use crate::admission::client_memory::READ_BUFFER_BYTES;
 
@@ -13,7 +14,8 @@ const DATA: u8 = 0;
 /// The type of an HTTP/2 frame with headers or trailers.
 const HEADERS: u8 = 1;
 
-/// Memory of the trailers of a request, in bytes. It counts until the connection ends, because gRPC clients send none.
+/// Memory of the trailers of a request, in bytes. It counts until the connection ends, because gRPC
+/// clients send none.
 const TRAILERS_BYTES: usize = 64 << 10;
 
 /// Maximum number of entries in the HPACK table of a connection.
@@ -48,7 +50,8 @@ impl Default for DataFrames {
 }
 
 impl DataFrames {
-    /// Adds received bytes. Returns the number of DATA frames that begin in them, and their memory with that of trailers.
+    /// Adds received bytes. Returns the number of DATA frames that begin in them, and their memory
+    /// with that of trailers.
     pub(crate) fn receive(&mut self, mut bytes: &[u8]) -> (usize, usize) {
         let (mut count, mut memory) = (0, 0);
         self.total = self.total.saturating_add(bytes.len());
@@ -81,7 +84,8 @@ impl DataFrames {
         (count, memory)
     }
 
-    /// The most memory that the HPACK table can keep. Each request can add an entry that keeps a read buffer.
+    /// The most memory that the HPACK table can keep. Each request can add an entry that keeps a
+    /// read buffer.
     pub(crate) fn hpack_bytes(&self) -> usize {
         let requests = self.stream.div_ceil(2) as usize;
         (requests.min(HPACK_ENTRIES_MAX) * READ_BUFFER_BYTES).min(self.total)

@@ -1,9 +1,10 @@
 //! The bytes of a connection up to its first request (pure).
 //!
-//! gRPC's C core (C++, Python, Ruby, PHP) can be configured with `ipv4:10.0.0.1:7080,10.0.0.2:7080`, and then sends
-//! this whole list as `:authority`. The HTTP/2 library refuses a request with more than one port there. The authority
-//! is not used, so everything after the first address is overwritten. These clients write it as plain text in the first
-//! header block of a connection, and later blocks refer to it. The length does not change.
+//! gRPC's C core (C++, Python, Ruby, PHP) can be configured with
+//! `ipv4:10.0.0.1:7080,10.0.0.2:7080`, and then sends this whole list as `:authority`. The HTTP/2
+//! library refuses a request with more than one port there. The authority is not used, so
+//! everything after the first address is overwritten. These clients write it as plain text in the
+//! first header block of a connection, and later blocks refer to it. The length does not change.
 
 use tokio::io::ReadBuf;
 
@@ -13,7 +14,8 @@ const FRAME_HEAD_BYTES: usize = 9;
 /// The type of an HTTP/2 frame that begins a request.
 const HEADERS: u8 = 1;
 
-/// Default maximum size of an HTTP/2 frame. The head of an HTTP/1.1 request is not read further either.
+/// Default maximum size of an HTTP/2 frame. The head of an HTTP/1.1 request is not read further
+/// either.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
 /// First byte of a TLS connection.
@@ -63,7 +65,8 @@ impl Opening {
             if self.bytes.starts_with(PREFACE) {
                 self.progress = Progress::Http2(PREFACE.len());
             } else if self.bytes.first() == Some(&TLS_HANDSHAKE) {
-                // The server answers at once with something else, so that the client knows that there is no TLS here.
+                // The server answers at once with something else, so that the client knows that
+                // there is no TLS here.
                 self.progress = Progress::Request;
             } else if !PREFACE.starts_with(&self.bytes) {
                 // Empty lines before a request are no request.
@@ -130,7 +133,8 @@ fn shorten_authority(block: &mut [u8]) {
     let Some((length, value)) = block[name + NAME.len()..].split_first_mut() else {
         return;
     };
-    // HPACK string length. Lengths from 127 continue in the next bytes; the highest bit marks compression.
+    // HPACK string length. Lengths from 127 continue in the next bytes; the highest bit marks
+    // compression.
     let (length, skipped) = match (*length, &*value) {
         (127, [more @ 0..=127, ..]) => (127 + usize::from(*more), 1),
         (127, [low, high @ 0..=127, ..]) => {
@@ -182,7 +186,8 @@ mod tests {
         [PREFACE, SETTINGS, &frame(HEADERS, &block.concat()), &data].concat()
     }
 
-    /// The bytes that are passed on if `sent` arrives in pieces of this length, and the state after them.
+    /// The bytes that are passed on if `sent` arrives in pieces of this length, and the state after
+    /// them.
     fn read(sent: &[u8], piece: usize) -> (Vec<u8>, Opening) {
         let mut opening = Opening::default();
         let mut all = Vec::new();

@@ -1,5 +1,5 @@
-//! Places that a connection can lose: during the TLS handshake, and always on the ports for metrics and DNS. When all
-//! are in use, a new connection gets one of them.
+//! Places that a connection can lose: during the TLS handshake, and always on the ports for metrics
+//! and DNS. When all are in use, a new connection gets one of them.
 //!
 //! Otherwise one host could hold all places with connections that send nothing.
 

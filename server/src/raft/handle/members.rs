@@ -11,13 +11,14 @@ use crate::raft::conf_change::{Change, LeaderTransferError};
 use crate::raft::request::{Input, Priority, Reply};
 
 impl Handle {
-    /// Changes the members, if this replica leads. Returns false if nothing had to be changed. When it returns, a
-    /// majority of the voters know the change.
+    /// Changes the members, if this replica leads. Returns false if nothing had to be changed. When
+    /// it returns, a majority of the voters know the change.
     ///
     /// # Errors
     ///
-    /// [`ProposeError::Members`] when the change is refused, and [`ProposeError::NotLeader`] when another replica
-    /// leads. Then nothing was done. After [`ProposeError::Unknown`] the change may have been made.
+    /// [`ProposeError::Members`] when the change is refused, and [`ProposeError::NotLeader`] when
+    /// another replica leads. Then nothing was done. After [`ProposeError::Unknown`] the change may
+    /// have been made.
     pub async fn change_members(
         &self,
         change: Change,

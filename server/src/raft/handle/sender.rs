@@ -1,11 +1,12 @@
 //! Accepts Raft messages only from members.
 //!
-//! The certificate of a replica is not enough: the replica may have been removed, or never added. But this replica may
-//! have been away while members changed, and a new one may lead. So an unknown sender also counts if a known member, or
-//! the settings of this replica, name it.
+//! The certificate of a replica is not enough: the replica may have been removed, or never added.
+//! But this replica may have been away while members changed, and a new one may lead. So an unknown
+//! sender also counts if a known member, or the settings of this replica, name it.
 //!
-//! All members that this replica knows may have been replaced while it was away. Then none of them answers, and the unknown
-//! sender counts. Otherwise the replica could never return, and a cluster that needs its vote would have no leader.
+//! All members that this replica knows may have been replaced while it was away. Then none of them
+//! answers, and the unknown sender counts. Otherwise the replica could never return, and a cluster
+//! that needs its vote would have no leader.
 
 use std::future::ready;
 
@@ -52,7 +53,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Whether another member names this replica as a voter. Only voters lead or ask for votes. `None`: no member answers.
+    /// Whether another member names this replica as a voter. Only voters lead or ask for votes.
+    /// `None`: no member answers.
     async fn is_named_by_member(&self, id: u64) -> Option<bool> {
         let peers = &self.inner.peers;
         let members = peers.ids().into_iter().filter(|member| *member != id);

@@ -41,8 +41,8 @@ impl Handle {
         Ok(())
     }
 
-    /// Takes Raft messages from a peer. If the queue is full, they are dropped and counted. Raft sends important
-    /// messages again.
+    /// Takes Raft messages from a peer. If the queue is full, they are dropped and counted. Raft
+    /// sends important messages again.
     pub fn step(&self, request: RaftRequest) -> Result<(), DeliverError> {
         let to = Identity {
             replica_id: request.to_replica,
@@ -57,8 +57,8 @@ impl Handle {
             .map(|message| self.check_address(from, message::decode(message)?))
             .collect::<Result<Vec<_>, _>>()?;
         let count = messages.len() as u64;
-        // A leader knows all members. Other replicas answer every sender of the current term, even if they know its id
-        // with another disk.
+        // A leader knows all members. Other replicas answer every sender of the current term, even
+        // if they know its id with another disk.
         let (term, leads) = {
             let status = self.inner.status.borrow();
             (status.term, status.is_leader())
@@ -85,7 +85,8 @@ impl Handle {
         }
     }
 
-    /// Takes a snapshot message that was received by a [`crate::raft::snapshot_receiver::SnapshotReceiver`].
+    /// Takes a snapshot message that was received by a
+    /// [`crate::raft::snapshot_receiver::SnapshotReceiver`].
     pub async fn install(&self, from_disk: u64, message: Message) -> Result<(), DeliverError> {
         message::check(&message)?;
         let message = self.check_address(message.from, message)?;

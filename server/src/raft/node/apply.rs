@@ -53,9 +53,9 @@ impl Replica {
         Some(batch)
     }
 
-    /// Whether a change of members is committed and its commit index is not on disk yet. A member that it removes may
-    /// stop soon after it learns of the change. If this replica forgot the change by then, it would ask that member for
-    /// its vote.
+    /// Whether a change of members is committed and its commit index is not on disk yet. A member
+    /// that it removes may stop soon after it learns of the change. If this replica forgot the
+    /// change by then, it would ask that member for its vote.
     fn commits_member_change(&self, committed: &[Entry]) -> bool {
         let not_saved = self.saved_commit + 1..=self.hard_state.commit;
         let leads = self.node.raft.state == StateRole::Leader;

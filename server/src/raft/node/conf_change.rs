@@ -1,12 +1,14 @@
 //! Membership changes: checked by the leader, applied by every replica.
 //!
-//! [`Replica::propose_change`] accepts one change at a time. To move a vote from one member to another, Raft uses a
-//! joint configuration: both the old and the new voters must agree. The leader, or the next one, ends it automatically.
+//! [`Replica::propose_change`] accepts one change at a time. To move a vote from one member to
+//! another, Raft uses a joint configuration: both the old and the new voters must agree. The
+//! leader, or the next one, ends it automatically.
 //!
-//! A change is complete when a majority of the new voters have its commit index on disk. A replica without it counts
-//! votes by the old members. If the leader failed then, the others might not reach a majority of the old voters. The
-//! new configuration must tolerate that failure. So the leader appends an empty entry when it has applied a change. A
-//! replica that stores this entry also stores that the change before it is committed.
+//! A change is complete when a majority of the new voters have its commit index on disk. A replica
+//! without it counts votes by the old members. If the leader failed then, the others might not
+//! reach a majority of the old voters. The new configuration must tolerate that failure. So the
+//! leader appends an empty entry when it has applied a change. A replica that stores this entry
+//! also stores that the change before it is committed.
 
 use std::collections::BTreeMap;
 
@@ -59,13 +61,13 @@ impl Replica {
             || self.unconfirmed_change.is_some()
     }
 
-    /// Appends a change of members. When it is complete, [`Effects::changed`] contains this id, unless this replica
-    /// loses the leadership first.
+    /// Appends a change of members. When it is complete, [`Effects::changed`] contains this id,
+    /// unless this replica loses the leadership first.
     ///
     /// # Errors
     ///
-    /// When this replica does not lead, another change is in progress, or a check refuses the change. Then nothing was
-    /// done.
+    /// When this replica does not lead, another change is in progress, or a check refuses the
+    /// change. Then nothing was done.
     pub fn propose_change(
         &mut self,
         mark: ProposalId,
@@ -109,9 +111,9 @@ impl Replica {
         }
     }
 
-    /// Transfers the leadership to `to`, or to the voter with the longest log among those that are reachable. The
-    /// transfer ends when another replica leads, or silently after an election timeout. Does nothing if `to` is this
-    /// replica.
+    /// Transfers the leadership to `to`, or to the voter with the longest log among those that are
+    /// reachable. The transfer ends when another replica leads, or silently after an election
+    /// timeout. Does nothing if `to` is this replica.
     pub fn transfer_leadership(&mut self, to: Option<u64>) -> Result<(), LeaderTransferError> {
         if self.role() != Role::Leader {
             return Err(LeaderTransferError::NotLeader);
@@ -137,8 +139,8 @@ impl Replica {
             .max_by_key(|id| (self.peer_activity.is_reachable(*id), self.matched(*id)))
     }
 
-    /// The number of entries that a member lacks, as far as this leader knows. If it knows nothing of the member, the
-    /// length of the log.
+    /// The number of entries that a member lacks, as far as this leader knows. If it knows nothing
+    /// of the member, the length of the log.
     pub fn lag_of(&self, id: u64) -> u64 {
         self.last_index().saturating_sub(self.matched(id))
     }
@@ -303,8 +305,8 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes a majority of the voters store that the applied change is committed. For a new leader its first entry is
-    /// enough: it follows all changes that the leader had applied.
+    /// Makes a majority of the voters store that the applied change is committed. For a new leader
+    /// its first entry is enough: it follows all changes that the leader had applied.
     pub(super) fn confirm_change(&mut self, effects: &mut Effects) {
         let leads = self.role() == Role::Leader;
         let is_between = self.members.is_between();
@@ -335,8 +337,8 @@ impl Replica {
         }
     }
 
-    /// Ends the leadership of a leader that was removed: Raft cannot continue with a leader that is not a member.
-    /// Another voter starts an election at once.
+    /// Ends the leadership of a leader that was removed: Raft cannot continue with a leader that is
+    /// not a member. Another voter starts an election at once.
     pub(super) fn step_down(&mut self, effects: &mut Effects) {
         if self.role() != Role::Leader {
             return;
@@ -359,8 +361,8 @@ impl Replica {
         self.members = Arc::new(Members::new(membership, roles));
     }
 
-    /// Whether this replica was removed. It runs until [`crate::raft::removal`] allows it to stop, because others may
-    /// still need its vote.
+    /// Whether this replica was removed. It runs until [`crate::raft::removal`] allows it to stop,
+    /// because others may still need its vote.
     pub fn is_removed(&self) -> bool {
         let membership = self.membership();
         !membership.is_empty() && !membership.has(self.id(), self.disk_id)

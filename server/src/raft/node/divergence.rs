@@ -1,12 +1,14 @@
 //! Detects that the committed entries of this replica contradict the log of a leader.
 //!
-//! Raft assumes that disks keep what they acknowledged. After a start from an old copy of a data directory, a leader may
-//! lack committed entries. The `raft` crate does not notice that. So each message of a leader describes its log
-//! ([`LeaderLog`]), and the receiver compares that with its own.
+//! Raft assumes that disks keep what they acknowledged. After a start from an old copy of a data
+//! directory, a leader may lack committed entries. The `raft` crate does not notice that. So each
+//! message of a leader describes its log ([`LeaderLog`]), and the receiver compares that with its
+//! own.
 //!
-//! A difference does not show which of the two has the majority. So the receiver first only ignores that leader, which
-//! is always safe in Raft. A leader that the majority ignores steps down within two election timeouts. If it goes on
-//! for twice that time, it has a quorum without this replica, and this replica stops.
+//! A difference does not show which of the two has the majority. So the receiver first only ignores
+//! that leader, which is always safe in Raft. A leader that the majority ignores steps down within
+//! two election timeouts. If it goes on for twice that time, it has a quorum without this replica,
+//! and this replica stops.
 
 use raft::eraftpb::LeaderLog;
 
@@ -15,10 +17,12 @@ use super::*;
 /// A replica stops after it has ignored one leader for this number of election timeouts.
 const STOP_AFTER_TIMEOUTS: usize = 4;
 
-/// A difference is forgotten after this number of election timeouts without a message of that leader: a minute.
+/// A difference is forgotten after this number of election timeouts without a message of that
+/// leader: a minute.
 const FORGET_AFTER_TIMEOUTS: usize = 120;
 
-/// A log that is too short is reported after messages in this number of ticks. One message may just be late.
+/// A log that is too short is reported after messages in this number of ticks. One message may just
+/// be late.
 const REPORT_AFTER_TICKS: usize = 3;
 
 /// A leader and its term.
@@ -38,7 +42,8 @@ pub(super) struct Divergence {
 struct Ignored {
     leadership: Leadership,
     difference: Difference,
-    /// The number of ticks in which it sent messages. Time without messages says nothing about its quorum.
+    /// The number of ticks in which it sent messages. Time without messages says nothing about its
+    /// quorum.
     active_ticks: usize,
     /// Ticks since its last message.
     silent_ticks: usize,
@@ -46,9 +51,11 @@ struct Ignored {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Difference {
-    /// The leader has other entries than those that are committed here. This holds for its whole term.
+    /// The leader has other entries than those that are committed here. This holds for its whole
+    /// term.
     OtherEntries,
-    /// The leader's log ends before the entries that are committed here. Its next message may show more.
+    /// The leader's log ends before the entries that are committed here. Its next message may show
+    /// more.
     ShortLog,
 }
 
@@ -75,7 +82,8 @@ impl Divergence {
             .take_if(|ignored| ignored.leadership == leadership);
     }
 
-    /// Records an ignored message. Returns whether its sender has kept a quorum without this replica.
+    /// Records an ignored message. Returns whether its sender has kept a quorum without this
+    /// replica.
     fn ignore(&mut self, leadership: Leadership, difference: Difference) -> bool {
         self.ignored
             .take_if(|ignored| ignored.leadership != leadership);
@@ -99,7 +107,8 @@ impl Divergence {
 }
 
 impl Replica {
-    /// The leader whose log contradicted the committed entries of this replica within the last minute.
+    /// The leader whose log contradicted the committed entries of this replica within the last
+    /// minute.
     pub fn contradicted_by(&self) -> Option<u64> {
         let ignored = self.divergence.ignored.as_ref()?;
         let is_certain = ignored.difference == Difference::OtherEntries
@@ -125,7 +134,8 @@ impl Replica {
         }
     }
 
-    /// Compares the log of a message's sender with this one. Returns whether Raft may take the message.
+    /// Compares the log of a message's sender with this one. Returns whether Raft may take the
+    /// message.
     ///
     /// # Errors
     ///

@@ -1,18 +1,19 @@
 //! Starts an election at once when the leader's process has ended, without the election timeout.
 //!
-//! When a process is killed, its kernel refuses connections to it. A replica that detects this calls
-//! [`Replica::report_process_ended`], and forgets the leader. Then the voters start elections in turn, one per tick, so
-//! that two of them rarely compete in one term.
+//! When a process is killed, its kernel refuses connections to it. A replica that detects this
+//! calls [`Replica::report_process_ended`], and forgets the leader. Then the voters start elections
+//! in turn, one per tick, so that two of them rarely compete in one term.
 //!
-//! This is not needed for safety. An election needs the votes of a quorum, and a voter that still receives heartbeats
-//! gives none before its timeout. A wrong or late report costs a few messages, and the leader's next heartbeat ends it.
+//! This is not needed for safety. An election needs the votes of a quorum, and a voter that still
+//! receives heartbeats gives none before its timeout. A wrong or late report costs a few messages,
+//! and the leader's next heartbeat ends it.
 
 use raft::INVALID_ID;
 
 use super::*;
 
-/// How often each voter tries before it leaves the election to the usual timeout. On a busy machine the others may
-/// learn late that the leader is gone, and refuse their votes until then.
+/// How often each voter tries before it leaves the election to the usual timeout. On a busy machine
+/// the others may learn late that the leader is gone, and refuse their votes until then.
 const TURNS: u32 = 8;
 
 /// The state since the leader's process ended.

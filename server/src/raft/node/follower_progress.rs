@@ -25,7 +25,8 @@ impl FollowerProgress {
 }
 
 impl Replica {
-    /// The members that lack committed entries, and have stored none for a long time. Empty unless this replica leads.
+    /// The members that lack committed entries, and have stored none for a long time. Empty unless
+    /// this replica leads.
     pub fn stuck_followers(&self) -> Vec<u64> {
         let FollowerProgress { ticks_max, behind } = &self.follower_progress;
         let stuck = behind.iter().filter(|(_, (_, ticks))| ticks >= ticks_max);

@@ -5,8 +5,9 @@ use super::*;
 /// A snapshot below this size costs little.
 const SMALL_BYTES_MAX: u64 = 1 << 20;
 
-/// A larger snapshot is taken when the log has grown by a quarter of its size. So each byte of a change costs four
-/// bytes of snapshots, at any number of instances. The log adds a quarter to memory and restart time.
+/// A larger snapshot is taken when the log has grown by a quarter of its size. So each byte of a
+/// change costs four bytes of snapshots, at any number of instances. The log adds a quarter to
+/// memory and restart time.
 const LOG_PARTS: u64 = 4;
 
 impl Replica {
@@ -30,8 +31,8 @@ impl Replica {
         })
     }
 
-    /// The position up to which the log can be cut when this snapshot is durable. `None` if there is a newer snapshot
-    /// by now.
+    /// The position up to which the log can be cut when this snapshot is durable. `None` if there
+    /// is a newer snapshot by now.
     pub fn compaction(&self, snapshot: Snapshot) -> Result<Option<Compaction>, FatalError> {
         let index = snapshot.get_metadata().index;
         if index <= self.snapshot_index() {
@@ -57,8 +58,8 @@ impl Replica {
         self.log_bytes_since_snapshot = log.bytes_after(index);
     }
 
-    /// Takes a snapshot message together with its content, decoded by `read_message`. Decoding a large snapshot takes
-    /// seconds, in which this thread could not answer.
+    /// Takes a snapshot message together with its content, decoded by `read_message`. Decoding a
+    /// large snapshot takes seconds, in which this thread could not answer.
     pub fn step_snapshot(
         &mut self,
         disk_id: u64,

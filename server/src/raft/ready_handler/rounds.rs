@@ -36,8 +36,9 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    /// Requests pending reads when reads become possible. After a start or a stall it also requests a read for the
-    /// replica itself, until it is known that the replica has caught up. Returns whether it requested any.
+    /// Requests pending reads when reads become possible. After a start or a stall it also requests
+    /// a read for the replica itself, until it is known that the replica has caught up. Returns
+    /// whether it requested any.
     fn request_reads(&mut self) -> bool {
         let can_read = self.replica.can_read();
         let became_able = can_read && !self.could_read;
@@ -142,7 +143,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             self.proposals
                 .fail_changes("this replica lost the leadership before the change was committed");
         }
-        // A change of the leader is logged at the info level, the other steps of an election at the debug level.
+        // A change of the leader is logged at the info level, the other steps of an election at the
+        // debug level.
         if status.leader_id != self.leader_id {
             let (term, leader) = (status.term, status.leader_id);
             tracing::info!(term, leader, role = ?status.role, "leader changed");

@@ -1,9 +1,9 @@
 //! Starts and finishes work on snapshots, which runs on another thread.
 //!
-//! No round waits for this work. A copy of the registry costs nothing. A million instances of 5,000 services are
-//! encoded in 0.8 s to 44 MB (release build, small machine). A snapshot becomes valid when the log names its complete
-//! file. Only then is the log before it removed. So after a crash at any time there is a snapshot with the whole log
-//! since.
+//! No round waits for this work. A copy of the registry costs nothing. A million instances of 5,000
+//! services are encoded in 0.8 s to 44 MB (release build, small machine). A snapshot becomes valid
+//! when the log names its complete file. Only then is the log before it removed. So after a crash
+//! at any time there is a snapshot with the whole log since.
 
 use std::collections::VecDeque;
 

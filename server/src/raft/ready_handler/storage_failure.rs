@@ -1,7 +1,9 @@
-//! A failed disk: the replica leaves consensus, serves reads, and returns when the disk works again.
+//! A failed disk: the replica leaves consensus, serves reads, and returns when the disk works
+//! again.
 //!
-//! Unlike etcd, the process does not exit. It would lose the leases, acks and streams that only its memory has, and
-//! could not start before the disk works: a registry of one replica would be gone when its disk is full.
+//! Unlike etcd, the process does not exit. It would lose the leases, acks and streams that only its
+//! memory has, and could not start before the disk works: a registry of one replica would be gone
+//! when its disk is full.
 
 use raft::eraftpb::{HardState, Message, MessageType};
 
@@ -17,8 +19,8 @@ use crate::raft::storage::error::StorageError;
 use crate::raft::storage::recovery::Saved;
 use crate::raft::traits::{ReplicaStorage, Transport};
 
-/// Ticks between two attempts to open the storage again, at first and at most: 0.5 s and 5 s. Each attempt reads the
-/// whole log.
+/// Ticks between two attempts to open the storage again, at first and at most: 0.5 s and 5 s. Each
+/// attempt reads the whole log.
 const REOPEN_FIRST_TICKS: u32 = 10;
 const REOPEN_MAX_TICKS: u32 = 100;
 
@@ -51,7 +53,8 @@ impl LogEnd {
         Self { term, index }
     }
 
-    /// The end of the log after a write. `None` if it has neither entries nor a snapshot from the leader.
+    /// The end of the log after a write. `None` if it has neither entries nor a snapshot from the
+    /// leader.
     pub(super) fn after(save: &Save) -> Option<Self> {
         let last = save.entries.last().map(|entry| (entry.term, entry.index));
         let installed = save
@@ -96,7 +99,8 @@ impl StorageFailure {
 }
 
 impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
-    /// Handles an error of the storage. If the disk failed, this replica leaves consensus until it works again.
+    /// Handles an error of the storage. If the disk failed, this replica leaves consensus until it
+    /// works again.
     pub(super) fn store_failed(&mut self, error: &StorageError) -> Result<(), FatalError> {
         if !error.may_pass() {
             return Err(FatalError::Storage(error.to_string()));
@@ -208,7 +212,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    /// Creates the replica from the content of the disk, which must contain all that was durable before.
+    /// Creates the replica from the content of the disk, which must contain all that was durable
+    /// before.
     fn reopen(&mut self) -> Result<Replica, ReopenError> {
         self.parts.store.reopen()?;
         let saved = self.parts.store.load()?;
@@ -225,7 +230,8 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         Replica::new(&self.config, found).map_err(ReopenError::Fatal)
     }
 
-    /// Whether the disk still has the given vote, and every entry that was acknowledged to a leader, applied or not.
+    /// Whether the disk still has the given vote, and every entry that was acknowledged to a
+    /// leader, applied or not.
     fn holds_what_was_durable(&self, found: &Saved) -> bool {
         let HardState { term, vote, .. } = self.durable_hard_state;
         let hard_state = &found.hard_state;

@@ -316,8 +316,8 @@ fn stalled_leader_counts_as_leaderless_until_a_quorum_answers() {
     assert!(trio.at(leader).status().has_leader());
 }
 
-/// A replica that restarts counts votes by the members up to its saved commit index. So that index must not be far
-/// behind the applied one.
+/// A replica that restarts counts votes by the members up to its saved commit index. So that index
+/// must not be far behind the applied one.
 #[test]
 fn entries_are_saved_with_the_current_commit_index() {
     let mut trio = Trio::new();

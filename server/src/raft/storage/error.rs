@@ -12,8 +12,8 @@ pub(crate) const REPLACE_REPLICA: &str = "replace this replica: run `trimtab clu
 
 /// Why the data directory could not be opened, read or written.
 ///
-/// Every message names the file, the problem and the next step. After a failed write, nothing may be assumed to be on
-/// disk, so the replica must stop acknowledging.
+/// Every message names the file, the problem and the next step. After a failed write, nothing may
+/// be assumed to be on disk, so the replica must stop acknowledging.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     #[error("cannot {action} {path}: {reason}; check the disk for space and errors, and whether this user may use the data directory", path = .path.display())]
@@ -57,7 +57,8 @@ pub enum StorageError {
 }
 
 impl StorageError {
-    /// Whether the disk failed, and not its content. Then the data directory may be opened again later.
+    /// Whether the disk failed, and not its content. Then the data directory may be opened again
+    /// later.
     pub fn may_pass(&self) -> bool {
         matches!(
             self,

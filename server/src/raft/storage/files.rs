@@ -12,8 +12,8 @@ use crate::raft::storage::private_files::{close_to_others, create_directory, cre
 
 /// The files of one data directory. Tests and the simulation use an implementation in memory.
 pub trait Files: fmt::Debug + Send + Sync {
-    /// Locks the directory for this process. Called again after a failure. Later reads come from the disk: after a
-    /// failed sync the system's cache still has data that was never written.
+    /// Locks the directory for this process. Called again after a failure. Later reads come from
+    /// the disk: after a failed sync the system's cache still has data that was never written.
     ///
     /// # Errors
     ///
@@ -47,7 +47,8 @@ pub trait WriteAt: fmt::Debug + Send {
     ///
     /// # Errors
     ///
-    /// The error of the operating system. Then any bytes written since the last sync may be missing.
+    /// The error of the operating system. Then any bytes written since the last sync may be
+    /// missing.
     fn sync(&mut self) -> io::Result<()>;
 }
 

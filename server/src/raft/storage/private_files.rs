@@ -1,4 +1,5 @@
-//! Creates files and directories that only this user can read. They have all addresses and metadata of the instances.
+//! Creates files and directories that only this user can read. They have all addresses and metadata
+//! of the instances.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,7 +14,8 @@ pub(crate) fn create_file(path: &Path) -> io::Result<File> {
     options.open(path)
 }
 
-/// Creates or replaces a file with mode 0600. After a crash it has either the old or the new content.
+/// Creates or replaces a file with mode 0600. After a crash it has either the old or the new
+/// content.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let unfinished = path.with_extension("new");
     // Left by an interrupted write.
@@ -27,8 +29,8 @@ pub(crate) fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     fs::rename(unfinished, path)
 }
 
-/// Creates a directory and its parents with mode 0700. An existing one keeps its mode: it may have other files, and the
-/// files of the replica are private anyway.
+/// Creates a directory and its parents with mode 0700. An existing one keeps its mode: it may have
+/// other files, and the files of the replica are private anyway.
 pub(super) fn create_directory(path: &Path) -> io::Result<()> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true);

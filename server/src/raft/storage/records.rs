@@ -17,8 +17,8 @@ pub struct Identity {
     /// The id of the replica. It never changes.
     #[prost(uint64, tag = "1")]
     pub replica_id: u64,
-    /// The disk id: a random number that is generated with the directory. Never 0. Other replicas use it to detect a
-    /// lost directory.
+    /// The disk id: a random number that is generated with the directory. Never 0. Other replicas
+    /// use it to detect a lost directory.
     #[prost(fixed64, tag = "2")]
     pub disk_id: u64,
     /// The id of the cluster. 0 if there is none yet.

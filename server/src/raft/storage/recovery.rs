@@ -57,8 +57,8 @@ pub fn has_log(directory: &Path) -> bool {
     names.iter().any(|name| segment_number(name).is_some())
 }
 
-/// Refuses a directory without a log that has other files of a replica. An interrupted restore or a lost log leaves
-/// them.
+/// Refuses a directory without a log that has other files of a replica. An interrupted restore or a
+/// lost log leaves them.
 pub fn check_complete(directory: &Path) -> Result<(), StorageError> {
     if has_log(directory) {
         Ok(())

@@ -1,6 +1,7 @@
 //! Reads the snapshot and the entries after it from a damaged data directory. Writes nothing.
 //!
-//! A replica needs all its files to start. A copy of its state needs only the entries that the snapshot does not cover.
+//! A replica needs all its files to start. A copy of its state needs only the entries that the
+//! snapshot does not cover.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -32,7 +33,8 @@ enum Record {
     Damage,
 }
 
-/// Reads what it can. `None` if the snapshot cannot be read, or the head of the newest segment, which names it.
+/// Reads what it can. `None` if the snapshot cannot be read, or the head of the newest segment,
+/// which names it.
 pub fn salvage(directory: &Path) -> Option<Salvaged> {
     let files: Arc<dyn Files> = Arc::new(DataDir::new(directory, true));
     files.lock().ok()?;
@@ -90,7 +92,8 @@ struct Replay {
     /// The last entry in the snapshot.
     base: LogPosition,
     entries: Vec<Entry>,
-    /// False from damage on, until a record shows that the damaged ones had no entry that is needed.
+    /// False from damage on, until a record shows that the damaged ones had no entry that is
+    /// needed.
     is_complete: bool,
 }
 

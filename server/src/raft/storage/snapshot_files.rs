@@ -11,7 +11,8 @@ use super::error::StorageError;
 use super::files::{Files, snapshot_name, unfinished};
 use crate::raft::storage::records::SnapshotFile;
 
-/// The number of bytes written between two syncs. The log is on the same disk, and its syncs wait for this one.
+/// The number of bytes written between two syncs. The log is on the same disk, and its syncs wait
+/// for this one.
 const PIECE_BYTES: usize = 1 << 20;
 
 #[derive(Debug, Clone)]
@@ -27,7 +28,8 @@ impl SnapshotFiles {
         let name = snapshot_name(metadata.index);
         let written = self.write_file(&name, &snapshot.data);
         if written.is_err() {
-            // The disk may be full, and the next snapshot has another name, so it would not replace this file.
+            // The disk may be full, and the next snapshot has another name, so it would not replace
+            // this file.
             let _ = self.files.remove(&unfinished(&name));
         }
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;

@@ -19,8 +19,8 @@ use super::torn_records::{self, SECTOR_BYTES, UNUSED};
 use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
 
-/// The length of a segment, unless one record needs more. A new segment is written completely, which delays one round by
-/// some milliseconds. Then the sync of a record writes only the record.
+/// The length of a segment, unless one record needs more. A new segment is written completely,
+/// which delays one round by some milliseconds. Then the sync of a record writes only the record.
 const SEGMENT_BYTES: usize = 1 << 20;
 
 /// The data that one Raft round makes durable.
@@ -36,8 +36,8 @@ pub struct Round<'a> {
 
 /// A replica's durable state.
 ///
-/// Writes return when the data is on disk. One process may have it open. After an error it writes nothing more until it
-/// is opened again.
+/// Writes return when the data is on disk. One process may have it open. After an error it writes
+/// nothing more until it is opened again.
 #[derive(Debug)]
 pub struct Storage {
     path: PathBuf,
@@ -62,14 +62,15 @@ struct Newest {
 }
 
 impl Storage {
-    /// Opens the data directory, or creates it. An existing one keeps its identity. Only the replica id must match
-    /// `identity`.
+    /// Opens the data directory, or creates it. An existing one keeps its identity. Only the
+    /// replica id must match `identity`.
     pub fn open(directory: &Path, identity: Identity) -> Result<Self, StorageError> {
         let files = DataDir::create(directory).map_err(StorageError::io("open", directory))?;
         Self::open_on(directory, Arc::new(files), SEGMENT_BYTES, identity)
     }
 
-    /// As [`Storage::open`], with other files and another segment length. `path` is used in messages only.
+    /// As [`Storage::open`], with other files and another segment length. `path` is used in
+    /// messages only.
     pub fn open_on(
         path: &Path,
         files: Arc<dyn Files>,
@@ -114,8 +115,9 @@ impl Storage {
         }
     }
 
-    /// Creates the data directory of a replica that starts with `snapshot`. No replica starts there before all of it is
-    /// on disk. `settle` is the delay of the first start: see [`Storage::settles_for`].
+    /// Creates the data directory of a replica that starts with `snapshot`. No replica starts there
+    /// before all of it is on disk. `settle` is the delay of the first start: see
+    /// [`Storage::settles_for`].
     pub fn make(
         directory: &Path,
         identity: Identity,
@@ -148,8 +150,8 @@ impl Storage {
         &self.path
     }
 
-    /// How long the replica must wait before it serves its registry. Set for the first start after [`Storage::make`],
-    /// as long as the log is empty.
+    /// How long the replica must wait before it serves its registry. Set for the first start after
+    /// [`Storage::make`], as long as the log is empty.
     pub fn settles_for(&self) -> Option<Duration> {
         let is_new = self.head.settle_ms > 0 && self.head.log_end == self.head.base;
         is_new.then(|| Duration::from_millis(self.head.settle_ms))
@@ -165,12 +167,13 @@ impl Storage {
         Ok(found.and_then(|(_, saved)| saved))
     }
 
-    /// Opens the directory again after its disk has failed. Data that was not synced is read from the disk, and written
-    /// and synced again. There must be room for a new segment.
+    /// Opens the directory again after its disk has failed. Data that was not synced is read from
+    /// the disk, and written and synced again. There must be room for a new segment.
     ///
     /// # Errors
     ///
-    /// As [`Storage::open`], and when the directory has another identity than before. The caller may try again.
+    /// As [`Storage::open`], and when the directory has another identity than before. The caller
+    /// may try again.
     pub fn reopen(&mut self) -> Result<(), StorageError> {
         self.newest = None;
         let opening = || StorageError::io("open", &self.path);
@@ -195,7 +198,8 @@ impl Storage {
         self.begin_segment(None)
     }
 
-    /// Checks that the files needed for a restart still have their names. Writes to a deleted file return no error.
+    /// Checks that the files needed for a restart still have their names. Writes to a deleted file
+    /// return no error.
     ///
     /// # Errors
     /// [`StorageError::Deleted`] when one is missing.
@@ -225,7 +229,8 @@ impl Storage {
     fn resume(&mut self, log: Log) -> Result<(), StorageError> {
         let number = log.segments.last().map_or(0, |segment| segment.number);
         let name = segment_name(number);
-        // The last record may be only in the system's cache, and parts of a torn record may follow it.
+        // The last record may be only in the system's cache, and parts of a torn record may follow
+        // it.
         let (begin, end) = (log.tail.last_record, log.tail.end);
         let mut rest = log.tail.segment[begin..].to_vec();
         rest[end - begin..].fill(UNUSED);
@@ -266,7 +271,8 @@ impl Storage {
     ///
     /// # Errors
     ///
-    /// When a write or a sync fails, or the entries leave a gap. Then all, some or none of it may be on disk.
+    /// When a write or a sync fails, or the entries leave a gap. Then all, some or none of it may
+    /// be on disk.
     pub fn save(&mut self, round: Round<'_>) -> Result<(), StorageError> {
         let installed = round
             .installed
@@ -306,7 +312,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Whether the newest segment has room for the last record, and for the record that ends the segment.
+    /// Whether the newest segment has room for the last record, and for the record that ends the
+    /// segment.
     fn has_room(&self) -> bool {
         let end = self.newest.as_ref().map_or(0, |newest| newest.end);
         let needed = self.record_bytes.next_multiple_of(SECTOR_BYTES) + SECTOR_BYTES;
@@ -359,8 +366,8 @@ impl Storage {
         self.begin_segment(None)
     }
 
-    /// Creates a segment with the current head, and with the record `round`, if there is one. Both count as soon as the
-    /// file has its final name.
+    /// Creates a segment with the current head, and with the record `round`, if there is one. Both
+    /// count as soon as the file has its final name.
     fn begin_segment(&mut self, round: Option<Vec<u8>>) -> Result<(), StorageError> {
         if self.newest.is_none() && !self.segments.is_empty() {
             return Err(self.failed_before());

@@ -1,4 +1,5 @@
-//! A disk in memory that loses unsynced data, tears writes, fills up and fails. The simulation uses this file, too.
+//! A disk in memory that loses unsynced data, tears writes, fills up and fails. The simulation uses
+//! this file, too.
 
 #![allow(dead_code, reason = "unit tests and the simulation each use a part")]
 
@@ -12,7 +13,8 @@ use trimtab_server::raft::storage::files::{Files, WriteAt};
 /// Size of a sector. A sector is written completely or not at all.
 const SECTOR_BYTES: usize = 512;
 
-/// One machine's disk, with one data directory. It outlives the processes that use it. Clones are the same disk.
+/// One machine's disk, with one data directory. It outlives the processes that use it. Clones are
+/// the same disk.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Disk(Arc<Mutex<Image>>);
 
@@ -71,8 +73,8 @@ impl Disk {
         })
     }
 
-    /// Simulates a power loss. For each sector and each name that was not synced, `is_kept` decides whether the disk
-    /// keeps it.
+    /// Simulates a power loss. For each sector and each name that was not synced, `is_kept` decides
+    /// whether the disk keeps it.
     pub(crate) fn crash(&self, mut is_kept: impl FnMut() -> bool) {
         let image = &mut *self.image();
         image.process += 1;
@@ -307,8 +309,8 @@ impl WriteAt for OpenFile {
         let mut image = match self.attached.writable() {
             Ok(image) => image,
             Err(error) => {
-                // As on Linux: the data of a failed sync stays in the system's cache and looks written, but no later
-                // sync writes it.
+                // As on Linux: the data of a failed sync stays in the system's cache and looks
+                // written, but no later sync writes it.
                 if let Ok(mut image) = self.attached.image()
                     && !image.is_doomed
                     && let Some(content) = image.contents.get_mut(&id)

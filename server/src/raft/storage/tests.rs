@@ -64,7 +64,8 @@ fn append(storage: &mut Storage, entries: &[Entry], state: HardState) -> Result<
     })
 }
 
-/// The expected state of a replica that was founded at index 1 and received the entries 2 to 9 of term 2.
+/// The expected state of a replica that was founded at index 1 and received the entries 2 to 9 of
+/// term 2.
 fn expected() -> Saved {
     Saved {
         hard_state: hard_state(2, 5),

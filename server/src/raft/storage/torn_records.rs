@@ -2,9 +2,10 @@
 //!
 //! A record is a header with a checksum and a payload, aligned to sectors.
 //!
-//! A disk writes each sector completely or not at all. After a power loss any sectors of the newest record may be
-//! missing. They read as [`UNUSED`], because a new segment is filled with that byte. Such a record is torn: it was never
-//! acknowledged, and the log ends before it. Any other wrong checksum is damage.
+//! A disk writes each sector completely or not at all. After a power loss any sectors of the newest
+//! record may be missing. They read as [`UNUSED`], because a new segment is filled with that byte.
+//! Such a record is torn: it was never acknowledged, and the log ends before it. Any other wrong
+//! checksum is damage.
 
 use bytes::Bytes;
 
@@ -12,14 +13,16 @@ pub(super) const SECTOR_BYTES: usize = 512;
 
 const HEADER_BYTES: usize = 12;
 
-/// Fills the space of a segment that has no record yet. It is not 0, because failing disks and interrupted copies leave
-/// zeros in place of acknowledged records. UTF-8 does not have this byte, so no text of a user has it.
+/// Fills the space of a segment that has no record yet. It is not 0, because failing disks and
+/// interrupted copies leave zeros in place of acknowledged records. UTF-8 does not have this byte,
+/// so no text of a user has it.
 pub(super) const UNUSED: u8 = 0xfe;
 
 /// Fills the last sector of a record, so that it never looks unused.
 const PADDING: u8 = 0xff;
 
-/// The fields before a payload, as little-endian numbers. The last one is the checksum of the header.
+/// The fields before a payload, as little-endian numbers. The last one is the checksum of the
+/// header.
 struct Header {
     payload_bytes: u32,
     /// The checksum of payload and padding.
@@ -27,8 +30,8 @@ struct Header {
 }
 
 impl Header {
-    /// Reads the header at `offset` in a segment. Its checksum includes the segment and the offset, so that bytes from
-    /// another place are not valid.
+    /// Reads the header at `offset` in a segment. Its checksum includes the segment and the offset,
+    /// so that bytes from another place are not valid.
     fn read(segment: u64, offset: usize, bytes: &[u8]) -> Option<Self> {
         let (numbers, _) = bytes.get(..HEADER_BYTES)?.as_chunks::<4>();
         let numbers = <[[u8; 4]; 3]>::try_from(numbers).ok()?;
@@ -86,8 +89,8 @@ pub(super) fn next_header(segment: u64, bytes: &[u8], offset: usize) -> Option<u
     later.find(|at| Header::read(segment, *at, &bytes[*at..]).is_some())
 }
 
-/// Reads the payload at `offset` in a segment, and the offset of the next record. `None` at the end of the log: nothing
-/// follows, or a torn record.
+/// Reads the payload at `offset` in a segment, and the offset of the next record. `None` at the end
+/// of the log: nothing follows, or a torn record.
 pub(super) fn read(
     segment: u64,
     bytes: &Bytes,

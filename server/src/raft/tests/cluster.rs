@@ -123,8 +123,8 @@ impl Peer for Door {
 struct Running {
     handle: Handle,
     recorder: Recorder,
-    /// The replica's own runtime, so that all of its tasks end with it. An `Option`, because a runtime must not be
-    /// dropped within another one.
+    /// The replica's own runtime, so that all of its tasks end with it. An `Option`, because a
+    /// runtime must not be dropped within another one.
     runtime: Option<Runtime>,
 }
 
@@ -311,7 +311,8 @@ async fn writes_succeed_after_the_leader_is_killed() {
         .expect("is applied");
     cluster.kill(leader);
     let survivor = cluster.at(cluster.follower().await);
-    // The result of a write that was sent to the dead leader may be unknown. The next write finds the new leader.
+    // The result of a write that was sent to the dead leader may be unknown. The next write finds
+    // the new leader.
     eventually(|| survivor.propose(register("catalog", "i2"))).await;
     assert_eq!(instances(&survivor), 2);
     // The dead replica starts again and catches up.

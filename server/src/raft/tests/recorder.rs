@@ -35,7 +35,8 @@ impl Recorder {
         self.told.lock().expect("not poisoned").clone()
     }
 
-    /// Blocks the Raft thread at its next call of the listener, until something is sent on the returned channel.
+    /// Blocks the Raft thread at its next call of the listener, until something is sent on the
+    /// returned channel.
     pub(super) fn hold_up(&self) -> SyncSender<()> {
         let (go_on, waits) = sync_channel(0);
         let (locked, is_locked) = sync_channel(0);

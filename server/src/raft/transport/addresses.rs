@@ -1,11 +1,12 @@
-//! The addresses of peers by source, most trusted first: the peer itself, the settings, the member list.
+//! The addresses of peers by source, most trusted first: the peer itself, the settings, the member
+//! list.
 
 use std::collections::BTreeMap;
 
 use super::{Member, Peer};
 
-/// Addresses by source. The address that a member announces is newer than the configuration of this replica, and that
-/// is newer than the log.
+/// Addresses by source. The address that a member announces is newer than the configuration of this
+/// replica, and that is newer than the log.
 #[derive(Debug, Default)]
 pub(super) struct AddressBook {
     pub(super) members: BTreeMap<u64, Peer>,

@@ -84,7 +84,8 @@ where
 /// The error for a failed call: whether the peer got the request.
 pub(super) fn classify(id: u64, address: &str, status: Status) -> PeerError {
     let address = address.to_owned();
-    // A status from the peer has no source. A status that was made here has the cause as its source.
+    // A status from the peer has no source. A status that was made here has the cause as its
+    // source.
     let Some(source) = status.source() else {
         return PeerError::Refused {
             id,

@@ -13,8 +13,9 @@ use crate::auth::tls_settings::Dialer;
 /// How long a replica may take to answer. More than the time to connect.
 const INTRODUCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Asks the replica at an address for its identity. `own` and `own_disk` identify the asking replica. `id` is the
-/// expected id, for messages; 0 if it is unknown. Must be called within a Tokio runtime.
+/// Asks the replica at an address for its identity. `own` and `own_disk` identify the asking
+/// replica. `id` is the expected id, for messages; 0 if it is unknown. Must be called within a
+/// Tokio runtime.
 pub async fn identify_at(
     dialer: &Dialer,
     address: &str,

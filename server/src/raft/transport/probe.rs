@@ -6,15 +6,16 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// Pauses before each attempt, in milliseconds. A killed process closes its connections and its listening socket one
-/// after the other, so the first attempts may still succeed. If the last one succeeds, the process counts as alive.
+/// Pauses before each attempt, in milliseconds. A killed process closes its connections and its
+/// listening socket one after the other, so the first attempts may still succeed. If the last one
+/// succeeds, the process counts as alive.
 const PAUSES_MS: [u64; 5] = [0, 2, 8, 20, 50];
 
 /// The kernel of a running machine answers far sooner, however busy its processes are.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Whether the machine at `address` refuses connections, so that no process listens there. A machine that does not
-/// answer proves nothing.
+/// Whether the machine at `address` refuses connections, so that no process listens there. A
+/// machine that does not answer proves nothing.
 pub(super) async fn has_process_ended(address: &str) -> bool {
     for pause in PAUSES_MS {
         sleep(Duration::from_millis(pause)).await;

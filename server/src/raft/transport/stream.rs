@@ -19,8 +19,8 @@ use super::error::{PeerError, classify};
 use super::{LocalReplica, Member, Peer, Peers, Report, snapshot_sender};
 use crate::raft::transport::probe::has_process_ended;
 
-/// Maximum number of Raft messages that wait for one peer: several times what Raft keeps in flight. A peer that is
-/// further behind needs newer messages.
+/// Maximum number of Raft messages that wait for one peer: several times what Raft keeps in flight.
+/// A peer that is further behind needs newer messages.
 const STREAM_MESSAGES_MAX: usize = 1_024;
 
 /// Messages are collected up to this size for one request. The last one may exceed it.
@@ -31,13 +31,14 @@ const BATCH_MESSAGES_MAX: usize = 256;
 /// Requests that wait for the connection. Few, so that a stalled connection fills the stream soon.
 const REQUESTS_WAITING_MAX: usize = 2;
 
-/// Pauses between attempts to connect. The first is short, because a restarted replica is back soon. Each pause lasts a
-/// random time, between half and all of this, so that peers do not connect at the same time.
+/// Pauses between attempts to connect. The first is short, because a restarted replica is back
+/// soon. Each pause lasts a random time, between half and all of this, so that peers do not connect
+/// at the same time.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// A stream that lived this long had a working connection. It is longer than it takes to detect a silent peer.
-/// Otherwise each attempt to reach a silent peer would be logged as a new outage.
+/// A stream that lived this long had a working connection. It is longer than it takes to detect a
+/// silent peer. Otherwise each attempt to reach a silent peer would be logged as a new outage.
 const STREAM_SETTLED: Duration = Duration::from_secs(6);
 
 /// How long a closing stream waits until the peer has taken the last messages.
@@ -84,8 +85,8 @@ impl PeerStreams {
         self.close_outdated();
     }
 
-    /// Sends a message to its receiver. If the stream is full, the message is dropped and reported. Snapshots use
-    /// another connection, and their end is reported.
+    /// Sends a message to its receiver. If the stream is full, the message is dropped and reported.
+    /// Snapshots use another connection, and their end is reported.
     pub fn send(&mut self, message: Message) {
         if self.changes != self.peers.changes() {
             self.close_outdated();
@@ -110,8 +111,9 @@ impl PeerStreams {
         }
     }
 
-    /// Wakes `tasks` tasks. From a thread outside the runtime, each wake costs a system call or waits for a shared
-    /// lock. Within the runtime only the first one does, and the tasks' responses are written together.
+    /// Wakes `tasks` tasks. From a thread outside the runtime, each wake costs a system call or
+    /// waits for a shared lock. Within the runtime only the first one does, and the tasks'
+    /// responses are written together.
     pub(crate) fn on_the_runtime(&self, tasks: usize, wake: impl FnOnce() + Send + 'static) {
         if tasks > WOKEN_HERE_MAX {
             self.peers.inner.runtime.spawn(async move { wake() });
@@ -170,7 +172,8 @@ fn send_snapshot(peers: &Peers, stream: &PeerStream, reports: &Reports, message:
     });
 }
 
-/// Keeps a stream open until it is closed. After each break it reports the loss, pauses, and drops outdated messages.
+/// Keeps a stream open until it is closed. After each break it reports the loss, pauses, and drops
+/// outdated messages.
 async fn keep_open(
     own: LocalReplica,
     peer: Peer,

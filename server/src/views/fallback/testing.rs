@@ -23,7 +23,8 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Registers `GROUP-0`, `GROUP-1` and so on for each group. The instances are READY, at 127.0.0.1 with ports from
+    /// Registers `GROUP-0`, `GROUP-1` and so on for each group. The instances are READY, at
+    /// 127.0.0.1 with ports from
     /// 4000. The first group has all of the weight.
     pub(crate) fn with(groups: &[(&str, u16)]) -> Catalog {
         let mut catalog = Catalog::default();

@@ -208,8 +208,8 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// The number of ejected endpoints stays within the limit. No endpoint is ejected without a failure, or for longer
-    /// than the maximum.
+    /// The number of ejected endpoints stays within the limit. No endpoint is ejected without a
+    /// failure, or for longer than the maximum.
     #[test]
     fn ejections_stay_within_their_bounds(
         endpoints in 1..40_usize,

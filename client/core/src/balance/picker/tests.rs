@@ -190,7 +190,8 @@ fn calls_follow_capacity_under_load_and_without() {
     }
 }
 
-/// Three equal endpoints get 50 calls a second. A call takes about 5 ms. One call in a hundred takes about 50 ms.
+/// Three equal endpoints get 50 calls a second. A call takes about 5 ms. One call in a hundred
+/// takes about 50 ms.
 #[test]
 fn equal_endpoints_share_few_calls_evenly() {
     const WINDOW_CALLS: u64 = 250;

@@ -16,7 +16,8 @@ use crate::watch::subscriptions::{Source, Subscriptions, ViewState};
 const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
 
 impl WatchProtocol {
-    /// Applies an update of one service. Revisions never decrease. Returns the service if its state changed.
+    /// Applies an update of one service. Revisions never decrease. Returns the service if its state
+    /// changed.
     pub(super) fn apply(
         &mut self,
         subscriptions: &mut Subscriptions,
@@ -204,8 +205,8 @@ impl WatchProtocol {
         }
     }
 
-    /// Subscribes again, without a known revision. It does not unsubscribe first: the registry would then not count
-    /// this caller for a moment.
+    /// Subscribes again, without a known revision. It does not unsubscribe first: the registry
+    /// would then not count this caller for a moment.
     ///
     /// # Errors
     /// The replica causes more requests than it reads.
@@ -225,9 +226,10 @@ impl WatchProtocol {
 
 /// Whether an update replaces the known view.
 ///
-/// Within a cluster, the newer revision is used, because a replica may be behind. If the revision is the same and the
-/// checksum differs, one of the views is wrong. Then the new view is used. A view of the current cluster replaces a
-/// view of another cluster. A view from the registry replaces the same view from the cache.
+/// Within a cluster, the newer revision is used, because a replica may be behind. If the revision
+/// is the same and the checksum differs, one of the views is wrong. Then the new view is used. A
+/// view of the current cluster replaces a view of another cluster. A view from the registry
+/// replaces the same view from the cache.
 fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool {
     match known {
         ViewState::Unknown => true,
@@ -247,8 +249,8 @@ fn replaces(known: &ViewState, update: &wire::ViewUpdate, cluster: u64) -> bool 
     }
 }
 
-/// Whether the cluster `known` differs from the cluster `replica`. `replica` is 0 until the replica has sent its
-/// cluster id.
+/// Whether the cluster `known` differs from the cluster `replica`. `replica` is 0 until the replica
+/// has sent its cluster id.
 fn is_other(known: u64, replica: u64) -> bool {
     replica != 0 && known != replica
 }

@@ -76,7 +76,8 @@ impl Stream {
             }
             (_, Some(Some(retained))) => known(Resource::clone(retained)),
             (_, Some(None)) => Content::Unchanged,
-            // The client has the cluster from an older route, and drops it after it accepts a newer one.
+            // The client has the cluster from an older route, and drops it after it accepts a newer
+            // one.
             _ if is_named && !is_routed => Content::Unchanged,
             (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
             // An empty resource. Envoy would wait 15 seconds for a missing one.

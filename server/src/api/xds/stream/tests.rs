@@ -186,7 +186,8 @@ fn last_endpoints_are_dropped_at_once_if_an_operator_forbids_their_group() {
     }
 }
 
-/// The bootstrap tells gRPC clients to keep a service that the registry no longer has. Its instances may be revoked.
+/// The bootstrap tells gRPC clients to keep a service that the registry no longer has. Its
+/// instances may be revoked.
 #[test]
 fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
     let mut caller = synced_client(ClientKind::Grpc, &Catalog::with(&[("v1", 1)]));

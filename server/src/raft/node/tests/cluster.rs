@@ -180,7 +180,8 @@ impl Cluster {
         assert!(self.deliver_some(ROUNDS_MAX), "it does not come to rest");
     }
 
-    /// As [`Cluster::settle`], for a maximum number of messages. Returns whether there is no more work.
+    /// As [`Cluster::settle`], for a maximum number of messages. Returns whether there is no more
+    /// work.
     pub(super) fn deliver_some(&mut self, deliveries: usize) -> bool {
         for _ in 0..deliveries {
             let ids: Vec<u64> = self.members.keys().copied().collect();

@@ -1,12 +1,14 @@
-//! Tests of replicas whose committed entries contradict each other, and of followers without progress.
+//! Tests of replicas whose committed entries contradict each other, and of followers without
+//! progress.
 
 use super::*;
 
 /// More ticks than a replica ignores a leader before it stops.
 const LONG: usize = 300;
 
-/// Replica 1 is isolated, and alone has 5 committed changes. Replica 2 leads the others. It was started from an old copy
-/// of its disk. With `reuses_term`, the copy is older than the election of replica 1, so both lead in the same term.
+/// Replica 1 is isolated, and alone has 5 committed changes. Replica 2 leads the others. It was
+/// started from an old copy of its disk. With `reuses_term`, the copy is older than the election of
+/// replica 1, so both lead in the same term.
 fn after_a_loss(reuses_term: bool) -> Cluster {
     let mut cluster = Cluster::new(3, 1_000, 100);
     if !reuses_term {

@@ -244,7 +244,8 @@ fn removed_leader_stops_and_the_others_continue() {
     cluster.elect(1);
     assert_eq!(cluster.ask(1, &remove(2)), Ok(ChangeProposal::Appended));
     cluster.work(1);
-    // Replica 2 receives the entry that removes it, and becomes leader before that entry is applied.
+    // Replica 2 receives the entry that removes it, and becomes leader before that entry is
+    // applied.
     cluster.isolate(1);
     cluster.cut.remove(&(1, 2));
     cluster.deliver_some(4);
@@ -371,8 +372,8 @@ fn returning_replica_votes_for_a_candidate_with_a_reused_id() {
     let mut cluster = Cluster::new(3, 1_000, 100);
     cluster.elect(1);
     cluster.isolate(3);
-    // Replica 2 is added again with a new disk while replica 3 is isolated. Then replica 1 is lost. Replicas 2 and 3
-    // are a majority, and only replica 2 can lead.
+    // Replica 2 is added again with a new disk while replica 3 is isolated. Then replica 1 is lost.
+    // Replicas 2 and 3 are a majority, and only replica 2 can lead.
     cluster.join(4, 14);
     cluster.change(1, &add(4, 14));
     cluster.change(1, &replace(2, 4));

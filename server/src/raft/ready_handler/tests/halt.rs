@@ -147,8 +147,8 @@ fn replica_catches_up_when_its_disk_works_and_shows_nothing_older() {
     assert_eq!(instances(trio.at(broken)), 7);
 }
 
-/// All applied entries are in the log on disk, but the commit index on disk is a little older. So the replica cannot
-/// apply all of them again at once.
+/// All applied entries are in the log on disk, but the commit index on disk is a little older. So
+/// the replica cannot apply all of them again at once.
 #[test]
 fn readers_keep_the_old_registry_until_the_returned_replica_has_caught_up() {
     let (mut trio, leader) = with_instances(5);

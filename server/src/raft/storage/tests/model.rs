@@ -1,4 +1,5 @@
-//! Random rounds with disk failures and power losses: each round is on disk completely, or not at all.
+//! Random rounds with disk failures and power losses: each round is on disk completely, or not at
+//! all.
 
 use proptest::prelude::*;
 use proptest::sample::Index;

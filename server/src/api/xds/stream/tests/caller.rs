@@ -1,4 +1,5 @@
-//! A simulated xDS client: it accepts responses, subscribes to the resources that they name, and uses them.
+//! A simulated xDS client: it accepts responses, subscribes to the resources that they name, and
+//! uses them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
