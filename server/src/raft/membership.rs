@@ -31,7 +31,7 @@ const REMOVED_MAX: usize = 64;
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Membership {
     #[prost(btree_map = "uint64, message", tag = 1)]
-    members: BTreeMap<u64, Seat>,
+    members: BTreeMap<u64, MemberEntry>,
     /// The last [`REMOVED_MAX`], newest last.
     #[prost(message, repeated, tag = 2)]
     removed: Vec<Removed>,
@@ -92,10 +92,10 @@ pub fn could_change_without_one(roles: &ConfState) -> bool {
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct Seat {
+struct MemberEntry {
     #[prost(message, required, tag = 1)]
     member: Member,
-    /// The index of the entry that added it. Older snapshots do not have it.
+    /// The index of the entry that added it.
     #[prost(uint64, tag = 2)]
     since: u64,
 }
@@ -128,11 +128,11 @@ impl Membership {
     }
 
     pub fn get(&self, id: u64) -> Option<&Member> {
-        self.members.get(&id).map(|seat| &seat.member)
+        self.members.get(&id).map(|entry| &entry.member)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (u64, &Member)> {
-        self.members.iter().map(|(id, seat)| (*id, &seat.member))
+        self.members.iter().map(|(id, entry)| (*id, &entry.member))
     }
 
     pub fn len(&self) -> usize {
@@ -175,7 +175,7 @@ impl Membership {
 
     /// The index of the entry that added each member.
     pub(super) fn since(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
-        self.members.iter().map(|(id, seat)| (*id, seat.since))
+        self.members.iter().map(|(id, entry)| (*id, entry.since))
     }
 
     /// Applies the entry at `index`: adds members, and removes those that Raft does not count in
@@ -186,8 +186,8 @@ impl Membership {
         }
         let removed: Vec<u64> = self.members.keys().copied().collect();
         for id in removed.into_iter().filter(|id| !names(conf, *id)) {
-            if let Some(seat) = self.members.remove(&id) {
-                let disk_id = seat.member.disk_id;
+            if let Some(entry) = self.members.remove(&id) {
+                let disk_id = entry.member.disk_id;
                 self.removed.push(Removed { id, disk_id });
             }
         }
@@ -196,7 +196,7 @@ impl Membership {
     }
 
     fn add(&mut self, id: u64, member: Member, since: u64) {
-        self.members.insert(id, Seat { member, since });
+        self.members.insert(id, MemberEntry { member, since });
     }
 
     /// The contradiction between these members and those that Raft counts, if there is one.

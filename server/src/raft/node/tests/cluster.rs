@@ -87,7 +87,7 @@ impl Disk {
     }
 }
 
-pub(super) struct Seat {
+pub(super) struct TestMember {
     pub(super) replica: Replica,
     pub(super) disk: Disk,
     pub(super) decided: Vec<AppliedProposal>,
@@ -102,7 +102,7 @@ pub(super) struct Seat {
 /// A cluster whose time advances only by [`Cluster::tick`].
 pub(super) struct Cluster {
     pub(super) configs: BTreeMap<u64, ReplicaConfig>,
-    pub(super) members: BTreeMap<u64, Seat>,
+    pub(super) members: BTreeMap<u64, TestMember>,
     pub(super) on_the_way: VecDeque<Message>,
     /// Pairs of sender and receiver between which messages are lost.
     pub(super) cut: BTreeSet<(u64, u64)>,
@@ -130,7 +130,7 @@ impl Cluster {
 
     pub(super) fn start(&mut self, id: u64, disk: Disk) {
         let replica = Replica::new(&self.configs[&id], disk.restored()).expect("starts");
-        let member = Seat {
+        let member = TestMember {
             replica,
             disk,
             decided: Vec::new(),
@@ -240,9 +240,12 @@ impl Cluster {
     pub(super) fn say_farewell(&mut self, id: u64) {
         let disk_id = self.configs[&id].disk_id;
         let knows = |other: &u64| {
-            let seat = self.members.get(other).filter(|seat| seat.ended.is_none());
+            let member = self
+                .members
+                .get(other)
+                .filter(|member| member.ended.is_none());
             let is_cut = self.cut.contains(&(id, *other)) || self.cut.contains(&(*other, id));
-            !is_cut && seat.is_some_and(|seat| seat.replica.membership().was_removed(disk_id))
+            !is_cut && member.is_some_and(|member| member.replica.membership().was_removed(disk_id))
         };
         let mut removal = RemovalConfirmations::default();
         for from in self.members.keys().copied().filter(knows) {
@@ -256,8 +259,8 @@ impl Cluster {
             removal.add(word, Duration::ZERO);
         }
         if removal.may_stop(Duration::ZERO) {
-            let seat = self.members.get_mut(&id).expect("a member");
-            seat.ended = Some(FatalError::Removed { id });
+            let member = self.members.get_mut(&id).expect("a member");
+            member.ended = Some(FatalError::Removed { id });
         }
     }
 
@@ -267,7 +270,7 @@ impl Cluster {
         let is_running = |id: u64| {
             self.members
                 .get(&id)
-                .is_some_and(|seat| seat.ended.is_none())
+                .is_some_and(|member| member.ended.is_none())
         };
         let arrives = !self.cut.contains(&(from, to)) && is_running(to);
         if arrives {

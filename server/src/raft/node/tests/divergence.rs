@@ -32,7 +32,8 @@ fn after_a_loss(reuses_term: bool) -> Cluster {
 
 fn diverged(cluster: &Cluster) -> Vec<u64> {
     let members = cluster.members.iter();
-    let ended = members.filter(|(_, seat)| matches!(seat.ended, Some(FatalError::Diverged { .. })));
+    let ended =
+        members.filter(|(_, member)| matches!(member.ended, Some(FatalError::Diverged { .. })));
     ended.map(|(id, _)| *id).collect()
 }
 
