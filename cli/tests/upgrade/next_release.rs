@@ -23,12 +23,12 @@ pub(crate) const VERSION: &str = "99.0.0";
 const CHANGES: &[(&str, &str, &str)] = &[
     // The version of the cluster.
     (
-        "server/registry/src/cluster_version.rs",
+        "server/registry/src/model/state/cluster_version.rs",
         "SUPPORTED: u32 = 1;",
         "SUPPORTED: u32 = 2;",
     ),
     (
-        "server/registry/src/cluster_version.rs",
+        "server/registry/src/model/state/cluster_version.rs",
         "    pub fn cluster_version(&self) -> u32 {
         FIRST
 ",
@@ -42,7 +42,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     // The command.
     (
-        "server/registry/src/command.rs",
+        "server/registry/src/model/command.rs",
         "    SetClusterVersion(u32),
 ",
         "    SetClusterVersion(u32),
@@ -51,7 +51,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
 ",
     ),
     (
-        "server/registry/src/command.rs",
+        "server/registry/src/model/command.rs",
         "            Self::Shift(asked) =>",
         "            Self::Shift(asked) | Self::ForceShift(asked) =>",
     ),
@@ -64,7 +64,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
 ",
     ),
     (
-        "server/registry/src/state.rs",
+        "server/registry/src/apply.rs",
         "            Command::SetClusterVersion(version) =>",
         "            Command::ForceShift(asked) => {
                 let mut asked = asked.clone();
@@ -74,7 +74,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
             Command::SetClusterVersion(version) =>",
     ),
     (
-        "server/registry/src/dry_run.rs",
+        "server/registry/src/apply/dry_run.rs",
         "            Command::Shift(asked) =>",
         "            Command::Shift(asked) | Command::ForceShift(asked) =>",
     ),
@@ -91,7 +91,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     // The field, in the command.
     (
-        "server/registry/src/command.rs",
+        "server/registry/src/model/command.rs",
         "    pub started: Option<Revision>,
 ",
         "    pub started: Option<Revision>,
@@ -117,7 +117,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     // The field, in the history.
     (
-        "server/registry/src/history.rs",
+        "server/registry/src/model/history.rs",
         "    pub request_id: RequestId,
 ",
         "    pub request_id: RequestId,
@@ -134,7 +134,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
 ",
     ),
     (
-        "server/registry/src/service.rs",
+        "server/registry/src/model/service.rs",
         "            request_id: change.request_id.clone(),
 ",
         "            request_id: change.request_id.clone(),

@@ -7,10 +7,12 @@
 //! - Its number was never used before.
 //! - If it is absent, releases behave as before.
 //! - It is written only when the cluster version shows that all replicas know
-//!   it: see [`crate::cluster_version`].
+//!   it: see [`crate::model::state::cluster_version`].
 
 mod commands;
+pub mod snapshot;
 mod state;
+mod stored_service;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,11 +20,11 @@ use std::sync::Arc;
 use prost::bytes::{Buf, Bytes};
 use thiserror::Error;
 
-use crate::cluster_version::SUPPORTED;
-use crate::command::Command;
-use crate::name::ServiceName;
-use crate::snapshot::Snapshot;
-use crate::validation_error::Invalid;
+use crate::encoding::snapshot::Snapshot;
+use crate::model::command::Command;
+use crate::model::name::ServiceName;
+use crate::model::state::cluster_version::SUPPORTED;
+use crate::model::validation_error::Invalid;
 
 /// Why bytes cannot be decoded as a command or a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -92,7 +94,7 @@ impl Snapshot {
         }
     }
 
-    /// Decodes a snapshot. [`crate::state::Registry::restore`] checks it further.
+    /// Decodes a snapshot. [`crate::model::state::Registry::restore`] checks it further.
     ///
     /// # Errors
     /// The bytes are damaged or inconsistent, or this release does not support their cluster

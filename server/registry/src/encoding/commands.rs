@@ -3,14 +3,14 @@
 use super::{
     DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
 };
-use crate::command::{
+use crate::model::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Expiry, Forget,
     KnownRoute, Register, RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus,
     Share, Shift, Target, Teardown, Undo,
 };
-use crate::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
-use crate::route::{BasisPoints, Weights};
-use crate::text::Author;
+use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
+use crate::model::route::{BasisPoints, Weights};
+use crate::model::text::Author;
 
 oneof!(Command {
     1 Register: Wire<Register> = [message],
@@ -40,7 +40,7 @@ message!(KnownRoute {
     2 revision: u64 = [uint64],
     3 told_at_ms: u64 = [uint64],
     4 weights: Option<Wire<Weights>> = [message, optional],
-    5 policy: Option<Wire<crate::policy::RoutePolicy>> = [message, optional],
+    5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
     6 first_registration_at_ms: Option<u64> = [uint64, optional],
 });
 
@@ -133,7 +133,7 @@ message!(ServiceShift {
     2 target: Option<Wire<Target>> = [message, optional],
     3 expected: Option<u64> = [uint64, optional],
     4 min_ready: Option<u32> = [uint32, optional],
-    5 policy: Option<Wire<crate::policy::RoutePolicy>> = [message, optional],
+    5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
 });
 
 message!(Rollback {

@@ -9,25 +9,25 @@ use super::{
     DecodeError, Field, Message, Wire, decode, encode, enumeration, message, required_message,
     scalar, unknown,
 };
-use crate::answered_requests::{AnsweredRequest, Asked};
-use crate::cluster_changes::{ClusterChange, ClusterState};
-use crate::command::{Adjustment, Target, Undo};
-use crate::drains::Drain;
-use crate::group::Group;
-use crate::history::{ChangeKind, RouteChange};
-use crate::instance::{Capacity, Metadata, Ttl};
-use crate::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
-use crate::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
-use crate::raise::LastRaise;
-use crate::rejection::{Refusal, RefusalKind};
-use crate::revision::{Position, Revision};
-use crate::route::{BasisPoints, Route, Weights};
-use crate::service::Service;
-use crate::shared_attributes::SharedAttributes;
-use crate::snapshot::Snapshot;
-use crate::stored_service::{StoredInstance, StoredService};
-use crate::text::{Actor, Author, Identity, Reason, RequestId};
-use crate::validation_error::Invalid;
+use crate::encoding::snapshot::Snapshot;
+use crate::encoding::stored_service::{StoredInstance, StoredService};
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::cluster_changes::{ClusterChange, ClusterState};
+use crate::model::command::{Adjustment, Target, Undo};
+use crate::model::drain::Drain;
+use crate::model::group::Group;
+use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::{Capacity, Metadata, Ttl};
+use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
+use crate::model::rejection::{Refusal, RefusalKind};
+use crate::model::revision::{Position, Revision};
+use crate::model::route::{BasisPoints, Route, Weights};
+use crate::model::service::Service;
+use crate::model::service::rollback_point::LastRaise;
+use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
+use crate::model::validation_error::Invalid;
 
 message!(Snapshot {
     1 applied: Option<Wire<Position>> = [message, optional],
@@ -68,7 +68,7 @@ message!(StoredService {
     2 revision: u64 = [uint64],
     3 route: Option<Wire<Route>> = [message, optional],
     4 route_revision: u64 = [uint64],
-    5 known_route: Option<Wire<crate::command::KnownRoute>> = [message, optional],
+    5 known_route: Option<Wire<crate::model::command::KnownRoute>> = [message, optional],
     6 baseline: Option<u64> = [uint64, optional],
     7 groups: Vec<Wire<Group>> = [message, repeated],
     8 attributes: Vec<Wire<SharedAttributes>> = [message, repeated],

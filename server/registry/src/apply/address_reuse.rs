@@ -1,0 +1,34 @@
+//! Removes instances whose address another process has registered.
+
+use crate::model::event::{Event, InstanceChangeKind};
+use crate::model::instance::LeaseKey;
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::revision::Position;
+use crate::model::state::Registry;
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Registry {
+    /// Removes instances whose address now belongs to another process.
+    pub(crate) fn remove_reused(
+        &mut self,
+        at: Position,
+        at_ms: u64,
+        reused: &[LeaseKey],
+    ) -> Vec<Event> {
+        let mut by_service: BTreeMap<&ServiceName, BTreeSet<&InstanceId>> = BTreeMap::new();
+        for key in reused {
+            let instances = by_service.entry(&key.service).or_default();
+            instances.insert(&key.instance);
+        }
+        let mut events = Vec::new();
+        for (name, instances) in by_service {
+            if let Some(service) = self.service_mut(name) {
+                service.address_reuse = at.revision();
+            }
+            let instances: Vec<&InstanceId> = instances.into_iter().collect();
+            let kind = InstanceChangeKind::AddressReused;
+            events.extend(self.remove(at, at_ms, kind, name, &instances));
+        }
+        events
+    }
+}

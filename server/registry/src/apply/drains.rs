@@ -1,0 +1,104 @@
+//! Drains of instances by operators. A drain belongs to an instance id, and stays when that id
+//! registers again in the same group.
+
+use crate::model::command::{AdjustInstance, Adjustment, Change};
+use crate::model::drain::Drain;
+use crate::model::history::ChangeKind;
+use crate::model::instance::Instance;
+use crate::model::limits::DRAINS_MAX;
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::rejection::Rejection;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+use crate::model::text::Reason;
+
+impl Service {
+    /// Drains an instance, for `for_ms` milliseconds if that is given. Returns
+    /// false if nothing changes: the instance is already drained, and neither
+    /// drain has an end. An instance that is not registered cannot be drained.
+    ///
+    /// # Errors
+    /// The service has the maximum number of drains, and all drained instances are registered.
+    pub(crate) fn drain(
+        &mut self,
+        id: &InstanceId,
+        for_ms: Option<u64>,
+        change: &Change,
+    ) -> Result<bool, Rejection> {
+        let Some(group) = self.instance(id).map(|instance| instance.group().clone()) else {
+            return Ok(false);
+        };
+        let before = self.drains.get(id);
+        if before.is_some_and(|drain| drain.until_ms.is_none()) && for_ms.is_none() {
+            return Ok(false);
+        }
+        if before.is_none() && self.drains.len() >= DRAINS_MAX {
+            let absent = self.drains.iter();
+            let absent = absent.filter(|(id, _)| self.instance(id).is_none());
+            let oldest = absent.min_by_key(|(_, drain)| drain.at_ms);
+            let oldest = oldest.map(|(id, _)| id.clone());
+            self.drains.remove(&oldest.ok_or_else(|| Rejection::Full {
+                what: format!("the number of drained instances of service {}", self.name),
+                bound: DRAINS_MAX as u64,
+                remedy:
+                    "end drains with `trimtab instance undrain`, or tear the group down".to_owned(),
+            })?);
+        }
+        let drain = Drain {
+            group,
+            at_ms: change.at_ms,
+            author: change.author.clone(),
+            reason: change.reason.clone(),
+            until_ms: for_ms.map(|for_ms| change.at_ms.saturating_add(for_ms)),
+        };
+        self.drains.insert(id.clone(), drain);
+        Ok(true)
+    }
+
+    /// Applies the drain of its id to an instance that registers. Ends the drain if the instance
+    /// has another group: a new release must not start without calls because the old one was
+    /// drained.
+    pub(crate) fn inherit_drain(&mut self, instance: &mut Instance, at_ms: u64) {
+        let Some(drain) = self.drains.get(&instance.id) else {
+            return;
+        };
+        if drain.group == *instance.group() {
+            instance.force_drained = true;
+            return;
+        }
+        self.drains.remove(&instance.id);
+        let reason = format!("it registered in group {}", instance.group());
+        let change = Change {
+            reason: Reason::parse(&reason).unwrap_or_default(),
+            at_ms,
+            ..Change::default()
+        };
+        let id = instance.id.to_string();
+        self.note(instance.lease, ChangeKind::Undrain, id, &change);
+    }
+}
+
+impl Registry {
+    /// The command that ends a drain whose time is over. It is refused if an operator drains the
+    /// instance again after this state. So call it on the state in which the drain was found to be
+    /// over.
+    pub fn undrain(
+        &self,
+        service: ServiceName,
+        instance: InstanceId,
+        now_ms: u64,
+    ) -> AdjustInstance {
+        AdjustInstance {
+            service,
+            instance,
+            adjustment: Adjustment::Undrain,
+            expected: None,
+            change: Change {
+                reason: Reason::parse("the time of the drain is over").unwrap_or_default(),
+                at_ms: now_ms,
+                started: Some(self.applied().revision()),
+                ..Change::default()
+            },
+        }
+    }
+}

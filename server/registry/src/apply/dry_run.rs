@@ -1,0 +1,85 @@
+//! Dry runs of commands. They use the same code that applies the commands.
+
+use std::sync::Arc;
+
+use crate::model::command::Command;
+use crate::model::name::ServiceName;
+use crate::model::outcome::{Outcome, Routed};
+use crate::model::rejection::Rejection;
+use crate::model::revision::{Position, Revision};
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+impl Registry {
+    /// The outcome that `command` would have now. Its revision is that of the newest change so far.
+    /// Revisions that do not exist yet are 0.
+    ///
+    /// # Errors
+    /// The rejection that the command would get.
+    pub fn plan(&self, command: &Command) -> Result<Outcome, Rejection> {
+        self.check_cluster_version(command)?;
+        let next = Position {
+            index: self.applied().index.saturating_add(1),
+            term: self.applied().term,
+        };
+        let mut scratch = self.clone();
+        let mut outcome = scratch.apply(next, command).outcome?;
+        match &mut outcome {
+            Outcome::Registered { revision, lease } => {
+                *revision = self.latest(command);
+                *lease = Revision::default();
+            }
+            Outcome::StatusSet { revision }
+            | Outcome::Deregistered { revision, .. }
+            | Outcome::TornDown { revision, .. }
+            | Outcome::Adjusted { revision, .. }
+            | Outcome::Forgotten { revision, .. } => *revision = self.latest(command),
+            Outcome::Shifted(routed) | Outcome::RolledBack(routed) => {
+                unmake(routed, next.revision(), self.latest(command));
+            }
+            Outcome::LeasesExpired(_) | Outcome::Revoked { .. } | Outcome::ClusterVersion(_) => {}
+        }
+        Ok(outcome)
+    }
+
+    /// The revision of the newest change to the services or routes that a
+    /// command is about.
+    fn latest(&self, command: &Command) -> Revision {
+        let revision = |name: &ServiceName| self.service(name).map(Service::revision);
+        let of = |name| revision(name).unwrap_or_default();
+        match command {
+            Command::Register(asked) => of(&asked.service),
+            Command::RegisterBatch(asked) => of(&asked.first.service),
+            Command::SetStatus(asked) => of(&asked.lease.service),
+            Command::Deregister(asked) => of(&asked.lease.service),
+            Command::Teardown(asked) => of(&asked.service),
+            Command::AdjustInstance(asked) => of(&asked.service),
+            Command::ExpireLeases(_)
+            | Command::Forget(_)
+            | Command::Revoke(_)
+            | Command::SetClusterVersion(_) => self.applied().revision(),
+            Command::Shift(asked) => {
+                self.newest_route(asked.shifts.iter().map(|shift| &shift.service))
+            }
+            Command::Rollback(asked) => {
+                self.newest_route(asked.targets.iter().map(|target| &target.service))
+            }
+        }
+    }
+}
+
+/// Removes the invented revision from the answer of a dry run. If the command
+/// would begin a rollout, that revision is also the salt of the new route.
+fn unmake(routed: &mut Routed, made_up: Revision, latest: Revision) {
+    if routed.revision != made_up {
+        return;
+    }
+    routed.revision = latest;
+    for change in &mut routed.changes {
+        let change = Arc::make_mut(change);
+        change.revision = Revision::default();
+        if change.after.salt == made_up {
+            Arc::make_mut(&mut change.after).salt = Revision::default();
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Applies the leader's decisions about leases. A lease that has changed since the decision is
+//! skipped.
+
+use std::collections::BTreeMap;
+
+use crate::model::command::{ExpireLeases, LEASES_PER_EXPIRY_MAX};
+use crate::model::event::{Event, InstanceChangeKind};
+use crate::model::instance::LeaseKey;
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::outcome::Done;
+use crate::model::outcome::{ExpiryResult, Outcome};
+use crate::model::rejection::Rejection;
+use crate::model::revision::{Position, Revision};
+use crate::model::state::Registry;
+use crate::model::validation_error::Invalid;
+
+impl Registry {
+    pub(crate) fn expire_leases(
+        &mut self,
+        at: Position,
+        asked: &ExpireLeases,
+    ) -> Result<Done, Rejection> {
+        let count = asked.len();
+        if count > LEASES_PER_EXPIRY_MAX {
+            let value = format_args!("{count} leases");
+            let rule = format!("must name at most {LEASES_PER_EXPIRY_MAX} leases");
+            return Err(Invalid::new("leases", value, rule).into());
+        }
+        let mut judged = ExpiryResult::default();
+        let mut events = Vec::new();
+        if asked.term == at.term {
+            judged.suspected = self.suspect(at, asked, &mut events);
+            judged.revived = self.revive(at, &asked.revive, &mut events);
+            judged.expired = self.expire(at, asked, &mut events);
+        }
+        judged.stale = count as u32 - judged.suspected - judged.revived - judged.expired;
+        let outcome = Outcome::LeasesExpired(judged);
+        Ok(Done {
+            outcome,
+            events: announce_once(events),
+        })
+    }
+
+    fn suspect(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
+        let since = at.revision();
+        let mut suspected = 0;
+        let mut reused = Vec::new();
+        for key in &asked.suspect {
+            let trusted = |key| Some(self.leased_instance(key)?.suspect_since().is_none());
+            if trusted(key) == Some(true) && self.set_suspect(at, key, events, true) {
+                if self.has_lost_address(key) {
+                    reused.push(key.clone());
+                }
+                let key = key.clone();
+                events.push(Event::LeaseSuspected { key, since });
+                suspected += 1;
+            }
+        }
+        events.extend(self.remove_reused(at, asked.at_ms, &reused));
+        suspected
+    }
+
+    fn revive(&mut self, at: Position, keys: &[LeaseKey], events: &mut Vec<Event>) -> u32 {
+        let mut revived = 0;
+        for key in keys {
+            let suspect = |key| Some(self.leased_instance(key)?.suspect_since().is_some());
+            if suspect(key) == Some(true) && self.set_suspect(at, key, events, false) {
+                events.push(Event::LeaseRevived { key: key.clone() });
+                revived += 1;
+            }
+        }
+        revived
+    }
+
+    fn expire(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
+        let mut over: BTreeMap<&ServiceName, Vec<&InstanceId>> = BTreeMap::new();
+        for expiry in &asked.expire {
+            let since = self
+                .leased_instance(&expiry.key)
+                .and_then(|instance| instance.suspect_since());
+            if since == Some(expiry.suspect_since) {
+                let instances = over.entry(&expiry.key.service).or_default();
+                instances.push(&expiry.key.instance);
+            }
+        }
+        let mut expired = 0;
+        for (service, mut instances) in over {
+            instances.sort_unstable();
+            instances.dedup();
+            expired += instances.len() as u32;
+            let kind = InstanceChangeKind::Expired;
+            events.extend(self.remove(at, asked.at_ms, kind, service, &instances));
+        }
+        expired
+    }
+
+    fn set_suspect(
+        &mut self,
+        at: Position,
+        key: &LeaseKey,
+        events: &mut Vec<Event>,
+        suspect: bool,
+    ) -> bool {
+        let Some(service) = self.service_mut(&key.service) else {
+            return false;
+        };
+        events.extend(service.edit(&key.instance, |instance| {
+            instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
+        }));
+        service.revision = at.revision();
+        events.extend(service.changed());
+        true
+    }
+}
+
+/// Keeps one [`Event::ServiceChanged`] for each service, because a command creates only one new
+/// view of a service.
+pub(crate) fn announce_once(events: Vec<Event>) -> Vec<Event> {
+    let mut changed = std::collections::BTreeSet::new();
+    let mut kept = Vec::with_capacity(events.len());
+    for event in events {
+        match event {
+            Event::ServiceChanged(service) => {
+                changed.insert(service);
+            }
+            other => kept.push(other),
+        }
+    }
+    kept.extend(changed.into_iter().map(Event::ServiceChanged));
+    kept
+}

@@ -1,0 +1,54 @@
+//! Removes services without instances, with their routes and their history.
+
+use crate::model::command::{Forget, SERVICES_PER_CHANGE_MAX};
+use crate::model::event::Event;
+use crate::model::name::ServiceName;
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::Rejection;
+use crate::model::revision::Position;
+use crate::model::state::Registry;
+use crate::model::validation_error::Invalid;
+
+impl Registry {
+    /// Removes all of the services or none. Services that are not registered are skipped, so that
+    /// the request may be repeated.
+    pub(crate) fn forget(&mut self, at: Position, asked: &Forget) -> Result<Done, Rejection> {
+        let count = asked.services.len();
+        if !(1..=SERVICES_PER_CHANGE_MAX).contains(&count) {
+            return Err(Invalid::new("services", count, "must be 1 to 64").into());
+        }
+        let started = asked.change.started;
+        let known = asked.services.iter().filter_map(|name| self.service(name));
+        for service in known {
+            let instances = service.instances().len();
+            let is_newer = started.is_some_and(|started| service.revision() > started);
+            if instances > 0 || is_newer {
+                return Err(Rejection::InUse {
+                    service: service.name().clone(),
+                    instances: instances as u32,
+                });
+            }
+        }
+        let mut forgotten = Vec::with_capacity(count);
+        let mut events = Vec::with_capacity(count);
+        for name in &asked.services {
+            if let Some(service) = self.service_mut(name) {
+                service.end(at.revision());
+                self.remove_if_ended(name);
+                forgotten.push(name.clone());
+                events.push(Event::ServiceEnded(name.clone(), at.revision()));
+            }
+        }
+        if !forgotten.is_empty() {
+            let names: Vec<&str> = forgotten.iter().map(ServiceName::as_str).collect();
+            let what = format!("forget {}", names.join(", "));
+            let record = self.record_at(at, what, &asked.change);
+            events.push(Event::ClusterChanged(record));
+        }
+        let revision = at.revision();
+        let services = forgotten;
+        let outcome = Outcome::Forgotten { revision, services };
+        Ok(Done { outcome, events })
+    }
+}

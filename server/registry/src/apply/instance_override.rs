@@ -1,0 +1,128 @@
+//! Drains and capacities that operators set on instances.
+
+use crate::apply::routing::expect;
+use crate::guards::last_ready::rank;
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::{AdjustInstance, Adjustment};
+use crate::model::event::Event;
+use crate::model::history::ChangeKind;
+use crate::model::instance::Instance;
+use crate::model::name::GroupName;
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::{Missing, Rejection, percent};
+use crate::model::revision::{Position, Revision};
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn adjust(
+        &mut self,
+        at: Position,
+        asked: &AdjustInstance,
+    ) -> Result<Done, Rejection> {
+        let content = Asked::Adjust(asked.instance.clone(), asked.adjustment);
+        let request = [(&asked.service, content)];
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            let service = (registry.service(&asked.service))
+                .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+            Ok(Outcome::Adjusted {
+                revision: service.revision,
+                instance: service.instance(&asked.instance).cloned(),
+                warnings: service.replaced_since(earlier).into_iter().collect(),
+            })
+        };
+        let carry_out = |registry: &mut Self| registry.set_on_instance(at, asked);
+        self.answer_once(at, &asked.change, &request, repeat, carry_out)
+    }
+
+    fn set_on_instance(&mut self, at: Position, asked: &AdjustInstance) -> Result<Done, Rejection> {
+        let id = &asked.instance;
+        let service = self
+            .service_mut(&asked.service)
+            .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+        let is_drained = asked.adjustment == Adjustment::Undrain && service.drains.contains_key(id);
+        if service.instance(id).is_none() && !is_drained {
+            return Err(Rejection::NotFound(Missing::Instance {
+                service: asked.service.clone(),
+                instance: id.clone(),
+            }));
+        }
+        expect(service, asked.expected)?;
+        if matches!(asked.adjustment, Adjustment::Drain(_)) && !asked.change.force {
+            let what = format!("instance {id}");
+            service.check_ready_without(&what, |instance| instance.id() == id)?;
+        }
+        let events = service.adjust(at.revision(), asked)?;
+        let instance = service.instance(id).cloned();
+        let warnings = instance.iter().flat_map(|instance| warn(service, instance));
+        let outcome = Outcome::Adjusted {
+            revision: service.revision,
+            warnings: warnings.collect(),
+            instance,
+        };
+        Ok(Done { outcome, events })
+    }
+}
+
+impl Service {
+    fn adjust(&mut self, at: Revision, asked: &AdjustInstance) -> Result<Vec<Event>, Rejection> {
+        let id = &asked.instance;
+        let mut what = id.to_string();
+        let (kind, is_changed) = match asked.adjustment {
+            Adjustment::Drain(for_ms) => {
+                (ChangeKind::Drain, self.drain(id, for_ms, &asked.change)?)
+            }
+            Adjustment::Undrain => (ChangeKind::Undrain, self.drains.remove(id).is_some()),
+            Adjustment::Capacity(capacity) => {
+                let own = self
+                    .instance(id)
+                    .map(|instance| instance.declared_capacity());
+                let new = capacity.or(own).unwrap_or_default().get();
+                what = format!("{id}: {new}");
+                let is_other = |instance: &Instance| instance.capacity_override != capacity;
+                let is_changed = self.instance(id).is_some_and(|instance| is_other(instance));
+                (ChangeKind::Capacity, is_changed)
+            }
+        };
+        if !is_changed {
+            return Ok(Vec::new());
+        }
+        let held = self.drains.contains_key(id);
+        let leaving = self.edit(id, |instance| {
+            instance.force_drained = held;
+            if let Adjustment::Capacity(capacity) = asked.adjustment {
+                instance.capacity_override = capacity;
+            }
+        });
+        self.revision = at;
+        self.note(at, kind, what, &asked.change);
+        Ok(leaving.into_iter().chain(self.changed()).collect())
+    }
+}
+
+/// Warns if the instance's group has weight but no ready instance, or if no
+/// instance that takes calls is left.
+fn warn(service: &Service, instance: &Instance) -> Vec<String> {
+    let group = instance.group();
+    let tally = service.tally();
+    let rank = |name: &GroupName| rank(service, &tally, name);
+    let Some(first) = tally.keys().filter_map(rank).min() else {
+        let (name, id) = (service.name(), instance.id());
+        return vec![format!(
+            "no instance of {name} is ready: all its calls fail; \
+             `trimtab instance undrain {name} {id}` ends a drain"
+        )];
+    };
+    let weight = service.weight(group);
+    if weight == 0 || rank(group) == Some(first) {
+        return Vec::new();
+    }
+    let carrying = tally.keys().filter(|name| rank(name) == Some(first));
+    let carrying: Vec<&str> = carrying.map(GroupName::as_str).collect();
+    vec![format!(
+        "group {group} has weight {}% and no ready instance: its calls go to {}",
+        percent(weight),
+        carrying.join(", ")
+    )]
+}

@@ -1,0 +1,77 @@
+//! Gives a restored registry later revisions, so that callers accept its views.
+
+use std::sync::Arc;
+
+use thiserror::Error;
+
+use crate::model::name::ServiceName;
+use crate::model::revision::Position;
+use crate::model::state::Registry;
+
+/// The error for a position that the registry has already passed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("the registry has applied entry {} and cannot continue at entry {}", .applied.index, .asked.index)]
+pub struct NotLater {
+    /// The requested position.
+    pub asked: Position,
+    /// The last entry that the registry applied.
+    pub applied: Position,
+}
+
+impl Registry {
+    /// Moves the registry to the position `at`, and sets the revision of each service
+    /// to it.
+    ///
+    /// Use this for a state from a backup. Changes after the backup are lost, but callers and
+    /// instances may know their revisions. Those revisions are below `at`, and are not used again.
+    ///
+    /// Callers ignore views that are older than their own, so the revision of each service must
+    /// grow. These revisions stay the same:
+    /// - routes: a change that expects a lost route is refused;
+    /// - the history: `rollback --to` and repeated requests still find their change;
+    /// - the creation of groups: it distinguishes a group from a later group with the same name;
+    /// - leases: an instance whose lease was lost registers again.
+    ///
+    /// Operator requests that started before `at` are refused, unless the
+    /// registry knows their answers. It does not know the requests that were
+    /// answered after the backup.
+    ///
+    /// # Errors
+    /// `at` is not after the last applied entry. Nothing changed.
+    pub fn rebase_revisions(&mut self, at: Position) -> Result<(), NotLater> {
+        let applied = self.applied();
+        if at.index <= applied.index {
+            return Err(NotLater { asked: at, applied });
+        }
+        self.skip(at);
+        for service in self.service_names() {
+            if let Some(service) = self.service_mut(&service) {
+                service.revision = at.revision();
+                service.requests_since = at.revision();
+                service.expect_reports();
+            }
+        }
+        Ok(())
+    }
+
+    /// Marks all instances SUSPECT until they renew their leases.
+    ///
+    /// Use this for a state from a backup: instances may have stopped since the
+    /// backup.
+    pub fn suspect_all(&mut self) {
+        let since = self.applied().revision();
+        for service in self.service_names() {
+            let service = self.service_mut(&service);
+            let instances = service.map(|service| service.instances.iter_mut());
+            for instance in instances.into_iter().flatten() {
+                Arc::make_mut(instance).suspect_since = since;
+            }
+        }
+    }
+
+    fn service_names(&self) -> Vec<ServiceName> {
+        self.services()
+            .map(|service| service.name.clone())
+            .collect()
+    }
+}

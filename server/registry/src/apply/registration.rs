@@ -1,0 +1,427 @@
+//! Registration, status reports and deregistration of instances.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
+use std::sync::Arc;
+
+use crate::apply::expire_leases::announce_once;
+use crate::apply::reported_routes::{recover, takes_effect};
+use crate::model::command::{Change, Deregister, Register, SetStatus};
+use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
+use crate::model::history::ChangeKind;
+use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, InstanceSpec, LeaseKey};
+use crate::model::limits::{
+    GROUPS_MAX, INSTANCES_MAX, INSTANCES_PER_ADDRESS_MAX, SERVICE_METADATA_BYTES_MAX, SERVICES_MAX,
+};
+use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::{Missing, Rejection};
+use crate::model::revision::{Position, Revision};
+use crate::model::route::Route;
+use crate::model::service::{NewRoute, Service};
+use crate::model::state::Registry;
+use crate::model::state::address_index::Addresses;
+use crate::model::validation_error::Invalid;
+
+/// The number of instances on each side of a new one that are compared with it.
+const NEAR: usize = 8;
+
+impl Registry {
+    /// Registers an instance, and `others` with the same attributes.
+    pub(crate) fn register(
+        &mut self,
+        at: Position,
+        asked: &Register,
+        others: &[BatchInstance],
+    ) -> Result<Done, Rejection> {
+        let forget = self.check_registration(asked, others)?;
+        // The number of instances of this command that take each address from earlier
+        // registrations.
+        let mut taken = self.shared_addresses(asked, others)?;
+        let (service, addresses) = self.service_or_new(&asked.service);
+        let attributes = service.share(
+            &asked.instance.id,
+            SharedAttributes::new(&asked.instance, asked.ttl),
+        );
+        if let Some(group) = forget {
+            service.remove_group(&group);
+        }
+        let mut events = Vec::with_capacity(others.len() + 4);
+        let mut instances = Vec::with_capacity(others.len() + 1);
+        let first = BatchInstance::from(asked.instance.clone());
+        let process = (asked.instance.process_id, asked.instance.first_lease);
+        for own in iter::once(first).chain(others.iter().cloned()) {
+            let instance = Instance::new(own, process, Arc::clone(&attributes), at.revision());
+            let added = insert_instance(service, addresses, instance, asked.at_ms, &mut events);
+            instances.push(added);
+        }
+        match &asked.known_route {
+            Some(known) if takes_effect(service, asked.at_ms, known) => {
+                recover(service, at.revision(), asked, known);
+            }
+            _ if service.route.is_none() => {
+                for instance in &instances {
+                    create_route(service, at.revision(), instance.id(), asked.at_ms);
+                }
+            }
+            Some(known) => service.remember_report(known),
+            None => {}
+        }
+        service.revision = at.revision();
+        let changed = service.changed();
+        // All instances of the command have one process, so they take an address from the same
+        // instances. Without a process id, only equal ids have one process. So two instances are
+        // enough at each address.
+        let takes = |instance: &&Arc<Instance>| {
+            let taken = taken.get_mut(instance.address());
+            taken.is_some_and(|count| {
+                *count += 1;
+                *count <= 2
+            })
+        };
+        let losing = instances.iter().filter(takes);
+        let (suspect, trusted): (Vec<_>, Vec<_>) = losing
+            .map(|instance| self.lose_address_to(&asked.service, instance))
+            .unzip();
+        events.push(Event::InstancesChanged(Arc::new(InstanceChange {
+            revision: at.revision(),
+            at_ms: asked.at_ms,
+            service: asked.service.clone(),
+            kind: InstanceChangeKind::Registered,
+            instances,
+        })));
+        events.extend(changed);
+        let suspect: Vec<LeaseKey> = suspect.into_iter().flatten().collect();
+        let trusted = trusted.into_iter().flatten();
+        events.extend(trusted.map(|key| Event::AddressReused { key }));
+        if !suspect.is_empty() {
+            events.extend(self.remove_reused(at, asked.at_ms, &suspect));
+            events = announce_once(events);
+        }
+        let (revision, lease) = (at.revision(), at.revision());
+        let outcome = Outcome::Registered { revision, lease };
+        Ok(Done { outcome, events })
+    }
+
+    pub(crate) fn set_status(
+        &mut self,
+        at: Position,
+        asked: &SetStatus,
+    ) -> Result<Done, Rejection> {
+        let key = &asked.lease;
+        let held = self.leased_instance(key).ok_or_else(|| Missing::Lease {
+            service: key.service.clone(),
+            instance: key.instance.clone(),
+            lease: key.lease,
+        })?;
+        // A replica that hung may deliver an earlier report late.
+        let unchanged = match asked.sequence {
+            0 => held.declared_status == asked.status,
+            sequence => sequence <= held.status_sequence,
+        };
+        let mut events = Vec::new();
+        let mut revision = Revision::default();
+        if let Some(service) = self.service_mut(&key.service) {
+            if !unchanged {
+                events.extend(service.edit(&key.instance, |instance| {
+                    instance.declared_status = asked.status;
+                    instance.status_sequence = asked.sequence.max(instance.status_sequence);
+                }));
+                create_route(service, at.revision(), &key.instance, asked.at_ms);
+                service.revision = at.revision();
+                events.extend(service.changed());
+            }
+            revision = service.revision;
+        }
+        let outcome = Outcome::StatusSet { revision };
+        Ok(Done { outcome, events })
+    }
+
+    pub(crate) fn deregister(&mut self, at: Position, asked: &Deregister) -> Done {
+        let key = &asked.lease;
+        if self.leased_instance(key).is_none() {
+            let service = self.service(&key.service);
+            return Done::without_events(Outcome::Deregistered {
+                revision: service.map_or(at.revision(), Service::revision),
+                existed: false,
+            });
+        }
+        let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
+        Done {
+            outcome: Outcome::Deregistered {
+                revision: at.revision(),
+                existed: true,
+            },
+            events: self.remove(at, asked.at_ms, kind, &key.service, &[&key.instance]),
+        }
+    }
+
+    /// The instance that holds a lease.
+    pub(crate) fn leased_instance(&self, key: &LeaseKey) -> Option<&Arc<Instance>> {
+        let instance = self.service(&key.service)?.instance(&key.instance)?;
+        (instance.lease == key.lease).then_some(instance)
+    }
+
+    /// Removes instances of one service. Also removes groups and the service, if they end with
+    /// these instances.
+    pub(crate) fn remove(
+        &mut self,
+        at: Position,
+        at_ms: u64,
+        kind: InstanceChangeKind,
+        name: &ServiceName,
+        ids: &[&InstanceId],
+    ) -> Vec<Event> {
+        let Some((service, addresses)) = self.service_with_addresses(name) else {
+            return Vec::new();
+        };
+        let mut events = Vec::with_capacity(ids.len() + 2);
+        let mut instances = Vec::with_capacity(ids.len());
+        for id in ids {
+            if let Some(instance) = service.remove_instance(id, at_ms) {
+                addresses.remove(&service.name, &instance);
+                service.remove_group_if_unused(instance.group());
+                let key = instance.lease_key(&service.name);
+                events.push(Event::LeaseEnded { key });
+                instances.push(instance);
+            }
+        }
+        events.push(Event::InstancesChanged(Arc::new(InstanceChange {
+            revision: at.revision(),
+            at_ms,
+            service: name.clone(),
+            kind,
+            instances,
+        })));
+        service.revision = at.revision();
+        events.extend(service.changed());
+        self.remove_if_ended(name);
+        events
+    }
+
+    /// Checks whether a registration is allowed. Returns the group to remove if the service has no
+    /// room for another one.
+    fn check_registration(
+        &self,
+        asked: &Register,
+        others: &[BatchInstance],
+    ) -> Result<Option<GroupName>, Rejection> {
+        let spec = &asked.instance;
+        let mut all = iter::once(spec.status).chain(others.iter().map(|other| other.status));
+        if all.any(|status| status == DeclaredStatus::Draining) {
+            return Err(Invalid::new("status", "DRAINING", "must be READY or STARTING").into());
+        }
+        let mut ids = BTreeSet::from([&spec.id]);
+        if let Some(repeated) = others.iter().find(|other| !ids.insert(&other.id)) {
+            return Err(Invalid::new("others.id", &repeated.id, "must occur only once").into());
+        }
+        let Some(service) = self.service(&asked.service) else {
+            return self.check_room_for_service().map(|()| None);
+        };
+        if !has_room(service, &spec.id, others) {
+            return Err(Rejection::Full {
+                what: format!("the number of instances of service {}", asked.service),
+                bound: INSTANCES_MAX as u64,
+                remedy: "split the service, or use fewer and larger instances".to_owned(),
+            });
+        }
+        if !has_room_for_metadata(service, spec, others) {
+            return Err(Rejection::Full {
+                what: format!(
+                    "the metadata of all instances of service {}, in bytes",
+                    asked.service
+                ),
+                bound: SERVICE_METADATA_BYTES_MAX as u64,
+                remedy: "register less metadata with each instance".to_owned(),
+            });
+        }
+        match service.group(&spec.group) {
+            Some(group) if group.retiring => Err(Rejection::GroupRetiring {
+                service: asked.service.clone(),
+                group: spec.group.clone(),
+            }),
+            Some(_) => Ok(None),
+            None => check_distinct(service, &spec.group).and_then(|()| room_for_group(service)),
+        }
+    }
+
+    /// The addresses of a registration at which instances are registered already, each with 0.
+    /// Checks the number of instances of the service at each address: all of them lose it to the
+    /// next process that registers there.
+    fn shared_addresses(
+        &self,
+        asked: &Register,
+        others: &[BatchInstance],
+    ) -> Result<BTreeMap<Address, usize>, Rejection> {
+        let first = (&asked.instance.address, &asked.instance.id);
+        let others = others.iter().map(|other| (&other.address, &other.id));
+        let mut new: Vec<(&Address, &InstanceId)> = iter::once(first).chain(others).collect();
+        new.sort_unstable();
+        let mut shared = BTreeMap::new();
+        for new in new.chunk_by(|(one, _), (other, _)| one == other) {
+            let (address, _) = new[0];
+            let mut count = new.len();
+            if self.addresses().contains(address) {
+                let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
+                let is_other = |(service, instance): &(&ServiceName, &Arc<Instance>)| {
+                    **service == asked.service
+                        && new.binary_search(&(address, instance.id())).is_err()
+                };
+                count += registered.filter(is_other).count();
+                shared.insert(address.clone(), 0);
+            }
+            if count > INSTANCES_PER_ADDRESS_MAX {
+                return Err(Rejection::Full {
+                    what: format!(
+                        "the number of instances of service {} at {address}",
+                        asked.service
+                    ),
+                    bound: INSTANCES_PER_ADDRESS_MAX as u64,
+                    remedy: "register each process once, with its own address".to_owned(),
+                });
+            }
+        }
+        Ok(shared)
+    }
+
+    fn check_room_for_service(&self) -> Result<(), Rejection> {
+        if self.services().len() < SERVICES_MAX {
+            return Ok(());
+        }
+        Err(Rejection::Full {
+            what: "the number of services".to_owned(),
+            bound: SERVICES_MAX as u64,
+            remedy: "forget services that are not used any more: `trimtab forget --unused 30d`"
+                .to_owned(),
+        })
+    }
+}
+
+/// Whether the service has room for a batch. Instances that are already registered need no room.
+fn has_room(service: &Service, first: &InstanceId, others: &[BatchInstance]) -> bool {
+    let room = INSTANCES_MAX.saturating_sub(service.instances.len());
+    let ids = iter::once(first).chain(others.iter().map(|other| &other.id));
+    others.len() < room || ids.filter(|id| service.instance(id).is_none()).count() <= room
+}
+
+/// Whether the service has room for the metadata of a batch. An instance that is already registered
+/// only needs room for what is new.
+fn has_room_for_metadata(
+    service: &Service,
+    first: &InstanceSpec,
+    others: &[BatchInstance],
+) -> bool {
+    let (before, each) = (service.instances.metadata_bytes(), first.metadata.bytes());
+    let added = each * (others.len() + 1);
+    if before + added <= SERVICE_METADATA_BYTES_MAX {
+        return true;
+    }
+    let ids = iter::once(&first.id).chain(others.iter().map(|other| &other.id));
+    let replaced = ids.filter_map(|id| service.instance(id));
+    let replaced: usize = replaced.map(|instance| instance.metadata().bytes()).sum();
+    added <= replaced || before + added - replaced <= SERVICE_METADATA_BYTES_MAX
+}
+
+/// Adds an instance. Replaces an instance with the same id.
+fn insert_instance(
+    service: &mut Service,
+    addresses: &mut Addresses,
+    mut instance: Instance,
+    at_ms: u64,
+    events: &mut Vec<Event>,
+) -> Arc<Instance> {
+    let before = service.remove_instance(&instance.id, at_ms);
+    if let Some(before) = &before {
+        addresses.remove(&service.name, before);
+        let key = before.lease_key(&service.name);
+        events.push(Event::LeaseEnded { key });
+        // An operator's capacity survives a new registration in the same group.
+        if before.group() == instance.group() {
+            instance.capacity_override = before.capacity_override;
+        }
+    }
+    service.inherit_drain(&mut instance, at_ms);
+    events.push(Event::LeaseGranted {
+        key: instance.lease_key(&service.name),
+        ttl: instance.ttl(),
+        zone: instance.zone().clone(),
+        leaving: instance.force_drained,
+    });
+    addresses.insert(&service.name, &instance);
+    let instance = Arc::new(instance);
+    service.insert(Arc::clone(&instance));
+    if let Some(before) = before {
+        service.remove_group_if_unused(before.group());
+    }
+    instance
+}
+
+/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE`
+/// could not tell them apart.
+fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
+    let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
+        return Ok(());
+    };
+    let rule = format!(
+        "must be written as the existing group {known}, or differ from it in more than case"
+    );
+    Err(Invalid::new("instance.group", new, rule).into())
+}
+
+/// The group to remove, if there is no room for another one.
+fn room_for_group(service: &Service) -> Result<Option<GroupName>, Rejection> {
+    if service.groups.len() < GROUPS_MAX {
+        return Ok(None);
+    }
+    let oldest = service.forgettable().cloned();
+    oldest.map(Some).ok_or_else(|| Rejection::Full {
+        what: format!("the number of groups of service {}", service.name()),
+        bound: GROUPS_MAX as u64,
+        remedy: "tear down groups that are not used any more".to_owned(),
+    })
+}
+
+/// Gives all traffic to the group of an instance, if it is READY and the service has no route. A
+/// release that never becomes ready must not make the next one dark.
+fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
+    let Some(instance) = service.instance(id).filter(|_| service.route.is_none()) else {
+        return;
+    };
+    let group = service.group(instance.group());
+    if instance.declared_status != DeclaredStatus::Ready || group.is_none_or(|group| group.retiring)
+    {
+        return;
+    }
+    let new = NewRoute {
+        route: Arc::new(Route::first(instance.group().clone())),
+        kind: ChangeKind::Created,
+        restored: None,
+    };
+    let change = Change {
+        at_ms,
+        ..Change::default()
+    };
+    service.set_route(at, new, &change);
+}
+
+impl Service {
+    /// Returns the attributes of a new instance. If an instance near it in the list has equal
+    /// attributes, both share the memory.
+    fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Arc<SharedAttributes> {
+        let position = self
+            .instances
+            .partition_point(|instance| instance.id() < id);
+        let near = self
+            .instances
+            .iter()
+            .skip(position.saturating_sub(NEAR))
+            .take(2 * NEAR);
+        let mut near = near.map(|instance| &instance.attributes);
+        match near.find(|shared| ***shared == attributes) {
+            Some(same) => Arc::clone(same),
+            None => Arc::new(attributes),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Recovers the routes of a lost cluster. Instances report them when they
+//! register.
+//!
+//! The first registration of a service creates a route that gives all traffic
+//! to the instance's group. That group may be a dark one. So a reported route
+//! replaces a route that a first registration created. This also applies if the
+//! first registration was in a lost cluster and its route was reported. Of
+//! several routes from first registrations, the earliest one is used.
+//!
+//! Reports count only for a short time after the first registration. Later, the route of a service
+//! changes only by operators. Reports also end with the first decision of an operator, even if it
+//! asks for the current weights.
+//!
+//! A reported route does not replace a route that was restored from a snapshot. While a group of
+//! the restored route has no READY instance, callers follow the newest reported route.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::model::command::{Change, KnownRoute, Register};
+use crate::model::group::Group;
+use crate::model::history::ChangeKind;
+use crate::model::limits::GROUPS_MAX;
+use crate::model::name::GroupName;
+use crate::model::revision::Revision;
+use crate::model::route::Route;
+use crate::model::service::{NewRoute, Service};
+
+/// How long after the first registration of a service a reported route can replace the first one.
+/// All instances of a lost cluster register again as soon as they reach the new one.
+const REPORTS_WITHIN_MS: u64 = 10 * 60 * 1_000;
+
+/// Whether a reported route becomes the route of the service. This is so if the
+/// service has no route, a route from a later first registration, or a route
+/// from an older report of the same cluster. `at_ms` is the time of the report.
+pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
+    let only = service
+        .history
+        .back()
+        .filter(|_| service.history.len() == 1);
+    // The clocks of two replicas may differ.
+    if only.is_some_and(|first| at_ms.abs_diff(first.at_ms) > REPORTS_WITHIN_MS) {
+        return false;
+    }
+    let replaces = match only.map(|change| (change.kind, change.at_ms)) {
+        _ if service.is_confirmed || service.known_route.is_some() => false,
+        None => service.history.is_empty(),
+        Some((ChangeKind::Created, at_ms)) => known.told_at_ms <= at_ms,
+        Some((
+            ChangeKind::Recovered {
+                cluster,
+                revision,
+                first_registration_at_ms,
+            },
+            _,
+        )) => match (first_registration_at_ms, known.first_registration_at_ms) {
+            (Some(current), Some(reported)) => reported < current,
+            (Some(_), None) => true,
+            (None, Some(_)) => false,
+            (None, None) => cluster == known.cluster && revision < known.revision,
+        },
+        Some(_) => false,
+    };
+    let weighted = || known.weights.iter().map(|(name, _)| name);
+    // The group itself is removed with its last instance.
+    let was_torn_down = |name: &GroupName| {
+        service.other_changes().any(|change| {
+            change.kind == ChangeKind::Teardown && change.subject.as_deref() == Some(name.as_str())
+        })
+    };
+    let is_retiring =
+        |name| service.group(name).is_some_and(|group| group.retiring) || was_torn_down(name);
+    let groups: BTreeSet<_> = service.groups.keys().chain(weighted()).collect();
+    replaces && groups.len() <= GROUPS_MAX && !weighted().any(is_retiring)
+}
+
+/// Makes a reported route the first route of the service. Removes the replaced
+/// route from the history: a rollback to it would give the traffic to a dark
+/// group.
+pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, known: &KnownRoute) {
+    let mut change = change_by(asked);
+    // Each report would otherwise extend the time for the next one.
+    if let Some(first) = service.history.back() {
+        change.at_ms = change.at_ms.min(first.at_ms);
+    }
+    service.history.clear();
+    service.route = None;
+    for group in service.groups.values_mut() {
+        group.had_weight = false;
+    }
+    for (name, _) in known.weights.iter() {
+        let group = service.groups.entry(name.clone());
+        group.or_insert_with_key(|name| Group::new(name.clone(), at));
+    }
+    let kind = ChangeKind::Recovered {
+        cluster: known.cluster,
+        revision: known.revision,
+        first_registration_at_ms: known.first_registration_at_ms,
+    };
+    let new = NewRoute {
+        route: Arc::new(Route::recovered(at, known.weights.clone(), known.policy)),
+        kind,
+        restored: None,
+    };
+    service.set_route(at, new, &change);
+    // Remove groups without instances that only an older report named.
+    (service.groups).retain(|_, group| group.instances > 0 || group.had_weight);
+}
+
+impl Service {
+    /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported
+    /// routes end.
+    pub(crate) fn confirm(&mut self, route: &Route) -> bool {
+        let is_followed = self.route.as_deref() == Some(route) && self.fallback_route().is_none();
+        if is_followed {
+            self.is_confirmed = true;
+            self.known_route = None;
+        }
+        is_followed
+    }
+
+    /// Marks the route as restored from a snapshot. Until an operator changes
+    /// the route, instances may report newer ones.
+    pub(crate) fn expect_reports(&mut self) {
+        if let (None, Some(route)) = (&self.known_route, &self.route) {
+            self.known_route = Some(Arc::new(KnownRoute {
+                cluster: 0,
+                revision: self.route_revision,
+                told_at_ms: 0,
+                weights: route.weights.clone(),
+                policy: route.policy,
+                first_registration_at_ms: None,
+            }));
+        }
+    }
+
+    /// Stores a reported route if it is newer than the newest known one.
+    pub(crate) fn remember_report(&mut self, reported: &KnownRoute) {
+        let newest = self.known_route.as_mut();
+        if let Some(newest) = newest.filter(|known| known.revision < reported.revision) {
+            *newest = Arc::new(reported.clone());
+        }
+    }
+}
+
+/// The author and time of a route that results from a registration. The author
+/// is empty.
+pub(crate) fn change_by(asked: &Register) -> Change {
+    Change {
+        at_ms: asked.at_ms,
+        ..Change::default()
+    }
+}

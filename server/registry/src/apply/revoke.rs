@@ -1,0 +1,132 @@
+//! Revokes identities and removes their instances, or restores the identities.
+
+use crate::model::cluster_changes::ClusterChange;
+use crate::model::command::{Change, Revoke};
+use crate::model::event::{Event, InstanceChangeKind};
+use crate::model::instance::{Instance, LeaseKey};
+use crate::model::limits::REVOKED_MAX;
+use crate::model::name::InstanceId;
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::Rejection;
+use crate::model::revision::Position;
+use crate::model::state::Registry;
+use crate::model::text::Identity;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+impl Registry {
+    pub(crate) fn revoke(&mut self, at: Position, asked: &Revoke) -> Result<Done, Rejection> {
+        let Revoke {
+            identities,
+            restore,
+            change,
+        } = asked;
+        let changes =
+            |identity: &&Identity| self.cluster.revoked.contains_key(*identity) == *restore;
+        let identities: BTreeSet<&Identity> = identities.iter().filter(changes).collect();
+        let (replaced, removed) = if *restore {
+            (Vec::new(), Vec::new())
+        } else {
+            let removed = self.registered_by(&identities);
+            (
+                self.check_revocation(&identities, &removed, change)?,
+                removed,
+            )
+        };
+        let mut events = Vec::with_capacity(identities.len());
+        let restored = replaced.iter().map(|identity| (identity, true));
+        for (identity, restore) in
+            restored.chain(identities.iter().map(|identity| (*identity, *restore)))
+        {
+            let verb = if restore { "restore" } else { "revoke" };
+            let record = self.record_at(at, format!("{verb} {identity}"), change);
+            events.push(Event::ClusterChanged(Arc::clone(&record)));
+            let revoked = &mut Arc::make_mut(&mut self.cluster).revoked;
+            if restore {
+                revoked.remove(identity)
+            } else {
+                revoked.insert(identity.clone(), record)
+            };
+        }
+        let changed = !identities.is_empty();
+        for of_service in removed.chunk_by(|a, b| a.service == b.service) {
+            let ids: Vec<&InstanceId> = of_service.iter().map(|key| &key.instance).collect();
+            let kind = InstanceChangeKind::Revoked(change.author.identity.clone());
+            events.extend(self.remove(at, change.at_ms, kind, &of_service[0].service, &ids));
+        }
+        Ok(Done {
+            outcome: Outcome::Revoked { changed, removed },
+            events,
+        })
+    }
+
+    /// Checks identities that are not revoked yet. If the list is full, returns the entries to
+    /// replace: the newest ones by operators that are revoked. Otherwise a thief could fill the
+    /// list, and could not be revoked.
+    fn check_revocation(
+        &self,
+        identities: &BTreeSet<&Identity>,
+        removed: &[LeaseKey],
+        change: &Change,
+    ) -> Result<Vec<Identity>, Rejection> {
+        let own = |identity: &&&Identity| has_name(&change.author.identity, identity);
+        if let Some(own) = identities.iter().find(own) {
+            return Err(Rejection::OwnIdentity(Identity::clone(own)));
+        }
+        let of_services = removed.chunk_by(|a, b| a.service == b.service);
+        for leases in of_services.filter(|_| !change.force) {
+            let ids: BTreeSet<&InstanceId> = leases.iter().map(|key| &key.instance).collect();
+            if let Some(service) = self.service(&leases[0].service) {
+                let what = "the instances of this identity";
+                service.check_ready_without(what, |instance| ids.contains(instance.id()))?;
+            }
+        }
+        let revoked = &self.cluster.revoked;
+        let excess = (revoked.len() + identities.len()).saturating_sub(REVOKED_MAX);
+        if excess == 0 {
+            return Ok(Vec::new());
+        }
+        let is_by_revoked = |(_, change): &(&Identity, &Arc<ClusterChange>)| {
+            let author = &change.author.identity;
+            self.check_identity(author).is_err()
+                || identities.iter().any(|identity| has_name(author, identity))
+        };
+        let mut replaced: Vec<_> = revoked.iter().filter(is_by_revoked).collect();
+        replaced.sort_by_key(|(_, change)| Reverse(change.revision));
+        replaced.truncate(excess);
+        if replaced.len() < excess {
+            return Err(Rejection::Full {
+                what: "the number of revoked identities".to_owned(),
+                bound: REVOKED_MAX as u64,
+                remedy:
+                    "restore those whose certificates have expired, with `trimtab auth restore`"
+                        .to_owned(),
+            });
+        }
+        Ok(replaced
+            .into_iter()
+            .map(|(identity, _)| identity.clone())
+            .collect())
+    }
+
+    /// The instances that these identities registered, ordered by service.
+    fn registered_by(&self, identities: &BTreeSet<&Identity>) -> Vec<LeaseKey> {
+        let is_theirs = |instance: &&Arc<Instance>| {
+            let owner = instance.registered_by();
+            identities.iter().any(|identity| has_name(owner, identity))
+        };
+        let services = self.services();
+        let found = services.flat_map(|service| {
+            let instances = service.instances().filter(is_theirs);
+            instances.map(|instance| instance.lease_key(service.name()))
+        });
+        found.collect()
+    }
+}
+
+/// Whether `name` is this identity, or one of its DNS names.
+fn has_name(identity: &Identity, name: &Identity) -> bool {
+    identity.names().any(|own_name| own_name == name.as_str())
+}

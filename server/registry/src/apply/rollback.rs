@@ -1,0 +1,423 @@
+//! Plans a rollback: finds the earlier route to restore. It changes nothing.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::apply::shift::{Planned, unknown_group};
+use crate::guards::capacity::CapacityGuard;
+use crate::model::command::{RollbackTarget, Undo};
+use crate::model::group::{Group, GroupState, Tally};
+use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::name::GroupName;
+use crate::model::rejection::{Gone, NoWayBack, Rejection, percent};
+use crate::model::revision::Revision;
+use crate::model::route::shares;
+use crate::model::route::{Route, Weights};
+use crate::model::service::rollback_point::LastRaise;
+use crate::model::service::{NewRoute, Service};
+
+/// The maximum number of commands that a refusal lists.
+const CHOICES_MAX: usize = 10;
+
+/// The route after a rollback.
+struct Earlier {
+    route: Arc<Route>,
+    /// The change that first created the route. `None` if the weights are new.
+    origin: Option<Revision>,
+    /// Warnings for the operator.
+    warnings: Vec<String>,
+}
+
+/// Plans a rollback of a service at `at`.
+pub(crate) fn plan(
+    at: Revision,
+    service: &Service,
+    current: &Route,
+    asked: &RollbackTarget,
+    force: bool,
+) -> Result<Planned, Rejection> {
+    let tallies = service.tally();
+    let guard = CapacityGuard::new(service, current, &tallies);
+    let shortages = |route: &Route, min_ready| {
+        let weights = route.weights.iter();
+        let shortages =
+            weights.filter_map(|(group, weight)| guard.shortage(group, weight, min_ready, false));
+        let told = shortages.map(|shortage| shortage.to_string());
+        told.collect::<Vec<_>>()
+    };
+    let mut rolled_back = Vec::new();
+    let mut earlier = match &asked.undo {
+        Undo::Group(group) => {
+            rolled_back = to_take_back(service, group.as_ref());
+            match already_undone(service, current, group.as_ref()) {
+                None => without_group(at, service, current, group.as_ref())?,
+                Some(told) if rolled_back.is_empty() => {
+                    return Ok(Planned {
+                        new: None,
+                        rolled_back,
+                        warnings: [vec![told], shortages(current, Some(1))].concat(),
+                    });
+                }
+                Some(_) => same_weights(service, current, &rolled_back),
+            }
+        }
+        Undo::LastChange => before_last_change(service, current)?,
+        Undo::Since(revision) => at_revision(service, *revision)?,
+    };
+    let route = earlier.route;
+    if !force && route.weights != current.weights && !has_ready(&route, &tallies) {
+        let why = NoWayBack::NoneReady {
+            service: service.name().clone(),
+            groups: groups(&route),
+        };
+        return Err(no_way_back(service, current, why));
+    }
+    let min_ready = (*route == *current).then_some(1);
+    earlier.warnings.extend(shortages(&route, min_ready));
+    Ok(Planned {
+        new: Some(NewRoute {
+            route,
+            kind: ChangeKind::Rollback,
+            restored: earlier.origin,
+        }),
+        rolled_back,
+        warnings: earlier.warnings,
+    })
+}
+
+// === one group ===
+
+/// The groups that the rollback of `group` marks as rolled back.
+///
+/// A dark group is marked although it has no weight: a deploy script may be about to raise it. A
+/// standby group is not. An operator may name it by mistake as the release to return to, and it
+/// must stay available for that.
+fn to_take_back(service: &Service, group: Option<&GroupName>) -> Vec<GroupName> {
+    let last = service.last_raise.as_ref();
+    let last = last.filter(|last| group.is_none() && !last.is_return);
+    let raised = last.into_iter().flat_map(|last| last.change.raised());
+    let can_be_marked = |name: &&GroupName| {
+        let state = service.group_state(name);
+        matches!(state, Some(GroupState::Active | GroupState::Dark))
+    };
+    let meant = group.into_iter().chain(raised);
+    meant.filter(can_be_marked).cloned().collect()
+}
+
+/// The current route, for the rollback of groups that have no weight.
+fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Earlier {
+    let warning = format!(
+        "{} had no weight, so the weights stay. It is rolled back now, and gets no calls without --retry",
+        list(groups.iter())
+    );
+    Earlier {
+        route: Arc::new(current.clone()),
+        origin: service.origin(),
+        warnings: vec![warning],
+    }
+}
+
+/// The warning that the group to take back has no traffic, and since when.
+fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>) -> Option<String> {
+    let last = service.last_raise.as_ref();
+    let (groups, by) = match group {
+        None => {
+            let last = last?;
+            (list(last.change.raised()), Some(last.undone_by.as_ref()?))
+        }
+        Some(group) if current.weights.get(group) > 0 => return None,
+        Some(group) => {
+            let is_last = |last: &&LastRaise| last.change.raised().any(|name| name == group);
+            let emptied = |change: &&Arc<RouteChange>| change.emptied().any(|name| name == group);
+            let by = (service.group(group))
+                .and_then(|group| group.rolled_back_by.as_ref())
+                .or_else(|| last.filter(is_last)?.undone_by.as_ref());
+            let by = by.or_else(|| service.history().find(emptied));
+            if by.is_none() {
+                service.group(group)?;
+            }
+            (group.to_string(), by)
+        }
+    };
+    let since = by.map_or_else(String::new, |by| format!(" since {by}"));
+    let name = service.name();
+    let others = rollbacks(service, current);
+    let stays = match group.and_then(|group| service.group_state(group)) {
+        Some(GroupState::Standby) => ", and it stays a standby group",
+        _ => "",
+    };
+    let others = if others.is_empty() {
+        format!("`trimtab history {name}` lists the earlier routes")
+    } else {
+        format!("to take back another group: {}", others.join(", "))
+    };
+    Some(format!(
+        "nothing to change: no calls of {name} go to {groups}{since}{stays}. The route is {}; {others}",
+        shares(&current.weights)
+    ))
+}
+
+/// The route in which a group, or the groups of the last raise, have no weight.
+fn without_group(
+    at: Revision,
+    service: &Service,
+    current: &Route,
+    group: Option<&GroupName>,
+) -> Result<Earlier, Rejection> {
+    let refuse = |why| Err(no_way_back(service, current, why));
+    let name = || service.name().clone();
+    let (raise, taken): (_, Vec<&GroupName>) = match (group, &service.last_raise) {
+        (Some(group), _) => {
+            let known = service.group(group);
+            let known = known.ok_or_else(|| unknown_group(service, group))?;
+            match &known.raise {
+                Some(raise) => (raise, vec![group]),
+                None => {
+                    return refuse(NoWayBack::FirstGroup {
+                        service: name(),
+                        group: group.clone(),
+                    });
+                }
+            }
+        }
+        (None, None) => return refuse(NoWayBack::FirstRoute(name())),
+        (None, Some(last)) if last.is_return => {
+            return refuse(NoWayBack::Returned {
+                service: name(),
+                groups: last.change.raised().cloned().collect(),
+                change: last.change.to_string(),
+            });
+        }
+        (None, Some(last)) => (&last.change, last.change.raised().collect()),
+    };
+    match without(at, service, current, raise, &taken) {
+        Some(earlier) => Ok(earlier),
+        None => refuse(NoWayBack::GroupsGone {
+            service: name(),
+            groups: raise.before.as_deref().map(groups).unwrap_or_default(),
+        }),
+    }
+}
+
+/// The route without the groups `taken`, which `raise` gave weight. It has the current policy.
+/// `None` if no other group can take the calls.
+///
+/// The weights from before `raise` return, unless an operator has changed the other groups since.
+fn without(
+    at: Revision,
+    service: &Service,
+    current: &Route,
+    raise: &RouteChange,
+    taken: &[&GroupName],
+) -> Option<Earlier> {
+    let weighted = taken.iter().find(|name| current.weights.get(name) > 0);
+    let changed = weighted.and_then(|name| service.group(name)?.other_weights.as_ref());
+    if changed.is_none()
+        && let Some(earlier) = before_raise(service, current, raise)
+    {
+        return Some(earlier);
+    }
+    let is_other = |name: &GroupName| !taken.contains(&name);
+    let is_standby =
+        |name: &GroupName| is_other(name) && service.group_state(name) == Some(GroupState::Standby);
+    let can_be_restored = |name: &GroupName| {
+        is_other(name) && service.group(name).is_some_and(Group::can_be_restored)
+    };
+    // A canary that was tried beside the group alone, and then ended, is not the release before it.
+    let is_ended_canary = |name: &GroupName| {
+        let raise = service.group(name).and_then(|group| group.raise.as_ref());
+        let alone = raise.and_then(|raise| raise.before.as_ref()?.weights.only());
+        alone.is_some_and(|alone| taken.contains(&alone))
+    };
+    let before = &raise.before.as_ref()?.weights;
+    let weights = (current.weights.keep(is_other))
+        .or_else(|| changed?.keep(is_standby))
+        .or_else(|| changed?.keep(|name| can_be_restored(name) && !is_ended_canary(name)))
+        .or_else(|| before.keep(can_be_restored))
+        .or_else(|| last_with_calls(service, is_standby).map(Weights::whole))?;
+    let is_exact = weights == *before;
+    let warning = format!(
+        "other groups were changed since {raise}, so the weights from before it do not return"
+    );
+    Some(Earlier {
+        route: Arc::new(current.next(at, weights, current.policy)),
+        origin: raise.before_origin.filter(|_| is_exact),
+        warnings: (!is_exact).then_some(warning).into_iter().collect(),
+    })
+}
+
+/// Of the groups with instances that `accepts` selects, the one that lost its weight last.
+fn last_with_calls(service: &Service, accepts: impl Fn(&GroupName) -> bool) -> Option<GroupName> {
+    let emptied_at = |group: &Group| {
+        let mut changes = service.history();
+        let change = changes.find(|change| change.emptied().any(|name| *name == group.name));
+        change.map(|change| change.revision)
+    };
+    let running = service.groups().filter(|group| group.instances > 0);
+    running
+        .filter(|group| accepts(&group.name))
+        .max_by_key(|group| (emptied_at(group), group.created))
+        .map(|group| group.name.clone())
+}
+
+/// The route with the weights from before `raise` and the current policy. The shares of groups that
+/// are gone or rolled back go to the other groups. `None` if no group is left.
+fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
+    let before = raise.before.as_ref()?;
+    let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    let weights = before.weights.keep(stays)?;
+    let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
+    let warnings = left_out.map(|(name, weight)| {
+        let had = percent(weight);
+        let now = match service.group_state(name) {
+            Some(GroupState::RolledBack) => "rolled back",
+            _ => "gone",
+        };
+        format!("group {name} had {had}% and is {now}: the other groups get its share")
+    });
+    Some(Earlier {
+        warnings: warnings.collect(),
+        route: Arc::new(before.restored(weights, current.policy)),
+        origin: raise.before_origin,
+    })
+}
+
+// === whole routes ===
+
+fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rejection> {
+    let origin = service.origin();
+    let made = service
+        .history()
+        .find(|change| Some(change.revision) == origin);
+    let before = made.and_then(|change| {
+        if change.after.policy == current.policy {
+            Some((change.before.clone()?, change.before_origin?))
+        } else {
+            // An earlier rollback restored the weights and kept a newer policy. The policy is
+            // undone first.
+            Some((Arc::clone(&change.after), change.revision))
+        }
+    });
+    let (route, origin) = before.ok_or_else(|| {
+        let why = NoWayBack::FirstRoute(service.name().clone());
+        no_way_back(service, current, why)
+    })?;
+    exactly(service, route, origin)
+}
+
+fn at_revision(service: &Service, revision: Revision) -> Result<Earlier, Rejection> {
+    let revision_of = |change: Option<&Arc<RouteChange>>| change.map(|change| change.revision);
+    let change = service
+        .history()
+        .find(|change| change.revision == revision)
+        .ok_or_else(|| Rejection::NotInHistory {
+            service: service.name().clone(),
+            revision,
+            oldest: revision_of(service.history.front()),
+            newest: revision_of(service.history.back()),
+        })?;
+    exactly(service, Arc::clone(&change.after), change.origin())
+}
+
+/// Returns an earlier route if all its groups still exist. A newer group with
+/// the same name does not count.
+fn exactly(service: &Service, route: Arc<Route>, origin: Revision) -> Result<Earlier, Rejection> {
+    for (name, _) in route.weights.iter() {
+        let how = match service.group(name) {
+            None => Gone::Forgotten,
+            Some(group) if group.created > origin => Gone::Replaced(group.created),
+            Some(group) if group.retiring => Gone::Retiring,
+            Some(_) => continue,
+        };
+        return Err(Rejection::GroupGone {
+            service: service.name().clone(),
+            revision: origin,
+            group: name.clone(),
+            how,
+        });
+    }
+    let warnings = route.weights.iter().filter_map(|(name, _)| {
+        let rollback = service.group(name)?.rolled_back_by.as_ref()?;
+        Some(format!(
+            "group {name} gets calls again. It was taken back by {rollback}"
+        ))
+    });
+    Ok(Earlier {
+        warnings: warnings.collect(),
+        route,
+        origin: Some(origin),
+    })
+}
+
+// === what to do instead ===
+
+fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
+    let mut choices = rollbacks(service, current);
+    if choices.is_empty() {
+        let tallies = service.tally();
+        let is_ready = |group: &&Group| {
+            tallies
+                .get(&group.name)
+                .is_some_and(|tally| tally.ready > 0)
+        };
+        let others = service.groups().filter(|group| !group.retiring);
+        let others = others.filter(|group| current.weights.only() != Some(&group.name));
+        let switch = |group: &Group| {
+            let retry = group.rolled_back_by.as_ref().map_or("", |_| " --retry");
+            let note = note_taken_back(group.was_undone);
+            format!(
+                "`trimtab switch {} {}{retry}`{note}",
+                service.name(),
+                group.name
+            )
+        };
+        choices.extend(others.filter(is_ready).map(switch).take(CHOICES_MAX));
+    }
+    Rejection::NoWayBack { why, choices }
+}
+
+/// The note for a group that was taken back before, and so may be broken.
+fn note_taken_back(was_taken_back: bool) -> &'static str {
+    if was_taken_back {
+        ", taken back before"
+    } else {
+        ""
+    }
+}
+
+/// The commands that take one group back, each with the resulting weights.
+fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
+    let tallies = service.tally();
+    let rollback = |name: &GroupName| {
+        let raise = service.group(name)?.raise.as_ref()?;
+        // The revision only selects the salt, which is not shown.
+        let route = without(service.revision(), service, current, raise, &[name])?.route;
+        let weights = shares(&route.weights);
+        let mut groups = route
+            .weights
+            .iter()
+            .filter_map(|weight| service.group(weight.0));
+        let note = note_taken_back(groups.any(|group| group.was_undone));
+        let command = format!(
+            "`trimtab rollback {} {name}` ({weights}{note})",
+            service.name()
+        );
+        has_ready(&route, &tallies).then_some(command)
+    };
+    let weighted = current.weights.iter().map(|(name, _)| name);
+    weighted.filter_map(rollback).take(CHOICES_MAX).collect()
+}
+
+fn has_ready(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+    let ready = |name| tallies.get(name).map_or(0, |tally| tally.ready);
+    route.weights.iter().any(|(name, _)| ready(name) > 0)
+}
+
+fn groups(route: &Route) -> Vec<GroupName> {
+    route.weights.iter().map(|(name, _)| name.clone()).collect()
+}
+
+fn list<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
+    let names: Vec<&str> = groups.map(GroupName::as_str).collect();
+    names.join(", ")
+}

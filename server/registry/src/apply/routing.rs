@@ -1,0 +1,216 @@
+//! Changes the routes of one or several services, all or none. A repeated
+//! request changes them only once.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::apply::shift::Planned;
+use crate::apply::{rollback, shift};
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::{Change, Rollback, SERVICES_PER_CHANGE_MAX, Shift};
+use crate::model::event::Event;
+use crate::model::history::RouteChange;
+use crate::model::name::ServiceName;
+use crate::model::outcome::Done;
+use crate::model::outcome::{Effect, Outcome, Routed};
+use crate::model::rejection::{Missing, Rejection};
+use crate::model::revision::{Position, Revision};
+use crate::model::route::Route;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+use crate::model::validation_error::Invalid;
+
+impl Registry {
+    pub(crate) fn shift(&mut self, at: Position, asked: &Shift) -> Result<Done, Rejection> {
+        let names = unique(asked.shifts.iter().map(|shift| &shift.service), "shifts")?;
+        let change = &asked.change;
+        let request = asked.shifts.iter().map(|shift| {
+            let content = Asked::Shift(shift.target.clone(), shift.policy);
+            (&shift.service, content)
+        });
+        let request: Vec<_> = request.collect();
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            Ok(Outcome::Shifted(registry.repeated(&names, earlier)))
+        };
+        self.answer_once(at, change, &request, repeat, |registry| {
+            let mut plans = Vec::with_capacity(names.len());
+            for asked in &asked.shifts {
+                let (service, current) = registry.current(&asked.service, asked.expected)?;
+                let plan = shift::plan(at.revision(), service, current, asked, change)?;
+                plans.push(plan);
+            }
+            let done = registry.commit(at, &names, plans, change);
+            Ok(done.map(Outcome::Shifted))
+        })
+    }
+
+    pub(crate) fn rollback(&mut self, at: Position, asked: &Rollback) -> Result<Done, Rejection> {
+        let names = unique(
+            asked.targets.iter().map(|target| &target.service),
+            "targets",
+        )?;
+        let change = &asked.change;
+        let request = (asked.targets.iter())
+            .map(|target| (&target.service, Asked::Rollback(target.undo.clone())));
+        let request: Vec<_> = request.collect();
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            Ok(Outcome::RolledBack(registry.repeated(&names, earlier)))
+        };
+        self.answer_once(at, change, &request, repeat, |registry| {
+            let mut plans = Vec::with_capacity(names.len());
+            for asked in &asked.targets {
+                let (service, current) = registry.current(&asked.service, asked.expected)?;
+                let plan = rollback::plan(at.revision(), service, current, asked, change.force)?;
+                plans.push(plan);
+            }
+            let done = registry.commit(at, &names, plans, change);
+            Ok(done.map(Outcome::RolledBack))
+        })
+    }
+
+    /// The reason why a service has no route.
+    pub fn missing_route(&self, name: &ServiceName) -> Missing {
+        match self.service(name) {
+            Some(service) if service.history.is_empty() => Missing::Route(name.clone()),
+            _ => Missing::Service(name.clone()),
+        }
+    }
+
+    /// Returns a service and its route, if the route has the expected revision.
+    pub(crate) fn current(
+        &self,
+        name: &ServiceName,
+        expected: Option<Revision>,
+    ) -> Result<(&Service, &Route), Rejection> {
+        let missing = || self.missing_route(name);
+        let service = self.service(name).ok_or_else(missing)?;
+        let route = service.route().ok_or_else(missing)?;
+        expect(service, expected)?;
+        Ok((service, route))
+    }
+
+    /// The answer to a request that was answered before.
+    fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
+        let services = || names.iter().filter_map(|name| self.service(name));
+        let made = |service: &Service| {
+            let mut changes = service.history();
+            changes
+                .find(|change| change.revision == earlier.revision)
+                .cloned()
+        };
+        let changes: Vec<Arc<RouteChange>> = services().filter_map(made).collect();
+        let (revision, effect) = if changes.is_empty() {
+            (self.newest_route(names.iter().copied()), Effect::Unchanged)
+        } else {
+            (earlier.revision, Effect::Replayed)
+        };
+        Routed {
+            revision,
+            changes,
+            warnings: (earlier.warnings.iter().cloned())
+                .chain(services().filter_map(|service| service.replaced_since(earlier)))
+                .collect(),
+            effect,
+        }
+    }
+
+    /// Applies all plans at one revision.
+    fn commit(
+        &mut self,
+        at: Position,
+        names: &[&ServiceName],
+        plans: Vec<Planned>,
+        change: &Change,
+    ) -> Done<Routed> {
+        let mut changes = Vec::new();
+        let mut warnings = Vec::new();
+        let mut events = Vec::new();
+        for (name, plan) in names.iter().zip(plans) {
+            warnings.extend(plan.warnings);
+            let (Some(new), Some(service)) = (plan.new, self.service_mut(name)) else {
+                continue;
+            };
+            if plan.rolled_back.is_empty() && service.confirm(&new.route) {
+                continue;
+            }
+            // A rollback that only marks groups does not decide between a restored route and a
+            // reported one.
+            let only_marks = !plan.rolled_back.is_empty() && service.route() == Some(&new.route);
+            let known_route = service.known_route.take().filter(|_| only_marks);
+            let made = service.set_route(at.revision(), new, change);
+            service.known_route = known_route;
+            for group in &plan.rolled_back {
+                if let Some(group) = service.groups.get_mut(group) {
+                    group.rolled_back_by = Some(Arc::clone(&made));
+                }
+            }
+            changes.push(made);
+            events.push(Event::ServiceChanged((*name).clone()));
+        }
+        let routed = Routed {
+            revision: self.newest_route(names.iter().copied()),
+            effect: if changes.is_empty() {
+                Effect::Unchanged
+            } else {
+                Effect::Changed
+            },
+            changes,
+            warnings,
+        };
+        Done {
+            outcome: routed,
+            events,
+        }
+    }
+
+    /// The revision of the newest route among some services.
+    pub(crate) fn newest_route<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a ServiceName>,
+    ) -> Revision {
+        let routes = names.into_iter().filter_map(|name| self.service(name));
+        routes
+            .map(Service::route_revision)
+            .max()
+            .unwrap_or_default()
+    }
+}
+
+/// Checks that a service's route has the expected revision.
+pub(crate) fn expect(service: &Service, expected: Option<Revision>) -> Result<(), Rejection> {
+    let current = service.route_revision();
+    match expected {
+        Some(expected) if expected != current => Err(Rejection::RevisionMismatch {
+            service: service.name().clone(),
+            expected,
+            current,
+            last: service
+                .history()
+                .next()
+                .map_or_else(String::new, ToString::to_string),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a change names 1 to [`SERVICES_PER_CHANGE_MAX`] services, and
+/// each of them once.
+fn unique<'a>(
+    names: impl ExactSizeIterator<Item = &'a ServiceName>,
+    field: &str,
+) -> Result<Vec<&'a ServiceName>, Invalid> {
+    let count = names.len();
+    if count == 0 || count > SERVICES_PER_CHANGE_MAX {
+        let value = format_args!("{count} services");
+        return Err(Invalid::new(field, value, "must name 1 to 64 services"));
+    }
+    let mut seen = BTreeSet::new();
+    let mut unique = Vec::with_capacity(count);
+    for name in names {
+        if !seen.insert(name) {
+            return Err(Invalid::new(field, name, "must name each service once"));
+        }
+        unique.push(name);
+    }
+    Ok(unique)
+}

@@ -1,0 +1,156 @@
+//! Plans a shift: the new route, and the warnings.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::guards::capacity::CapacityGuard;
+use crate::model::command::{Change, ServiceShift, Share, Target};
+use crate::model::group::Tally;
+use crate::model::history::ChangeKind;
+use crate::model::name::GroupName;
+use crate::model::rejection::{Missing, Rejection, percent};
+use crate::model::revision::Revision;
+use crate::model::route::{BasisPoints, Route, Weights, even_share};
+use crate::model::service::{NewRoute, Service};
+
+/// The maximum number of groups that an error lists.
+const GROUPS_LISTED_MAX: usize = 10;
+
+/// The planned change of one service's route.
+#[derive(Debug)]
+pub(crate) struct Planned {
+    /// The requested route, which may equal the current one. `None` if the request decides nothing.
+    pub(crate) new: Option<NewRoute>,
+    /// The groups that the change takes back.
+    pub(crate) rolled_back: Vec<GroupName>,
+    /// Warnings for the operator.
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Plans a shift of a service at `at`.
+pub(crate) fn plan(
+    at: Revision,
+    service: &Service,
+    current: &Route,
+    asked: &ServiceShift,
+    change: &Change,
+) -> Result<Planned, Rejection> {
+    check_groups(service, &asked.target, change.retry)?;
+    let tallies = service.tally();
+    let (weights, kind) = resolve(service, current, &asked.target, &tallies)?;
+    let route = current.next(at, weights, asked.policy.unwrap_or(current.policy));
+    let mut warnings = lost_by_rounding(current, &route, &asked.target);
+    let is_same = route.asks_the_same(current);
+    if !is_same {
+        let guard = CapacityGuard::new(service, current, &tallies);
+        warnings.extend(guard.check(current, &route, asked, change.force)?);
+    }
+    // A job that sets the same policy again and again does not decide about the weights.
+    let decides = !is_same || asked.target != Target::Keep;
+    let new = NewRoute {
+        route: Arc::new(route),
+        kind,
+        restored: None,
+    };
+    Ok(Planned {
+        new: decides.then_some(new),
+        rolled_back: Vec::new(),
+        warnings,
+    })
+}
+
+/// The error for a group that a service does not have.
+pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
+    let known = service.groups().map(|group| group.name.clone());
+    Rejection::NotFound(Missing::Group {
+        service: service.name().clone(),
+        group: group.clone(),
+        known: known.take(GROUPS_LISTED_MAX).collect(),
+    })
+}
+
+/// Checks that each group that gets weight exists, is not being torn down, and is not rolled back.
+fn check_groups(service: &Service, target: &Target, retry: bool) -> Result<(), Rejection> {
+    let check = |name: &GroupName| match service.group(name) {
+        None => Err(unknown_group(service, name)),
+        Some(group) if group.retiring => Err(Rejection::GroupRetiring {
+            service: service.name().clone(),
+            group: name.clone(),
+        }),
+        Some(group) => match &group.rolled_back_by {
+            Some(rollback) if !retry => Err(Rejection::RolledBack {
+                service: service.name().clone(),
+                group: name.clone(),
+                by: rollback.to_string(),
+            }),
+            _ => Ok(()),
+        },
+    };
+    match target {
+        Target::Weights(weights) => weights.iter().try_for_each(|(group, _)| check(group)),
+        Target::SwitchTo(group) | Target::Canary { group, .. } => check(group),
+        // The groups were checked when they got their weight.
+        Target::Keep => Ok(()),
+    }
+}
+
+/// The new weights for a target, and the kind of the change.
+fn resolve(
+    service: &Service,
+    current: &Route,
+    target: &Target,
+    tallies: &BTreeMap<GroupName, Tally>,
+) -> Result<(Weights, ChangeKind), Rejection> {
+    match target {
+        Target::Weights(weights) => Ok((weights.clone(), ChangeKind::Shift)),
+        Target::SwitchTo(group) => Ok((Weights::whole(group.clone()), ChangeKind::Switch)),
+        Target::Keep => Ok((current.weights.clone(), ChangeKind::Policy)),
+        Target::Canary { group, share } => {
+            let alone = |ready_matters| Rejection::NothingToShareWith {
+                service: service.name().clone(),
+                group: group.clone(),
+                ready_matters,
+            };
+            let share = match share {
+                Share::BasisPoints(share) => *share,
+                Share::Even => even_for(current, group, tallies).map_err(alone)?,
+            };
+            let weights = current.weights.with_share(group, share);
+            Ok((weights.ok_or_else(|| alone(false))?, ChangeKind::Canary))
+        }
+    }
+}
+
+/// The even share of `group`. Fails if no other group with weight has ready
+/// capacity. The error says whether there are other groups with weight.
+fn even_for(
+    current: &Route,
+    group: &GroupName,
+    tallies: &BTreeMap<GroupName, Tally>,
+) -> Result<BasisPoints, bool> {
+    let ready = |name: &GroupName| tallies.get(name).map_or(0, |tally| tally.ready_capacity);
+    let others = || current.weights.iter().filter(|(name, _)| *name != group);
+    let capacity: u64 = others().map(|(name, _)| ready(name)).sum();
+    if capacity == 0 {
+        return Err(others().next().is_some());
+    }
+    Ok(even_share(ready(group), capacity))
+}
+
+/// Warns of groups that lose their weight because a canary leaves them a share
+/// that rounds to 0.
+fn lost_by_rounding(current: &Route, new: &Route, target: &Target) -> Vec<String> {
+    let Target::Canary { group, .. } = target else {
+        return Vec::new();
+    };
+    if new.weights.only() == Some(group) {
+        return Vec::new();
+    }
+    (current.weights.iter())
+        .filter(|(name, _)| new.weights.get(name) == 0)
+        .map(|(name, weight)| {
+            let had = percent(weight);
+            format!("group {name} had {had}% and gets 0%: its part of the rest rounds to 0")
+        })
+        .collect()
+}

@@ -1,0 +1,122 @@
+//! Tears down a group: its instances must stop, and the group is removed with the last one.
+
+use crate::apply::routing::expect;
+use crate::apply::shift::unknown_group;
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::Teardown;
+use crate::model::event::Event;
+use crate::model::history::ChangeKind;
+use crate::model::instance::LeaseKey;
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::{Missing, Rejection};
+use crate::model::revision::Position;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn teardown(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
+        let request = [(&asked.service, Asked::Teardown(asked.group.clone()))];
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            let service = (registry.service(&asked.service))
+                .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+            let group = service.group(&asked.group).filter(|group| group.retiring);
+            Ok(Outcome::TornDown {
+                revision: earlier.revision,
+                instances: group.map_or(0, |group| group.instances),
+                warnings: service.replaced_since(earlier).into_iter().collect(),
+            })
+        };
+        let carry_out = |registry: &mut Self| registry.tear_down(at, asked);
+        self.answer_once(at, &asked.change, &request, repeat, carry_out)
+    }
+
+    fn tear_down(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
+        let service = self
+            .service(&asked.service)
+            .ok_or_else(|| Missing::Service(asked.service.clone()))?;
+        let group = service
+            .group(&asked.group)
+            .ok_or_else(|| unknown_group(service, &asked.group))?;
+        let instances = group.instances;
+        let torn_down = |revision| Outcome::TornDown {
+            revision,
+            instances,
+            warnings: Vec::new(),
+        };
+        if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
+            return Ok(Done::without_events(torn_down(service.revision())));
+        }
+        expect(service, asked.expected)?;
+        check_weight(service, asked)?;
+        if !asked.change.force {
+            let what = format!("group {}", asked.group);
+            service.check_ready_without(&what, |instance| *instance.group() == asked.group)?;
+        }
+        Ok(Done {
+            outcome: torn_down(at.revision()),
+            events: self.retire(at, asked),
+        })
+    }
+
+    fn retire(&mut self, at: Position, asked: &Teardown) -> Vec<Event> {
+        let Some(service) = self.service_mut(&asked.service) else {
+            return Vec::new();
+        };
+        let mut events = Vec::with_capacity(2);
+        let ends = service.weight(&asked.group) > 0;
+        let staying: Vec<LeaseKey> = service
+            .instances()
+            .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
+            .map(|instance| instance.lease_key(&service.name))
+            .collect();
+        if let Some(group) = service.groups.get_mut(&asked.group) {
+            group.retiring = true;
+            group.end_streams_after_ms = asked.end_streams_after_ms;
+            let leaving = true;
+            let told = staying.into_iter();
+            events.extend(told.map(|key| Event::LeaseLeaving { key, leaving }));
+            if group.instances > 0 {
+                events.push(Event::GroupRetiring {
+                    service: service.name.clone(),
+                    group: group.name.clone(),
+                });
+            }
+        }
+        service.remove_group_if_unused(&asked.group);
+        let group = asked.group.to_string();
+        service.note(at.revision(), ChangeKind::Teardown, group, &asked.change);
+        if ends {
+            service.end(at.revision());
+            let name = service.name.clone();
+            events.push(Event::ServiceEnded(name, at.revision()));
+        } else {
+            service.revision = at.revision();
+            events.extend(service.changed());
+        }
+        if ends {
+            let what = format!("end service {}", asked.service);
+            let record = self.record_at(at, what, &asked.change);
+            events.push(Event::ClusterChanged(record));
+        }
+        self.remove_if_ended(&asked.service);
+        events
+    }
+}
+
+/// Refuses the teardown of a group with weight. `force` allows it for the last
+/// group, which ends the service.
+fn check_weight(service: &Service, asked: &Teardown) -> Result<(), Rejection> {
+    let weight = service.weight(&asked.group);
+    let mut others = service.groups().filter(|group| group.name != asked.group);
+    let only = others.all(|group| group.retiring);
+    if weight == 0 || (only && asked.change.force) {
+        return Ok(());
+    }
+    Err(Rejection::GroupHasWeight {
+        service: asked.service.clone(),
+        group: asked.group.clone(),
+        weight,
+        only,
+    })
+}

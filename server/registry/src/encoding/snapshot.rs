@@ -1,0 +1,100 @@
+//! The whole registry as a value that can be stored and sent.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use thiserror::Error;
+
+use crate::encoding::stored_service::newest_revision;
+use crate::model::cluster_changes::ClusterState;
+use crate::model::limits::SERVICES_MAX;
+use crate::model::name::ServiceName;
+use crate::model::revision::Position;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+use crate::model::state::address_index::Addresses;
+
+/// The registry at one position. Creating a snapshot only copies pointers. Later changes of the
+/// registry do not change it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    pub(crate) applied: Position,
+    pub(crate) cluster_version: u32,
+    pub(crate) services: Vec<Arc<Service>>,
+    pub(crate) cluster: Arc<ClusterState>,
+}
+
+/// Why a snapshot cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("the snapshot at index {} cannot be used: {problem}", .applied.index)]
+pub struct SnapshotError {
+    /// The position in the snapshot.
+    pub applied: Position,
+    /// The reason.
+    pub problem: String,
+}
+
+impl Snapshot {
+    /// The position of the last entry in the snapshot.
+    pub fn applied(&self) -> Position {
+        self.applied
+    }
+
+    /// The services by name. Each service was already checked when it was
+    /// decoded.
+    pub(crate) fn into_services(self) -> Result<OrdMap<ServiceName, Arc<Service>>, SnapshotError> {
+        let applied = self.applied;
+        let fail = |problem| Err(SnapshotError { applied, problem });
+        if self.services.len() > SERVICES_MAX {
+            return fail(format!("it has {} services", self.services.len()));
+        }
+        let changes = self.cluster.changes.iter();
+        if let Some(newer) = changes
+            .map(|change| change.revision)
+            .find(|revision| *revision > applied.revision())
+        {
+            return fail(format!("it has something of revision {newer}"));
+        }
+        let mut services = OrdMap::new();
+        for service in self.services {
+            let name = service.name.clone();
+            let newest = newest_revision(&service);
+            if newest > applied.revision() {
+                return fail(format!("service {name} has something of revision {newest}"));
+            }
+            if services.insert(name.clone(), service).is_some() {
+                return fail(format!("service {name} is in it twice"));
+            }
+        }
+        Ok(services)
+    }
+}
+
+impl Registry {
+    /// A snapshot of the current registry.
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot {
+            applied: self.applied,
+            cluster_version: self.cluster_version,
+            services: self.services.values().cloned().collect(),
+            cluster: Arc::clone(&self.cluster),
+        }
+    }
+
+    /// Creates a registry from a snapshot.
+    ///
+    /// # Errors
+    /// The snapshot is inconsistent.
+    pub fn restore(snapshot: Snapshot) -> Result<Self, SnapshotError> {
+        let (applied, cluster_version) = (snapshot.applied, snapshot.cluster_version);
+        let cluster = Arc::clone(&snapshot.cluster);
+        let services = snapshot.into_services()?;
+        Ok(Self {
+            applied,
+            cluster_version,
+            addresses: Addresses::of(services.values().map(Arc::as_ref)),
+            services,
+            cluster,
+        })
+    }
+}

@@ -1,0 +1,256 @@
+//! The form in which snapshots contain a service.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use crate::model::answered_request::AnsweredRequest;
+use crate::model::command::KnownRoute;
+use crate::model::drain::Drain;
+use crate::model::group::Group;
+use crate::model::history::RouteChange;
+use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::{Capacity, DeclaredStatus, Instance};
+use crate::model::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
+use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
+use crate::model::revision::Revision;
+use crate::model::route::Route;
+use crate::model::service::Service;
+use crate::model::service::rollback_point::LastRaise;
+
+/// See [`Service`], which has the same fields.
+pub(crate) struct StoredService {
+    pub(crate) name: ServiceName,
+    pub(crate) revision: Revision,
+    pub(crate) route: Option<Arc<Route>>,
+    pub(crate) route_revision: Revision,
+    pub(crate) known_route: Option<Arc<KnownRoute>>,
+    pub(crate) is_confirmed: bool,
+    pub(crate) baseline: Option<u64>,
+    pub(crate) groups: Vec<Group>,
+    pub(crate) removed_rollbacks: BTreeMap<GroupName, Arc<RouteChange>>,
+    /// The distinct attributes of all instances. Each instance refers to them
+    /// by their index in this list.
+    pub(crate) attributes: Vec<Arc<SharedAttributes>>,
+    pub(crate) instances: Vec<StoredInstance>,
+    pub(crate) history: VecDeque<Arc<RouteChange>>,
+    pub(crate) last_raise: Option<LastRaise>,
+    pub(crate) other_changes: VecDeque<Arc<RouteChange>>,
+    pub(crate) drains: BTreeMap<InstanceId, Drain>,
+    pub(crate) requests: VecDeque<Arc<AnsweredRequest>>,
+    pub(crate) requests_since: Revision,
+    pub(crate) address_reuse: Revision,
+}
+
+/// See [`Instance`].
+pub(crate) struct StoredInstance {
+    pub(crate) id: InstanceId,
+    pub(crate) address: Address,
+    /// The index in [`StoredService::attributes`].
+    pub(crate) attributes: u32,
+    pub(crate) process_id: Option<NonZeroU32>,
+    pub(crate) address_since: Revision,
+    pub(crate) lease: Revision,
+    pub(crate) suspect_since: Option<Revision>,
+    pub(crate) capacity_override: Option<Capacity>,
+    pub(crate) declared_status: DeclaredStatus,
+    pub(crate) force_drained: bool,
+    pub(crate) status_sequence: u32,
+}
+
+impl From<&Service> for StoredService {
+    fn from(service: &Service) -> Self {
+        let mut places = BTreeMap::new();
+        let mut attributes = Vec::new();
+        let instances = service.instances.iter().map(|instance| {
+            let place = *places.entry(&instance.attributes).or_insert_with(|| {
+                attributes.push(Arc::clone(&instance.attributes));
+                attributes.len() as u32 - 1
+            });
+            StoredInstance::new(instance, place)
+        });
+        Self {
+            instances: instances.collect(),
+            attributes,
+            name: service.name.clone(),
+            revision: service.revision,
+            route: service.route.clone(),
+            route_revision: service.route_revision,
+            known_route: service.known_route.clone(),
+            is_confirmed: service.is_confirmed,
+            baseline: service.baseline,
+            groups: service.groups.values().cloned().collect(),
+            removed_rollbacks: service.removed_rollbacks.clone(),
+            history: service.history.clone(),
+            last_raise: service.last_raise.clone(),
+            other_changes: service.other_changes.clone(),
+            drains: service.drains.clone(),
+            requests: service.requests.clone(),
+            requests_since: service.requests_since,
+            address_reuse: service.address_reuse,
+        }
+    }
+}
+
+impl StoredInstance {
+    fn new(instance: &Instance, attributes: u32) -> Self {
+        Self {
+            id: instance.id.clone(),
+            address: instance.address.clone(),
+            attributes,
+            process_id: instance.process_id,
+            address_since: instance.address_since,
+            lease: instance.lease,
+            suspect_since: instance.suspect_since(),
+            capacity_override: instance.capacity_override,
+            declared_status: instance.declared_status,
+            force_drained: instance.force_drained,
+            status_sequence: instance.status_sequence,
+        }
+    }
+
+    fn restore(self, attributes: Arc<SharedAttributes>) -> Instance {
+        Instance {
+            id: self.id,
+            address: self.address,
+            attributes,
+            process_id: self.process_id,
+            address_since: self.address_since,
+            lease: self.lease,
+            suspect_since: self.suspect_since.unwrap_or_default(),
+            capacity_override: self.capacity_override,
+            declared_status: self.declared_status,
+            force_drained: self.force_drained,
+            status_sequence: self.status_sequence,
+        }
+    }
+}
+
+impl TryFrom<StoredService> for Service {
+    type Error = String;
+
+    fn try_from(stored: StoredService) -> Result<Self, String> {
+        let mut service = Self::new(stored.name, stored.requests_since);
+        for group in stored.groups {
+            let name = group.name.clone();
+            if service.groups.insert(name.clone(), group).is_some() {
+                return Err(format!("group {name} is in it twice"));
+            }
+        }
+        for instance in stored.instances {
+            let id = instance.id.clone();
+            let attributes = stored.attributes.get(instance.attributes as usize);
+            let attributes =
+                attributes.ok_or_else(|| format!("instance {id} has no attributes"))?;
+            if !service.groups.contains_key(&attributes.group) {
+                return Err(format!("instance {id} has no group {}", attributes.group));
+            }
+            let instance = instance.restore(Arc::clone(attributes));
+            if service.instances.insert(Arc::new(instance)).is_some() {
+                return Err(format!("instance {id} is in it twice"));
+            }
+        }
+        service.revision = stored.revision;
+        service.route = stored.route;
+        service.route_revision = stored.route_revision;
+        service.known_route = stored.known_route;
+        service.is_confirmed = stored.is_confirmed;
+        service.baseline = stored.baseline;
+        service.removed_rollbacks = stored.removed_rollbacks;
+        service.history = stored.history;
+        service.last_raise = stored.last_raise;
+        service.other_changes = stored.other_changes;
+        service.drains = stored.drains;
+        service.requests = stored.requests;
+        service.address_reuse = stored.address_reuse;
+        check_groups(&service)?;
+        check_limits(&service)?;
+        Ok(service)
+    }
+}
+
+fn check_groups(service: &Service) -> Result<(), String> {
+    let tallies = service.tally();
+    for group in service.groups.values() {
+        let found = tallies.get(&group.name).map_or(0, |tally| tally.instances);
+        if found != group.instances {
+            let (name, claimed) = (&group.name, group.instances);
+            return Err(format!("group {name} has {found} instances, not {claimed}"));
+        }
+    }
+    if let Some(route) = routes(service).find(|route| !route.is_salted_right()) {
+        let (salt, groups) = (route.salt, route.weights.iter().len());
+        return Err(format!("a route over {groups} groups has the salt {salt}"));
+    }
+    let weights = service.route.iter().flat_map(|route| route.weights.iter());
+    for (name, _) in weights {
+        match service.groups.get(name) {
+            Some(group) if group.can_be_restored() => {}
+            Some(_) => return Err(format!("group {name} has weight and cannot carry it")),
+            None => return Err(format!("there is no group {name} for its weight")),
+        }
+    }
+    Ok(())
+}
+
+fn check_limits(service: &Service) -> Result<(), String> {
+    let limits = [
+        ("groups", service.groups.len(), GROUPS_MAX),
+        (
+            "rollbacks of removed groups",
+            service.removed_rollbacks.len(),
+            GROUPS_MAX,
+        ),
+        ("instances", service.instances.len(), INSTANCES_MAX),
+        ("changes", service.history.len(), HISTORY_MAX),
+        ("other changes", service.other_changes.len(), HISTORY_MAX),
+        ("drains", service.drains.len(), DRAINS_MAX),
+        ("requests", service.requests.len(), REQUESTS_MAX),
+    ];
+    for (what, count, max) in limits {
+        if count > max {
+            return Err(format!("it has {count} {what}, more than {max}"));
+        }
+    }
+    if service.route.is_some() && service.history.is_empty() {
+        return Err("its route has no history".to_owned());
+    }
+    Ok(())
+}
+
+/// All changes of the route that the service stores.
+fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
+    let groups = service.groups.values();
+    let of_groups = groups.flat_map(|group| group.raise.iter().chain(&group.rolled_back_by));
+    let last = service.last_raise.iter();
+    (service.history.iter())
+        .chain(of_groups)
+        .chain(service.removed_rollbacks.values())
+        .chain(last.flat_map(|last| last.undone_by.iter().chain([&last.change])))
+}
+
+/// The route, and those that a rollback may restore.
+fn routes(service: &Service) -> impl Iterator<Item = &Arc<Route>> {
+    let kept = changes(service).flat_map(|change| change.before.iter().chain([&change.after]));
+    service.route.iter().chain(kept)
+}
+
+/// The newest revision that anything in the service has.
+pub(crate) fn newest_revision(service: &Service) -> Revision {
+    let instances = service.instances.iter();
+    (instances.map(|instance| {
+        instance
+            .lease
+            .max(instance.suspect_since().unwrap_or_default())
+    }))
+    .chain(service.groups.values().map(|group| group.created))
+    .chain(changes(service).map(|change| change.revision))
+    .chain(service.other_changes.iter().map(|change| change.revision))
+    .chain(routes(service).map(|route| route.salt))
+    .chain(service.requests.iter().map(|request| request.revision))
+    .chain([service.revision, service.route_revision])
+    .chain([service.requests_since])
+    .chain([service.address_reuse])
+    .max()
+    .unwrap_or_default()
+}

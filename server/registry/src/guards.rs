@@ -1,0 +1,5 @@
+//! Checks that refuse a command. They run in the order of the log.
+
+pub(crate) mod capacity;
+pub(crate) mod last_ready;
+pub(crate) mod repeated_requests;

@@ -1,0 +1,195 @@
+//! Remembers the answered requests of operators, so that a late attempt of an old request changes
+//! nothing.
+//!
+//! An attempt can reach the log minutes after its command has ended: a replica that hangs can hold
+//! the attempt while another replica answers the next one. By then an operator may have undone the
+//! change. So each service remembers the newest requests about its route and its instances. This
+//! includes requests that changed nothing and requests that were refused.
+
+use std::sync::Arc;
+
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::{Change, Undo};
+use crate::model::limits::REQUESTS_MAX;
+use crate::model::name::ServiceName;
+use crate::model::outcome::Done;
+use crate::model::outcome::Outcome;
+use crate::model::rejection::{Refusal, Rejection};
+use crate::model::revision::{Position, Revision};
+use crate::model::route::shares;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+impl Registry {
+    /// Answers an operator's request. Calls `repeat` if the request was answered before, and
+    /// `carry_out` otherwise.
+    ///
+    /// # Errors
+    /// - `carry_out` refuses this attempt, or refused an earlier one.
+    /// - The request id belongs to another request.
+    /// - Another request about the same route or instance was answered after this one started.
+    pub(crate) fn answer_once(
+        &mut self,
+        at: Position,
+        change: &Change,
+        asked: &[(&ServiceName, Asked)],
+        repeat: impl FnOnce(&Self, &AnsweredRequest) -> Result<Outcome, Rejection>,
+        carry_out: impl FnOnce(&mut Self) -> Result<Done, Rejection>,
+    ) -> Result<Done, Rejection> {
+        if let Some(earlier) = self.find_answered(change, asked)? {
+            return repeat(self, &earlier).map(Done::without_events);
+        }
+        if let Some(started) = change.started {
+            for (name, asked) in asked {
+                if let Some(service) = self.service(name) {
+                    service.check_started(at.revision(), started, asked)?;
+                }
+            }
+        }
+        let done = carry_out(self);
+        let refusal = done.as_ref().err();
+        let outcome = done.as_ref().ok().map(|done| &done.outcome);
+        let warnings = outcome.map_or(&[][..], Outcome::warnings);
+        // A refused request without an id is not stored, because its attempts cannot be recognized.
+        if refusal.is_none() || !change.request_id.is_empty() {
+            for (name, one) in asked {
+                if let Some(service) = self.service_mut(name) {
+                    service.remember(AnsweredRequest {
+                        revision: at.revision(),
+                        request_id: change.request_id.clone(),
+                        author: change.author.clone(),
+                        asked: one.clone(),
+                        services: asked.len() as u32,
+                        warnings: warnings.to_vec(),
+                        refusal: refusal.map(Refusal::from),
+                    });
+                }
+            }
+        }
+        done
+    }
+
+    /// Finds the earlier answer to a request by the request id.
+    fn find_answered(
+        &self,
+        change: &Change,
+        asked: &[(&ServiceName, Asked)],
+    ) -> Result<Option<Arc<AnsweredRequest>>, Rejection> {
+        if change.request_id.is_empty() {
+            return Ok(None);
+        }
+        let with_id = |(name, _): &(&ServiceName, Asked)| {
+            let mut requests = self.service(name)?.requests.iter();
+            requests.find(|request| request.request_id == change.request_id)
+        };
+        let found = || asked.iter().filter_map(with_id);
+        if let Some(first) = found().find(|request| request.refusal.is_none()) {
+            let is_same = |one: &(&ServiceName, Asked)| {
+                with_id(one).is_some_and(|request| {
+                    request.revision == first.revision
+                        && request.asked == one.1
+                        && request.services as usize == asked.len()
+                })
+            };
+            if asked.iter().all(is_same) {
+                return Ok(Some(Arc::clone(first)));
+            }
+            return Err(Rejection::RequestIdReused {
+                request_id: change.request_id.to_string(),
+                earlier: first.to_string(),
+            });
+        }
+        // A command that started after the refusal is carried out.
+        let is_older = |request: &&Arc<AnsweredRequest>| {
+            change
+                .started
+                .is_some_and(|started| started < request.revision)
+        };
+        match found()
+            .find(is_older)
+            .and_then(|request| request.refusal.clone())
+        {
+            Some(refusal) => Err(Rejection::Repeated(refusal)),
+            None => Ok(None),
+        }
+    }
+}
+
+impl Service {
+    /// Refuses a request if another request about the same route or instance was answered after
+    /// this one started. Also refuses it if the registry does not know all requests since then.
+    fn check_started(
+        &self,
+        at: Revision,
+        started: Revision,
+        asked: &Asked,
+    ) -> Result<(), Rejection> {
+        // A revision that this registry has not reached comes from another registry.
+        if started < self.requests_since || started >= at {
+            return Err(Rejection::StartedTooEarly {
+                service: self.name.clone(),
+                started,
+            });
+        }
+        // Each rollback of the last change undoes a different change.
+        let is_repeatable = *asked != Asked::Rollback(Undo::LastChange);
+        let is_same = |request: &&AnsweredRequest| is_repeatable && request.asked == *asked;
+        match self.newer(started, asked).find(|request| !is_same(request)) {
+            None => Ok(()),
+            Some(newer) => Err(Rejection::Superseded {
+                service: self.name.clone(),
+                newer: newer.to_string(),
+                now: self.describe(asked),
+            }),
+        }
+    }
+
+    /// The requests about the same route or instance that were carried out after `revision`, newest
+    /// first.
+    fn newer(&self, revision: Revision, asked: &Asked) -> impl Iterator<Item = &AnsweredRequest> {
+        let requests = self.requests.iter().rev().map(Arc::as_ref);
+        requests.filter(move |request| {
+            let is_about_the_same = request.asked.instance() == asked.instance();
+            request.revision > revision && request.refusal.is_none() && is_about_the_same
+        })
+    }
+
+    /// The warning that a later request undid or replaced an answered request.
+    pub(crate) fn replaced_since(&self, earlier: &AnsweredRequest) -> Option<String> {
+        let newer = self.newer(earlier.revision, &earlier.asked).next()?;
+        let (revision, now) = (earlier.revision, self.describe(&earlier.asked));
+        Some(format!(
+            "this request was answered at revision {revision} and changes nothing now: since then {newer}; {now}"
+        ))
+    }
+
+    /// Describes the current state of the route or instance that a request is about.
+    fn describe(&self, asked: &Asked) -> String {
+        let instance = asked.instance().and_then(|id| self.instance(id));
+        match (asked.instance(), instance, &self.route) {
+            (Some(_), Some(instance), _) => {
+                let (id, status, capacity) =
+                    (instance.id(), instance.status(), instance.capacity());
+                format!("instance {id} is {status} now, with capacity {capacity}")
+            }
+            (Some(id), None, _) => format!("instance {id} is gone"),
+            (None, _, Some(route)) => format!("the weights now are {}", shares(&route.weights)),
+            (None, _, None) => "the service has ended".to_owned(),
+        }
+    }
+
+    /// Stores a request, and drops the oldest one if there are too many. Replaces earlier requests
+    /// with the same id: they were refused.
+    fn remember(&mut self, request: AnsweredRequest) {
+        if !request.request_id.is_empty() {
+            self.requests
+                .retain(|other| other.request_id != request.request_id);
+        }
+        if self.requests.len() >= REQUESTS_MAX
+            && let Some(oldest) = self.requests.pop_front()
+        {
+            self.requests_since = oldest.revision;
+        }
+        self.requests.push_back(Arc::new(request));
+    }
+}

@@ -1,0 +1,85 @@
+//! An operator's request that a service remembers, with its answer.
+
+use crate::model::command::{Adjustment, Share, Target, Undo};
+use crate::model::instance::Capacity;
+use crate::model::name::{GroupName, InstanceId};
+use crate::model::policy::RoutePolicy;
+use crate::model::rejection::{Refusal, percent};
+use crate::model::revision::Revision;
+use crate::model::route::shares;
+use crate::model::text::{Author, RequestId};
+use std::fmt;
+
+/// The content of a request for one service. It is the same in all attempts of a request. The
+/// expected revision, guards, author and reason may differ.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Asked {
+    Shift(Target, Option<RoutePolicy>),
+    Rollback(Undo),
+    Teardown(GroupName),
+    Adjust(InstanceId, Adjustment),
+}
+
+/// An answered request. Each service that the request names stores a copy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct AnsweredRequest {
+    /// The revision at which the request was answered.
+    pub(crate) revision: Revision,
+    pub(crate) request_id: RequestId,
+    pub(crate) author: Author,
+    pub(crate) asked: Asked,
+    /// The number of services in the request.
+    pub(crate) services: u32,
+    /// The warnings in the answer.
+    pub(crate) warnings: Vec<String>,
+    /// The refusal, if the request was refused.
+    pub(crate) refusal: Option<Refusal>,
+}
+
+impl Asked {
+    /// The instance that the request is about; `None` if it is about the route.
+    pub(crate) fn instance(&self) -> Option<&InstanceId> {
+        match self {
+            Self::Adjust(instance, _) => Some(instance),
+            Self::Shift(..) | Self::Rollback(_) | Self::Teardown(_) => None,
+        }
+    }
+}
+
+impl fmt::Display for AnsweredRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let author = match self.author.to_string() {
+            author if author.is_empty() => "an unnamed actor".to_owned(),
+            author => author,
+        };
+        let (asked, revision) = (&self.asked, self.revision);
+        write!(f, "{author} asked for {asked} at revision {revision}")
+    }
+}
+
+impl fmt::Display for Asked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shift(Target::Weights(weights), _) => write!(f, "weights {}", shares(weights)),
+            Self::Shift(Target::SwitchTo(group), _) => write!(f, "a switch to {group}"),
+            Self::Shift(Target::Canary { group, share }, _) => match share {
+                Share::Even => write!(f, "a canary of {group}"),
+                Share::BasisPoints(share) => {
+                    write!(f, "a canary of {group} at {}%", percent(share.get()))
+                }
+            },
+            Self::Shift(Target::Keep, _) => f.write_str("another policy"),
+            Self::Rollback(Undo::Group(None)) => f.write_str("a rollback"),
+            Self::Rollback(Undo::Group(Some(group))) => write!(f, "a rollback of {group}"),
+            Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
+            Self::Rollback(Undo::Since(revision)) => write!(f, "a rollback to revision {revision}"),
+            Self::Teardown(group) => write!(f, "a teardown of {group}"),
+            Self::Adjust(id, Adjustment::Drain(_)) => write!(f, "a drain of instance {id}"),
+            Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
+            Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {
+                Some(capacity) => write!(f, "capacity {capacity} for instance {id}"),
+                None => write!(f, "the original capacity of instance {id}"),
+            },
+        }
+    }
+}

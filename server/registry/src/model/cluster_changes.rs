@@ -1,0 +1,31 @@
+//! Changes that belong to no service, and the revoked identities.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use crate::model::revision::Revision;
+use crate::model::text::{Author, Identity, Reason};
+
+/// A change of the replicas or of revoked identities, or the end of services.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClusterChange {
+    /// The revision at which the change took effect.
+    pub revision: Revision,
+    /// The time of the request, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// The change, for example "remove replica 2".
+    pub what: String,
+    /// The client that requested the change.
+    pub author: Author,
+    /// The reason for the change.
+    pub reason: Reason,
+}
+
+/// The part of the registry that belongs to no service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct ClusterState {
+    /// The last [`HISTORY_MAX`] changes, newest last.
+    pub(crate) changes: VecDeque<Arc<ClusterChange>>,
+    /// The revoked identities, each with the change that revoked it.
+    pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
+}

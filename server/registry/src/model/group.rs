@@ -1,0 +1,106 @@
+//! The groups of a service. A group is the instances of one release.
+
+use std::sync::Arc;
+
+use crate::model::history::RouteChange;
+use crate::model::instance::{Instance, Status};
+use crate::model::name::GroupName;
+use crate::model::revision::Revision;
+use crate::model::route::Weights;
+
+pub use crate::model::group_state::GroupState;
+
+/// The properties of a group, except for its instances and its weight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Group {
+    /// Its name, unique within the service.
+    pub name: GroupName,
+    /// The revision at which its first instance registered. A group that was removed and registers
+    /// again counts as a new group with the same name.
+    pub created: Revision,
+    /// Whether the group has or had weight.
+    pub had_weight: bool,
+    /// Whether the group lost its traffic to a rollback, or to another change
+    /// that undid the last raise. Such a group counts as new when it gets
+    /// traffic again.
+    pub(crate) was_undone: bool,
+    /// Whether the group ever lost its traffic to a newer release.
+    pub(crate) was_replaced: bool,
+    /// The canary, shift or switch that last raised its weight from 0.
+    pub(crate) raise: Option<Arc<RouteChange>>,
+    /// The weights of the other groups, scaled to the whole, after the last change of their
+    /// proportions since `raise`. `None` if there was no such change.
+    pub(crate) other_weights: Option<Weights>,
+    /// The rollback that took the group back. `None` again when the group gets weight.
+    pub rolled_back_by: Option<Arc<RouteChange>>,
+    /// Whether the group is being torn down.
+    pub retiring: bool,
+    /// How long its instances may stay to finish calls in flight during a teardown, in
+    /// milliseconds.
+    pub end_streams_after_ms: u64,
+    /// The number of instances.
+    pub instances: u32,
+    /// When the last instance left, in milliseconds since the Unix epoch; 0 while
+    /// there are instances.
+    pub left_at_ms: u64,
+}
+
+impl Group {
+    /// A group without instances or traffic.
+    pub(crate) fn new(name: GroupName, created: Revision) -> Self {
+        Self {
+            name,
+            created,
+            had_weight: false,
+            was_undone: false,
+            was_replaced: false,
+            raise: None,
+            other_weights: None,
+            rolled_back_by: None,
+            retiring: false,
+            end_streams_after_ms: 0,
+            instances: 0,
+            left_at_ms: 0,
+        }
+    }
+
+    /// Whether the rollback of another group may give traffic to this group.
+    pub(crate) fn can_be_restored(&self) -> bool {
+        // A new group may have the name of a group that was torn down. The new group had no traffic
+        // yet.
+        self.had_weight && !self.retiring && self.rolled_back_by.is_none()
+    }
+}
+
+/// The number of instances of a group by status.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// All instances.
+    pub instances: u32,
+    /// STARTING instances.
+    pub starting: u32,
+    /// READY instances.
+    pub ready: u32,
+    /// SUSPECT instances.
+    pub suspect: u32,
+    /// DRAINING instances.
+    pub draining: u32,
+    /// The capacity of the READY instances.
+    pub ready_capacity: u64,
+}
+
+impl Tally {
+    /// Counts an instance.
+    pub fn count(&mut self, instance: &Instance) {
+        self.instances += 1;
+        match instance.status() {
+            Status::Starting => self.starting += 1,
+            Status::Suspect => self.suspect += 1,
+            Status::Draining => self.draining += 1,
+            Status::Ready => {
+                self.ready += 1;
+                self.ready_capacity += u64::from(instance.capacity());
+            }
+        }
+    }
+}

@@ -1,0 +1,31 @@
+//! The states of a group.
+
+use std::fmt;
+
+/// The state of a group, derived from its weight and its history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum GroupState {
+    /// Never had traffic, or the change that gave it traffic was undone.
+    Dark,
+    /// Has weight.
+    Active,
+    /// Had traffic before. A rollback can return to it.
+    Standby,
+    /// A rollback took it back. It gets no calls, also not as a fallback, until an operator retries
+    /// it.
+    RolledBack,
+    /// Being torn down.
+    Retiring,
+}
+
+impl fmt::Display for GroupState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            GroupState::Dark => "DARK",
+            GroupState::Active => "ACTIVE",
+            GroupState::Standby => "STANDBY",
+            GroupState::RolledBack => "ROLLED_BACK",
+            GroupState::Retiring => "RETIRING",
+        })
+    }
+}

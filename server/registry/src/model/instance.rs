@@ -1,0 +1,351 @@
+//! An instance: one process of one release of a service.
+
+pub(crate) mod shared_attributes;
+
+use std::fmt;
+use std::hash::{Hash, Hasher};
+use std::num::{NonZeroU16, NonZeroU32};
+use std::sync::Arc;
+
+use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use crate::model::revision::Revision;
+use crate::model::text::Identity;
+use crate::model::validation_error::Invalid;
+
+pub use crate::model::metadata::{
+    METADATA_BYTES_MAX, METADATA_KEY_BYTES_MAX, METADATA_PAIRS_MAX, METADATA_VALUE_BYTES_MAX,
+    Metadata,
+};
+
+/// The largest capacity.
+pub const CAPACITY_MAX: u32 = 10_000;
+/// The capacity of an instance that registers without a capacity.
+pub const CAPACITY_DEFAULT: u16 = 100;
+/// The shortest TTL, in milliseconds. An instance must keep its lease when its replica hangs. It
+/// then misses one keepalive (a third of the TTL), waits one second for the answer, and sends the
+/// keepalive to another replica.
+pub const TTL_MS_MIN: u64 = 3_000;
+/// The longest TTL, in milliseconds.
+pub const TTL_MS_MAX: u64 = 600_000;
+/// The TTL of an instance that registers without a TTL, in milliseconds.
+pub const TTL_MS_DEFAULT: u64 = 15_000;
+
+/// The status of an instance, as callers see it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Status {
+    /// Registered, not yet able to serve.
+    Starting,
+    /// Serving.
+    Ready,
+    /// Its keepalives stopped, or their stream broke.
+    Suspect,
+    /// Finishes its calls and gets no new calls.
+    Draining,
+}
+
+/// The status that an instance reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum DeclaredStatus {
+    /// Not yet able to serve.
+    Starting,
+    /// Able to serve.
+    Ready,
+    /// About to stop.
+    Draining,
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Status::Starting => "STARTING",
+            Status::Ready => "READY",
+            Status::Suspect => "SUSPECT",
+            Status::Draining => "DRAINING",
+        })
+    }
+}
+
+/// The weight of an instance within its group: 1 to [`CAPACITY_MAX`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Capacity(NonZeroU16);
+
+impl Capacity {
+    /// Checks the range.
+    ///
+    /// # Errors
+    /// Outside of 1 to 10,000.
+    pub fn new(capacity: u32) -> Result<Self, Invalid> {
+        let allowed = u16::try_from(capacity).ok().and_then(NonZeroU16::new);
+        match allowed.filter(|_| capacity <= CAPACITY_MAX) {
+            Some(allowed) => Ok(Self(allowed)),
+            None => Err(Invalid::new("capacity", capacity, "must be 1 to 10,000")),
+        }
+    }
+
+    /// The capacity as a number.
+    pub fn get(self) -> u32 {
+        u32::from(self.0.get())
+    }
+}
+
+impl Default for Capacity {
+    fn default() -> Self {
+        Self(NonZeroU16::new(CAPACITY_DEFAULT).unwrap_or(NonZeroU16::MIN))
+    }
+}
+
+/// How long a lease lasts without a keepalive: 3 seconds to 10 minutes, in whole
+/// milliseconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Ttl(u32);
+
+impl Ttl {
+    /// Checks the range.
+    ///
+    /// # Errors
+    /// Outside of 3 seconds to 10 minutes.
+    pub fn from_millis(millis: u64) -> Result<Self, Invalid> {
+        match u32::try_from(millis) {
+            Ok(short) if (TTL_MS_MIN..=TTL_MS_MAX).contains(&millis) => Ok(Self(short)),
+            _ => Err(Invalid::new(
+                "ttl",
+                format_args!("{millis} ms"),
+                "must be 3 seconds to 10 minutes",
+            )),
+        }
+    }
+
+    /// The TTL in milliseconds.
+    pub fn as_millis(self) -> u64 {
+        u64::from(self.0)
+    }
+}
+
+impl Default for Ttl {
+    fn default() -> Self {
+        Self(TTL_MS_DEFAULT as u32)
+    }
+}
+
+/// The registration of an instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstanceSpec {
+    /// The instance id, unique within the service.
+    pub id: InstanceId,
+    /// The release it runs.
+    pub group: GroupName,
+    /// The address that callers connect to.
+    pub address: Address,
+    /// Its failure domain.
+    pub zone: Zone,
+    /// Its weight within the group.
+    pub capacity: Capacity,
+    /// Further attributes for callers.
+    pub metadata: Metadata,
+    /// Whether it can serve.
+    pub status: DeclaredStatus,
+    /// A random number that identifies the process at the address. All
+    /// registrations of the process have the same number. `None`: registrations
+    /// with the same instance id count as one process.
+    pub process_id: Option<NonZeroU32>,
+    /// The first lease of the process, if it lost that lease and registers
+    /// again.
+    pub first_lease: Option<Revision>,
+    /// The identity that its certificate must prove. `None`: it serves plain
+    /// text.
+    pub tls_identity: Option<TlsIdentity>,
+    /// Whether the client may end registrations of other services at the same
+    /// address. With TLS, a service must connect from the host of the address.
+    pub may_take_address: bool,
+    /// The identity of the client that registers it. Empty without TLS.
+    pub registered_by: Identity,
+}
+
+/// The part of an [`InstanceSpec`] that differs between instances of a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BatchInstance {
+    /// The instance id, unique within the service.
+    pub id: InstanceId,
+    /// The address that callers connect to.
+    pub address: Address,
+    /// Whether it can serve.
+    pub status: DeclaredStatus,
+}
+
+impl From<InstanceSpec> for BatchInstance {
+    fn from(spec: InstanceSpec) -> Self {
+        Self {
+            id: spec.id,
+            address: spec.address,
+            status: spec.status,
+        }
+    }
+}
+
+/// A registered instance: its registration, its lease, and what operators set.
+/// Shared by the registry and its views, and never changed in place.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Instance {
+    pub(crate) id: InstanceId,
+    pub(crate) address: Address,
+    pub(crate) attributes: Arc<SharedAttributes>,
+    pub(crate) process_id: Option<NonZeroU32>,
+    /// The revision of the first registration by its process.
+    pub(crate) address_since: Revision,
+    /// The revision of the registration. It identifies the lease.
+    pub lease: Revision,
+    /// The revision at which the instance became SUSPECT; 0 if it is not
+    /// SUSPECT. An `Option` would need 16 bytes.
+    pub(crate) suspect_since: Revision,
+    /// The capacity that an operator set.
+    pub capacity_override: Option<Capacity>,
+    /// The last status that it reported.
+    pub(crate) declared_status: DeclaredStatus,
+    /// Whether an operator drained the instance.
+    pub force_drained: bool,
+    /// The sequence number of the latest reported status.
+    pub(crate) status_sequence: u32,
+}
+
+impl Instance {
+    /// Creates an instance with the lease `lease`.
+    pub(crate) fn new(
+        own: BatchInstance,
+        (process_id, first_lease): (Option<NonZeroU32>, Option<Revision>),
+        attributes: Arc<SharedAttributes>,
+        lease: Revision,
+    ) -> Self {
+        Self {
+            id: own.id,
+            address: own.address,
+            attributes,
+            process_id,
+            address_since: first_lease.map_or(lease, |first| first.min(lease)),
+            lease,
+            suspect_since: Revision(0),
+            capacity_override: None,
+            declared_status: own.status,
+            force_drained: false,
+            status_sequence: 0,
+        }
+    }
+
+    /// The instance id, unique within the service.
+    pub fn id(&self) -> &InstanceId {
+        &self.id
+    }
+
+    /// The release it runs.
+    pub fn group(&self) -> &GroupName {
+        &self.attributes.group
+    }
+
+    /// The address that callers connect to.
+    pub fn address(&self) -> &Address {
+        &self.address
+    }
+
+    /// The revision of the first registration by its process.
+    pub fn address_since(&self) -> Revision {
+        self.address_since
+    }
+
+    /// Whether this instance and `other` belong to the same process.
+    pub fn has_process_of(&self, other: &Instance) -> bool {
+        match (self.process_id, other.process_id) {
+            (None, None) => self.id == other.id,
+            (own, other) => own == other,
+        }
+    }
+
+    /// See [`InstanceSpec::may_take_address`].
+    pub fn may_take_address(&self) -> bool {
+        self.attributes.may_take_address
+    }
+
+    /// Its failure domain.
+    pub fn zone(&self) -> &Zone {
+        &self.attributes.zone
+    }
+
+    /// Further attributes for callers.
+    pub fn metadata(&self) -> &Metadata {
+        &self.attributes.metadata
+    }
+
+    /// The identity that its certificate must prove. `None`: it serves plain
+    /// text.
+    pub fn tls_identity(&self) -> Option<&TlsIdentity> {
+        self.attributes.tls_identity.as_ref()
+    }
+
+    /// The identity of the client that registered it. Empty without TLS.
+    pub fn registered_by(&self) -> &Identity {
+        &self.attributes.registered_by
+    }
+
+    /// Its status, as callers see it.
+    pub fn status(&self) -> Status {
+        match self.declared_status {
+            _ if self.force_drained => Status::Draining,
+            DeclaredStatus::Draining => Status::Draining,
+            _ if self.suspect_since().is_some() => Status::Suspect,
+            DeclaredStatus::Starting => Status::Starting,
+            DeclaredStatus::Ready => Status::Ready,
+        }
+    }
+
+    /// The revision at which the instance became SUSPECT. `None` if it is not
+    /// SUSPECT.
+    pub fn suspect_since(&self) -> Option<Revision> {
+        (self.suspect_since.0 > 0).then_some(self.suspect_since)
+    }
+
+    /// The capacity that it registered.
+    pub fn declared_capacity(&self) -> Capacity {
+        self.attributes.capacity
+    }
+
+    /// How long the lease lasts without a keepalive.
+    pub fn ttl(&self) -> Ttl {
+        self.attributes.ttl
+    }
+
+    /// The effective capacity: the one that an operator set, or else the
+    /// registered one.
+    pub fn capacity(&self) -> u32 {
+        self.capacity_override
+            .unwrap_or(self.attributes.capacity)
+            .get()
+    }
+
+    /// The key of its lease.
+    pub fn lease_key(&self, service: &ServiceName) -> LeaseKey {
+        LeaseKey {
+            service: service.clone(),
+            instance: self.id.clone(),
+            lease: self.lease,
+        }
+    }
+}
+
+/// Identifies one lease of one instance. Clones share their strings.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaseKey {
+    /// The service.
+    pub service: ServiceName,
+    /// The instance.
+    pub instance: InstanceId,
+    /// The revision of the registration.
+    pub lease: Revision,
+}
+
+/// Without the service: the other fields differ for almost all leases, and each registration
+/// computes several hashes.
+impl Hash for LeaseKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.instance.hash(state);
+        self.lease.hash(state);
+    }
+}

@@ -1,0 +1,80 @@
+//! Metadata that an instance registers for its callers.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::model::printable::is_printable;
+use crate::model::validation_error::Invalid;
+
+/// The maximum number of key-value pairs.
+pub const METADATA_PAIRS_MAX: usize = 32;
+/// The maximum length of a key, in bytes.
+pub const METADATA_KEY_BYTES_MAX: usize = 64;
+/// The maximum length of a value, in bytes.
+pub const METADATA_VALUE_BYTES_MAX: usize = 512;
+/// The maximum length of all keys and values together, in bytes.
+pub const METADATA_BYTES_MAX: usize = 4_096;
+
+/// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take
+/// several times the memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Metadata(Vec<(String, String)>);
+
+impl Metadata {
+    /// Checks sizes, counts and characters.
+    ///
+    /// # Errors
+    /// More than 32 pairs, a key that is empty or longer than 64 bytes, a value
+    /// longer than 512 bytes, more than 4 KiB in all, or a character that is not printable.
+    pub fn new(pairs: BTreeMap<String, String>) -> Result<Self, Invalid> {
+        check(&pairs)?;
+        Ok(Self(pairs.into_iter().collect()))
+    }
+
+    /// The pairs, in the order of their keys.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.0.iter().map(|(key, value)| (&**key, &**value))
+    }
+
+    /// The length of all keys and values together.
+    pub fn bytes(&self) -> usize {
+        self.0
+            .iter()
+            .map(|(key, value)| key.len() + value.len())
+            .sum()
+    }
+
+    /// Whether there are no pairs.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
+    let invalid = |value: &dyn fmt::Display, rule| Err(Invalid::new("metadata", value, rule));
+    let count = pairs.len();
+    if count > METADATA_PAIRS_MAX {
+        let value = format!("{count} pairs");
+        return invalid(&value, "must have at most 32 pairs");
+    }
+    for (key, value) in pairs {
+        if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX {
+            return invalid(&key, "must have keys of 1 to 64 bytes");
+        }
+        if !key.chars().chain(value.chars()).all(is_printable) {
+            return invalid(&key.escape_debug(), "must have printable characters only");
+        }
+        if value.len() > METADATA_VALUE_BYTES_MAX {
+            let value = format!("{key}: {} bytes", value.len());
+            return invalid(&value, "must have values of at most 512 bytes");
+        }
+    }
+    let total: usize = (pairs.iter())
+        .map(|(key, value)| key.len() + value.len())
+        .sum();
+    if total > METADATA_BYTES_MAX {
+        let value = format!("{total} bytes");
+        return invalid(&value, "must have at most 4,096 bytes in total");
+    }
+    Ok(())
+}

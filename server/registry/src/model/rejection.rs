@@ -1,0 +1,513 @@
+//! Rejections: why a command changed nothing, and what the user can do about
+//! it.
+
+use std::fmt;
+
+use thiserror::Error;
+
+use crate::model::name::{GroupName, InstanceId, ServiceName};
+use crate::model::revision::Revision;
+use crate::model::text::Identity;
+
+pub use crate::model::validation_error::Invalid;
+
+/// Why a command changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Rejection {
+    /// A value in the command is invalid.
+    #[error(transparent)]
+    Invalid(#[from] Invalid),
+
+    /// The service, group, instance or lease does not exist.
+    #[error(transparent)]
+    NotFound(#[from] Missing),
+
+    /// The route has another revision than the request expects.
+    #[error(
+        "the route of service {service} is at revision {current}, not {expected}: its last change was {last}. If you still want your change, repeat it and expect revision {current}"
+    )]
+    RevisionMismatch {
+        /// The service.
+        service: ServiceName,
+        /// The expected revision.
+        expected: Revision,
+        /// The current revision.
+        current: Revision,
+        /// A description of the last change.
+        last: String,
+    },
+
+    /// A group that gains weight has too few ready instances or too little
+    /// ready capacity.
+    #[error("{0}. Start more instances, or use --min-ready or --force")]
+    TooFewReady(Box<TooFewReady>),
+
+    /// A canary needs another group that takes the rest.
+    #[error(
+        "group {group} cannot share the calls of service {service}: no other group with weight {}. To give {group} all calls, use `trimtab switch`",
+        if *.ready_matters { "has a ready instance" } else { "exists" }
+    )]
+    NothingToShareWith {
+        /// The service.
+        service: ServiceName,
+        /// The canary.
+        group: GroupName,
+        /// Whether other groups have weight, but no ready instance.
+        ready_matters: bool,
+    },
+
+    /// The group is being torn down. It accepts no instances and no weight.
+    #[error(
+        "group {group} of service {service} is being torn down: \
+         use another group, or wait until its instances are gone"
+    )]
+    GroupRetiring {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+    },
+
+    /// The group was rolled back, and the change is not a retry.
+    #[error(
+        "group {group} of service {service} was taken back by {by}. Nothing was changed. \
+         To give it calls again, repeat the command with --retry"
+    )]
+    RolledBack {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+        /// A description of the rollback, with its author and reason.
+        by: String,
+    },
+
+    /// The group cannot be torn down while it has weight.
+    #[error(
+        "group {group} of service {service} still gets {}% of the calls: {}",
+        percent(*.weight),
+        if *.only { "give them to another group first, or end the service with --force" } else { "give them to another group first" }
+    )]
+    GroupHasWeight {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+        /// The weight of the group, in parts per 10,000.
+        weight: u32,
+        /// Whether this is the service's only group. Then `force` tears it
+        /// down.
+        only: bool,
+    },
+
+    /// The change would leave the service without a ready instance.
+    #[error(
+        "without {what}, service {service} has no ready instance, and all its calls fail. Start other instances first, \
+         or add `--force`"
+    )]
+    LastReady {
+        /// The service.
+        service: ServiceName,
+        /// The instances that would leave, for example "instance i1".
+        what: String,
+    },
+
+    /// The rollback has no route to restore, or it is not certain which route
+    /// is the right one.
+    #[error("{why}. Nothing was changed{}", choose(.choices))]
+    NoWayBack {
+        /// Why no route is restored.
+        why: NoWayBack,
+        /// Commands that an operator may use instead.
+        choices: Vec<String>,
+    },
+
+    /// The requested revision is not in the history.
+    #[error(
+        "revision {revision} is not in the history of service {service}, \
+         which holds {}: `trimtab history {service}` lists them",
+        describe_span(*.oldest, *.newest)
+    )]
+    NotInHistory {
+        /// The service.
+        service: ServiceName,
+        /// The requested revision.
+        revision: Revision,
+        /// The oldest change in the history.
+        oldest: Option<Revision>,
+        /// The newest change in the history.
+        newest: Option<Revision>,
+    },
+
+    /// A group of the route to restore is gone.
+    #[error(
+        "cannot restore the route of revision {revision} of service {service}: its group {group} {}. Choose groups that exist with `trimtab shift`",
+        .how
+    )]
+    GroupGone {
+        /// The service.
+        service: ServiceName,
+        /// The revision whose route was to be restored.
+        revision: Revision,
+        /// The group.
+        group: GroupName,
+        /// What happened to the group.
+        how: Gone,
+    },
+
+    /// The request id belongs to another request.
+    #[error(
+        "request id {request_id:?} was already used for another change: {earlier}. Nothing was changed now. Use a new id"
+    )]
+    RequestIdReused {
+        /// The id.
+        request_id: String,
+        /// A description of the request that used the id.
+        earlier: String,
+    },
+
+    /// Another request about the same route or instance was answered after this
+    /// one started.
+    #[error(
+        "service {service} was changed after this request started: {newer}; {now}. Repeat your change if you still want it"
+    )]
+    Superseded {
+        /// The service.
+        service: ServiceName,
+        /// A description of the newer request.
+        newer: String,
+        /// A description of the current route or instance.
+        now: String,
+    },
+
+    /// The registry does not know all requests that were answered since this
+    /// one started.
+    #[error(
+        "this request to service {service} started at revision {started}, and the registry does not know all requests since then. Check the service, then repeat the request"
+    )]
+    StartedTooEarly {
+        /// The service.
+        service: ServiceName,
+        /// The registry's revision when the request started.
+        started: Revision,
+    },
+
+    /// A limit of the registry is reached.
+    #[error("{what} has reached the limit of {bound}: {remedy}")]
+    Full {
+        /// The quantity that reached its limit.
+        what: String,
+        /// The limit.
+        bound: u64,
+        /// What the user can do.
+        remedy: String,
+    },
+
+    /// A service to forget has instances, or had some since the request started.
+    #[error(
+        "service {service} has {instances} instances. Only a service without instances can be forgotten. To end it, use `trimtab teardown`"
+    )]
+    InUse {
+        /// The service.
+        service: ServiceName,
+        /// The number of its instances.
+        instances: u32,
+    },
+
+    /// An operator cannot revoke the own identity.
+    #[error("{0} is your own identity: another operator must revoke it")]
+    OwnIdentity(Identity),
+
+    /// The client that requests the change has a revoked identity.
+    #[error("{0} is revoked")]
+    Revoked(Identity),
+
+    /// Some replicas run a release that does not know the command.
+    #[error(
+        "this needs cluster version {needed}, and the cluster has version {current}: run the same \
+         release on all replicas first; `trimtab cluster status` shows their releases"
+    )]
+    ClusterVersion {
+        /// The lowest version in which the command may be used.
+        needed: u32,
+        /// The version of the cluster.
+        current: u32,
+    },
+
+    /// The request was refused before, and is still refused.
+    #[error("{}", .0.reason)]
+    Repeated(Refusal),
+}
+
+/// What a client can do about a rejection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// Change the state first, or override the guard.
+    Refused,
+    /// Correct the request.
+    Invalid,
+    /// Ask for something that exists.
+    NotFound,
+    /// Delete something first.
+    Full,
+    /// Read the state again: another request came first.
+    Outdated,
+    /// Wait: the same request can succeed later.
+    NotReady,
+}
+
+/// A rejection as the registry remembers it for repeated requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Refusal {
+    /// What the client can do.
+    pub kind: RefusalKind,
+    /// The text of the rejection.
+    pub reason: String,
+}
+
+impl Rejection {
+    /// What a client can do about it.
+    pub fn kind(&self) -> RefusalKind {
+        match self {
+            Self::Invalid(_) => RefusalKind::Invalid,
+            Self::NotFound(_) | Self::NotInHistory { .. } => RefusalKind::NotFound,
+            Self::Full { .. } => RefusalKind::Full,
+            Self::RevisionMismatch { .. }
+            | Self::Superseded { .. }
+            | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
+            Self::TooFewReady(_)
+            | Self::NoWayBack {
+                why: NoWayBack::NoneReady { .. },
+                ..
+            } => RefusalKind::NotReady,
+            Self::NothingToShareWith { .. }
+            | Self::GroupRetiring { .. }
+            | Self::RolledBack { .. }
+            | Self::GroupHasWeight { .. }
+            | Self::LastReady { .. }
+            | Self::NoWayBack { .. }
+            | Self::GroupGone { .. }
+            | Self::InUse { .. }
+            | Self::OwnIdentity(_)
+            | Self::Revoked(_)
+            | Self::ClusterVersion { .. }
+            | Self::RequestIdReused { .. } => RefusalKind::Refused,
+            Self::Repeated(refusal) => refusal.kind,
+        }
+    }
+}
+
+impl From<&Rejection> for Refusal {
+    fn from(rejection: &Rejection) -> Self {
+        Self {
+            kind: rejection.kind(),
+            reason: rejection.to_string(),
+        }
+    }
+}
+
+/// Why a rollback restores no route.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum NoWayBack {
+    /// No canary, shift or switch is known that moved traffic to another group.
+    #[error("the registry knows no earlier route of service {0}")]
+    FirstRoute(ServiceName),
+    /// No canary, shift or switch is known that gave the group its traffic.
+    #[error("the registry knows no route of service {service} without group {group}")]
+    FirstGroup {
+        /// The service.
+        service: ServiceName,
+        /// The group to take back.
+        group: GroupName,
+    },
+    /// The last raise may have replaced a bad release with an older one.
+    #[error(
+        "{change} gave calls of service {service} back to {}: to undo it may bring a bad release \
+         back",
+        list(.groups)
+    )]
+    Returned {
+        /// The service.
+        service: ServiceName,
+        /// The groups that got traffic again.
+        groups: Vec<GroupName>,
+        /// A description of the change.
+        change: String,
+    },
+    /// All groups of the earlier route are gone or rolled back, and no standby group runs.
+    #[error(
+        "the earlier route of service {service} used {}, which was rolled back or torn down since. To use a release again, \
+         start its instances, then: trimtab switch {service} GROUP",
+        list(.groups)
+    )]
+    GroupsGone {
+        /// The service.
+        service: ServiceName,
+        /// The groups.
+        groups: Vec<GroupName>,
+    },
+    /// The earlier route has no ready instance.
+    #[error(
+        "the calls of service {service} would go to {}, where no instance is ready: start instances, or use --force",
+        list(.groups)
+    )]
+    NoneReady {
+        /// The service.
+        service: ServiceName,
+        /// The groups.
+        groups: Vec<GroupName>,
+    },
+}
+
+/// Something that a command needs and that does not exist.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum Missing {
+    /// No such service.
+    #[error("service {0} is not registered; `trimtab services` lists those that are")]
+    Service(ServiceName),
+    /// The service has instances, but no route yet.
+    #[error(
+        "service {0} has no route yet, because none of its instances was ready. Look at the logs of its instances"
+    )]
+    Route(ServiceName),
+    /// No such group.
+    #[error("service {service} has no group {group}; it has {}", list(.known))]
+    Group {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+        /// Some of the service's groups.
+        known: Vec<GroupName>,
+    },
+    /// No such instance.
+    #[error("service {service} has no instance {instance}; `trimtab resolve {service}` lists them")]
+    Instance {
+        /// The service.
+        service: ServiceName,
+        /// The instance.
+        instance: InstanceId,
+    },
+    /// The lease has ended.
+    #[error("lease {lease} of instance {instance} of service {service} has ended: register again")]
+    Lease {
+        /// The service.
+        service: ServiceName,
+        /// The instance.
+        instance: InstanceId,
+        /// The lease.
+        lease: Revision,
+    },
+}
+
+/// A group that is not ready for its weight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TooFewReady {
+    /// The service.
+    pub service: ServiceName,
+    /// The group.
+    pub group: GroupName,
+    /// The weight that the group has or would get, in parts per 10,000.
+    pub weight: u32,
+    /// The number of its instances.
+    pub instances: u32,
+    /// The number of its ready instances.
+    pub ready: u32,
+    /// The capacity of the ready instances.
+    pub ready_capacity: u64,
+    /// What the group needs for this weight.
+    pub needed: Needed,
+}
+
+/// What a group needs for its weight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Needed {
+    /// A number of ready instances.
+    Instances(u32),
+    /// Ready capacity: the group's share of the capacity that carries the
+    /// traffic now.
+    Capacity {
+        /// The ready capacity that the group needs.
+        needed: u64,
+        /// The capacity that carries the traffic now.
+        carrying: u64,
+    },
+}
+
+impl fmt::Display for TooFewReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "group {} of service {} is not ready for {}% of the calls: {} of its {} instances {} ready, with capacity {}, ",
+            self.group,
+            self.service,
+            percent(self.weight),
+            self.ready,
+            self.instances,
+            if self.ready == 1 { "is" } else { "are" },
+            self.ready_capacity,
+        )?;
+        match self.needed {
+            Needed::Instances(needed) => write!(f, "and at least {needed} must be ready"),
+            Needed::Capacity { needed, carrying } => write!(
+                f,
+                "and it needs capacity {needed} (capacity {carrying} gets the calls now)"
+            ),
+        }
+    }
+}
+
+/// What happened to a group of an earlier route.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gone {
+    /// It is being torn down.
+    Retiring,
+    /// It was torn down, or removed because there were too many groups.
+    Forgotten,
+    /// It was removed. Another group with the same name exists since this
+    /// revision.
+    Replaced(Revision),
+}
+
+impl fmt::Display for Gone {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Gone::Retiring => f.write_str("is being torn down"),
+            Gone::Forgotten => f.write_str("was torn down"),
+            Gone::Replaced(revision) => write!(
+                f,
+                "was torn down (a new group got its name at revision {revision})"
+            ),
+        }
+    }
+}
+
+/// Formats basis points as percent, for example "12.5" or "100".
+pub(crate) fn percent(basis_points: u32) -> String {
+    let (whole, rest) = (basis_points / 100, basis_points % 100);
+    let text = format!("{whole}.{rest:02}");
+    text.trim_end_matches('0').trim_end_matches('.').to_owned()
+}
+
+fn choose(commands: &[String]) -> String {
+    match commands {
+        [] => String::new(),
+        [only] => format!(". You can use {only}"),
+        several => format!(". Choose: {}", several.join(", ")),
+    }
+}
+
+fn list(groups: &[GroupName]) -> String {
+    if groups.is_empty() {
+        return "none".to_owned();
+    }
+    let names: Vec<&str> = groups.iter().map(GroupName::as_str).collect();
+    names.join(", ")
+}
+
+fn describe_span(oldest: Option<Revision>, newest: Option<Revision>) -> String {
+    match (oldest, newest) {
+        (Some(oldest), Some(newest)) => format!("changes from {oldest} to {newest}"),
+        _ => "no changes".to_owned(),
+    }
+}

@@ -1,0 +1,88 @@
+//! Records the last change that raised each group's weight from 0. Rollbacks need this change even
+//! after the history has dropped it.
+
+use std::sync::Arc;
+
+use crate::model::history::{ChangeKind, RouteChange};
+use crate::model::route::BasisPoints;
+use crate::model::service::Service;
+
+/// The last canary, shift or switch that raised groups from 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LastRaise {
+    pub(crate) change: Arc<RouteChange>,
+    /// Whether all groups that the change raised had traffic before. The change
+    /// may have replaced a bad release with them. Then a rollback would bring
+    /// the bad release back.
+    pub(crate) is_return: bool,
+    /// The change that took the last traffic from these groups. `None` while one of them has
+    /// traffic.
+    pub(crate) undone_by: Option<Arc<RouteChange>>,
+}
+
+impl Service {
+    /// Records what later rollbacks need to know about a change of the route.
+    pub(crate) fn note_raise(&mut self, change: &Arc<RouteChange>) {
+        let is_rollback = change.kind == ChangeKind::Rollback;
+        let before = change.before.iter().flat_map(|route| route.weights.iter());
+        let before = before.filter_map(|(name, _)| Some(self.groups.get(name)?.created));
+        let oldest_before = before.min();
+        let mut has_new = false;
+        let mut undoes_rollback = false;
+        for name in change.raised() {
+            if let Some(group) = self.groups.get_mut(name) {
+                // An operator may return from a bad release to an older one, even if the older one
+                // was taken back in the meantime.
+                let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
+                let is_known_good = group.was_replaced && is_older;
+                has_new |= !group.had_weight || (group.was_undone && !is_known_good);
+                group.was_undone = false;
+                undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
+                if !is_rollback {
+                    group.raise = Some(Arc::clone(change));
+                    group.other_weights = None;
+                }
+            }
+        }
+        for name in change.emptied() {
+            let last = self.last_raise.as_ref();
+            let is_last =
+                last.is_some_and(|last| last.change.raised().any(|raised| raised == name));
+            if let Some(group) = self.groups.get_mut(name) {
+                group.was_undone = (is_rollback && !undoes_rollback) || (is_last && !has_new);
+                group.was_replaced |= !group.was_undone;
+            }
+        }
+        self.note_other_weights(change);
+        if !is_rollback && change.raised().next().is_some() {
+            self.last_raise = Some(LastRaise {
+                change: Arc::clone(change),
+                is_return: !has_new,
+                undone_by: None,
+            });
+        } else if let Some(last) = &mut self.last_raise {
+            let has_none = |name| change.after.weights.get(name) == 0;
+            let undone_by = last.undone_by.take().unwrap_or_else(|| Arc::clone(change));
+            last.undone_by = last.change.raised().all(has_none).then_some(undone_by);
+        }
+    }
+
+    /// Records for each group that keeps weight whether the change was a decision about the other
+    /// groups.
+    fn note_other_weights(&mut self, change: &RouteChange) {
+        let Some(before) = &change.before else {
+            return;
+        };
+        let after = &change.after.weights;
+        for (name, weight) in after.iter() {
+            let share = BasisPoints::new(weight).ok();
+            let step = share.and_then(|share| before.weights.with_share(name, share));
+            if before.weights.get(name) > 0
+                && step.as_ref() != Some(after)
+                && let Some(group) = self.groups.get_mut(name)
+            {
+                group.other_weights = after.keep(|other| other != name);
+            }
+        }
+    }
+}

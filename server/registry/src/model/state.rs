@@ -1,0 +1,125 @@
+//! The registry, which only `apply` changes.
+
+pub mod address_index;
+mod cluster;
+pub mod cluster_version;
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use crate::model::cluster_changes::ClusterState;
+use crate::model::name::ServiceName;
+use crate::model::revision::Position;
+use crate::model::service::Service;
+use crate::model::state::address_index::Addresses;
+use crate::model::state::cluster_version::FIRST;
+use crate::model::view::ServiceView;
+
+/// The state of the registry: all services, and what belongs to the cluster. A clone shares its
+/// memory until one of the two changes. Cloning takes the same time at any size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Registry {
+    pub(crate) applied: Position,
+    pub(crate) cluster_version: u32,
+    pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
+    pub(crate) addresses: Addresses,
+    pub(crate) cluster: Arc<ClusterState>,
+}
+
+impl Default for Registry {
+    fn default() -> Self {
+        Self {
+            applied: Position::default(),
+            cluster_version: FIRST,
+            services: OrdMap::new(),
+            addresses: Addresses::default(),
+            cluster: Arc::default(),
+        }
+    }
+}
+
+impl Registry {
+    /// An empty registry.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Skips a committed entry without a command: the first entry of a new
+    /// leader, or a change of membership.
+    pub fn skip(&mut self, at: Position) {
+        debug_assert!(
+            at.index > self.applied.index,
+            "applied {at:?} after {:?}",
+            self.applied
+        );
+        self.applied = at;
+    }
+
+    /// The position of the last applied entry.
+    pub fn applied(&self) -> Position {
+        self.applied
+    }
+
+    /// The view of a service for callers. `None` if the service does not exist
+    /// or has no route.
+    pub fn view(&self, service: &ServiceName) -> Option<ServiceView> {
+        self.service(service)?.view()
+    }
+
+    /// The service with this name. A service that has ended exists until its last instance is
+    /// removed.
+    pub fn service(&self, name: &ServiceName) -> Option<&Service> {
+        self.services.get(name).map(Arc::as_ref)
+    }
+
+    /// All services by name.
+    pub fn services(&self) -> impl ExactSizeIterator<Item = &Service> {
+        self.services.values().map(Arc::as_ref)
+    }
+
+    /// The services whose names come after `name`, in order.
+    pub fn services_after(&self, name: &str) -> impl Iterator<Item = &Service> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.services
+            .range::<_, str>((Excluded(name), Unbounded))
+            .map(|(_, service)| service.as_ref())
+    }
+
+    pub(crate) fn service_mut(&mut self, name: &ServiceName) -> Option<&mut Service> {
+        self.services.get_mut(name).map(Arc::make_mut)
+    }
+
+    /// The registrations of each address.
+    pub(crate) fn addresses(&self) -> &Addresses {
+        &self.addresses
+    }
+
+    /// A service, and the index of addresses.
+    pub(crate) fn service_with_addresses(
+        &mut self,
+        name: &ServiceName,
+    ) -> Option<(&mut Service, &mut Addresses)> {
+        let service = self.services.get_mut(name).map(Arc::make_mut)?;
+        Some((service, &mut self.addresses))
+    }
+
+    /// Like [`Self::service_with_addresses`], but creates the service if it
+    /// does not exist.
+    pub(crate) fn service_or_new(&mut self, name: &ServiceName) -> (&mut Service, &mut Addresses) {
+        let now = self.applied.revision();
+        let service = self
+            .services
+            .entry(name.clone())
+            .or_insert_with(|| Arc::new(Service::new(name.clone(), now)));
+        (Arc::make_mut(service), &mut self.addresses)
+    }
+
+    /// Removes a service that has neither a route nor instances.
+    pub(crate) fn remove_if_ended(&mut self, name: &ServiceName) {
+        let over = |service: &Arc<Service>| service.route.is_none() && service.instances.is_empty();
+        if self.services.get(name).is_some_and(over) {
+            self.services.remove(name);
+        }
+    }
+}

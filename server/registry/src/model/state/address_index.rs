@@ -1,0 +1,293 @@
+//! An index of registrations by address. It finds instances whose address another process
+//! registered later.
+//!
+//! An address belongs to the process that registered it last. A process that
+//! only registers again after it lost its lease does not take the address.
+//! Instances that other processes registered there earlier must send a
+//! keepalive soon: see [`AddressReused`](crate::event::Event::AddressReused). They are removed when
+//! they become SUSPECT. Instances that send keepalives stay, and [`Registry::address_conflicts`]
+//! lists them.
+//!
+//! A service must not end the instances of another one by registering their addresses:
+//! - An instance that serves TLS loses its address only to its own identity. Callers verify the
+//!   identity, so a call cannot reach another service.
+//! - Other instances lose it only to their own service, or to a client that may take it: see
+//!   [`InstanceSpec::may_take_address`](crate::model::instance::InstanceSpec::may_take_address).
+//!
+//! Where these rules keep both registrations, an operator must decide: see
+//! [`Registry::unproven_claims`].
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use imbl::OrdSet;
+
+use crate::model::instance::{Instance, LeaseKey};
+use crate::model::name::{Address, InstanceId, ServiceName};
+use crate::model::revision::Revision;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+/// One registration of an address. Ordered by address, then from old to new.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    address: Address,
+    /// See [`Instance::address_since`].
+    since: Revision,
+    /// The service and the instance. `None` in the bounds of a range.
+    holder: Option<(ServiceName, InstanceId)>,
+}
+
+/// All registrations, ordered by address. Derived from the services.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Addresses(OrdSet<Claim>);
+
+/// An address that several processes have registered, all of which send
+/// keepalives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressConflict {
+    /// The address.
+    pub address: Address,
+    /// The instances at this address with their services, oldest registration
+    /// first.
+    pub instances: Vec<(ServiceName, Arc<Instance>)>,
+}
+
+/// A registration that did not take its address from an earlier one of another service, because it
+/// had no proof.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnprovenClaim {
+    /// The earlier instance, with its service. It is SUSPECT, or has no proof either.
+    pub earlier: (ServiceName, Arc<Instance>),
+    /// The later instance, with its service. It is not SUSPECT.
+    pub later: (ServiceName, Arc<Instance>),
+}
+
+impl AddressConflict {
+    /// The instance that has the address, with its service. A later one has it only if it may take
+    /// it.
+    pub fn holder(&self) -> Option<&(ServiceName, Arc<Instance>)> {
+        self.instances.iter().reduce(|holder, later| {
+            if takes_address((&later.0, &later.1), (&holder.0, &holder.1)) {
+                later
+            } else {
+                holder
+            }
+        })
+    }
+}
+
+impl Claim {
+    fn new(service: &ServiceName, instance: &Instance) -> Self {
+        Self {
+            address: instance.address().clone(),
+            since: instance.address_since(),
+            holder: Some((service.clone(), instance.id().clone())),
+        }
+    }
+
+    /// Comes before all registrations of the address at revision `since` or later.
+    fn bound(address: &Address, since: Revision) -> Self {
+        Self {
+            address: address.clone(),
+            since,
+            holder: None,
+        }
+    }
+}
+
+impl Addresses {
+    /// Builds the index from all services.
+    pub(crate) fn of<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
+        let claims = services.flat_map(|service| {
+            let instances = service.instances();
+            instances.map(|instance| Claim::new(service.name(), instance))
+        });
+        Self(claims.collect())
+    }
+
+    /// Whether an instance is registered at this address.
+    pub(crate) fn contains(&self, address: &Address) -> bool {
+        let next = self.0.get_next(&Claim::bound(address, Revision(0)));
+        next.is_some_and(|next| next.address == *address)
+    }
+
+    pub(crate) fn insert(&mut self, service: &ServiceName, instance: &Instance) {
+        self.0.insert(Claim::new(service, instance));
+    }
+
+    pub(crate) fn remove(&mut self, service: &ServiceName, instance: &Instance) {
+        self.0.remove(&Claim::new(service, instance));
+    }
+}
+
+/// Whether an instance that registered an address later ends the earlier registration.
+fn takes_address(
+    (later_service, later): (&ServiceName, &Arc<Instance>),
+    (service, earlier): (&ServiceName, &Arc<Instance>),
+) -> bool {
+    let is_allowed = match earlier.tls_identity() {
+        None => service == later_service || later.may_take_address(),
+        identity => identity == later.tls_identity(),
+    };
+    is_allowed && !later.has_process_of(earlier)
+}
+
+impl Registry {
+    /// The address conflicts that involve instances of `service`. Ignores instances that are
+    /// SUSPECT or leaving, because they get no calls.
+    pub fn address_conflicts(&self, service: &ServiceName) -> Vec<AddressConflict> {
+        let own = self.service(service).into_iter();
+        let instances = own.flat_map(Service::instances);
+        let addresses: BTreeSet<&Address> = instances.map(|instance| instance.address()).collect();
+        let conflicts = addresses.into_iter().filter_map(|address| {
+            let is_called = |name: &ServiceName, instance: &Instance| {
+                let service = self.service(name);
+                let is_leaving = service.is_none_or(|service| service.is_leaving(instance));
+                instance.suspect_since().is_none() && !is_leaving
+            };
+            let registered = self.registered_at(address, Revision(0), Revision(u64::MAX));
+            let called: Vec<_> = registered
+                .filter(|(name, instance)| is_called(name, instance))
+                .collect();
+            let own: Vec<_> = called.iter().filter(|(name, _)| *name == service).collect();
+            // A service may register the address of another one, but callers of the other one need
+            // not care.
+            let concerns = |other: &&(&ServiceName, &Arc<Instance>)| {
+                other.0 == service || own.iter().any(|own| takes_address(**other, **own))
+            };
+            let instances: Vec<(ServiceName, Arc<Instance>)> = (called.iter())
+                .filter(concerns)
+                .map(|&(name, instance)| (name.clone(), Arc::clone(instance)))
+                .collect();
+            let (_, first) = instances.first()?;
+            let is_shared = instances
+                .iter()
+                .any(|(_, instance)| !instance.has_process_of(first));
+            let is_own = instances.iter().any(|(name, _)| name == service);
+            (is_shared && is_own).then(|| AddressConflict {
+                address: address.clone(),
+                instances,
+            })
+        });
+        conflicts.collect()
+    }
+
+    /// The unproven claims that involve instances of `service`, at most one for each instance.
+    ///
+    /// A claim does not count against an instance that sends keepalives and has a proof. Otherwise
+    /// each service could raise alarms for all others.
+    pub fn unproven_claims(&self, name: &ServiceName) -> Vec<UnprovenClaim> {
+        type Registered<'a> = (&'a ServiceName, &'a Arc<Instance>);
+        let stays = |(name, instance): Registered<'_>| {
+            let service = self.service(name);
+            service.is_some_and(|service| !service.is_leaving(instance))
+        };
+        let is_claim = |earlier: Registered<'_>, later: Registered<'_>| {
+            let has_proof = earlier.1.may_take_address() || earlier.1.tls_identity().is_some();
+            (earlier.1.suspect_since().is_some() || !has_proof)
+                && later.1.suspect_since().is_none()
+                && !later.1.has_process_of(earlier.1)
+                && !takes_address(later, earlier)
+                && stays(earlier)
+                && stays(later)
+        };
+        let instances = self.service(name).into_iter().flat_map(Service::instances);
+        let claims = instances.filter_map(|instance| {
+            let own = (name, instance);
+            let all = self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));
+            let mut pairs = all.filter(|other| other.0 != name).map(|other| {
+                if other.1.address_since() < instance.address_since() {
+                    (other, own)
+                } else {
+                    (own, other)
+                }
+            });
+            let (earlier, later) = pairs.find(|(earlier, later)| is_claim(*earlier, *later))?;
+            Some(UnprovenClaim {
+                earlier: (earlier.0.clone(), Arc::clone(earlier.1)),
+                later: (later.0.clone(), Arc::clone(later.1)),
+            })
+        });
+        claims.collect()
+    }
+
+    /// Whether another process registered the address of an instance later.
+    pub(crate) fn has_lost_address(&self, key: &LeaseKey) -> bool {
+        let Some(instance) = self.leased_instance(key) else {
+            return false;
+        };
+        let next = Revision(instance.address_since().0.saturating_add(1));
+        self.registered_at(instance.address(), next, Revision(u64::MAX))
+            .any(|later| takes_address(later, (&key.service, instance)))
+    }
+
+    /// The leases of all instances whose address another process registered
+    /// later.
+    pub fn with_reused_address(&self) -> Vec<LeaseKey> {
+        let mut claims = self.addresses().0.iter().peekable();
+        let mut found = Vec::new();
+        while let Some(claim) = claims.next() {
+            // Most addresses have one registration.
+            let next = claims.peek().filter(|next| next.address == claim.address);
+            if next.is_some()
+                && let Some((service, instance)) = self.claimant(claim)
+            {
+                found.push(instance.lease_key(service));
+            }
+        }
+        found.retain(|key| self.has_lost_address(key));
+        found
+    }
+
+    /// The instances that lose their address to a newly registered instance. Returns the SUSPECT
+    /// instances first, then the others.
+    pub(crate) fn lose_address_to(
+        &self,
+        service: &ServiceName,
+        instance: &Arc<Instance>,
+    ) -> (Vec<LeaseKey>, Vec<LeaseKey>) {
+        let since = instance.address_since();
+        let earlier = || {
+            self.registered_at(instance.address(), Revision(0), since)
+                .rev()
+        };
+        // If the same process made the last registration, it already took the address from the
+        // others.
+        let has_it = |(_, last): (_, &Arc<Instance>)| {
+            instance.process_id.is_some() && last.has_process_of(instance)
+        };
+        if earlier().next().is_none_or(has_it) {
+            return Default::default();
+        }
+        let losing = earlier().filter(|other| takes_address((service, instance), *other));
+        let (suspect, trusted): (Vec<_>, Vec<_>) =
+            losing.partition(|(_, other)| other.suspect_since().is_some());
+        let keys = |found: Vec<(&ServiceName, &Arc<Instance>)>| {
+            let keys = found
+                .into_iter()
+                .map(|(service, other)| other.lease_key(service));
+            keys.collect()
+        };
+        (keys(suspect), keys(trusted))
+    }
+
+    fn claimant(&self, claim: &Claim) -> Option<(&ServiceName, &Arc<Instance>)> {
+        let (service, instance) = claim.holder.as_ref()?;
+        let service = self.service(service)?;
+        Some((service.name(), service.instance(instance)?))
+    }
+
+    /// The instances that registered `address` at revision `from` or later, and before revision
+    /// `before`. Oldest registration first.
+    pub(crate) fn registered_at(
+        &self,
+        address: &Address,
+        from: Revision,
+        before: Revision,
+    ) -> impl DoubleEndedIterator<Item = (&ServiceName, &Arc<Instance>)> {
+        let claims = &self.addresses().0;
+        let claims = claims.range(Claim::bound(address, from)..Claim::bound(address, before));
+        claims.filter_map(|claim| self.claimant(claim))
+    }
+}

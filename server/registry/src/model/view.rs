@@ -1,0 +1,71 @@
+//! The view of one service for callers, at one revision.
+
+use std::sync::Arc;
+
+use crate::model::group::GroupState;
+use crate::model::instances::Instances;
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::revision::Revision;
+use crate::model::route::{Route, Weights};
+
+/// The route, groups and instances of one service at one revision. A clone only
+/// copies pointers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceView {
+    /// The name callers use.
+    pub service: ServiceName,
+    /// The service that the group belongs to, if this is the view of a single
+    /// group (`GROUP.SERVICE`).
+    pub group_of: Option<ServiceName>,
+    /// The revision of the last change of the service.
+    pub revision: Revision,
+    /// The current route.
+    pub route: Arc<Route>,
+    /// The route that callers follow instead of `route`. Set while `route` was
+    /// restored from a snapshot and has a group without a READY instance. It is
+    /// the newest route that instances reported, reduced to groups with a READY
+    /// instance.
+    pub fallback_route: Option<Arc<Route>>,
+    /// The revision of the last change of the route. Requests that change the
+    /// route can expect this revision.
+    pub route_revision: Revision,
+    /// The time of the first registration, in milliseconds since the Unix
+    /// epoch. Set if `route` still has the weights from a first registration,
+    /// here or in a lost cluster.
+    pub first_registration_at_ms: Option<u64>,
+    /// Every group, sorted by name.
+    pub groups: Vec<(GroupName, GroupState)>,
+    /// Every instance, sorted by id.
+    pub instances: Instances,
+    /// The last revision at which an instance was removed because another
+    /// process had registered its address. 0: never.
+    pub address_reuse: Revision,
+}
+
+impl ServiceView {
+    /// The view for callers that use the name `GROUP.SERVICE`. It has only this
+    /// group, with all weight. Case is ignored. `None` if the group does not exist.
+    pub fn of_group(&self, group: &GroupName) -> Option<ServiceView> {
+        let mut names = self.groups.iter().map(|(name, _)| name);
+        let group = names.find(|name| name.eq_ignore_case(group))?;
+        let route = Route {
+            weights: Weights::whole(group.clone()),
+            policy: self.route.policy,
+            salt: Revision::default(),
+        };
+        Some(ServiceView {
+            service: self.service.of_group(group)?,
+            group_of: Some(self.service.clone()),
+            route: Arc::new(route),
+            fallback_route: None,
+            groups: vec![(group.clone(), GroupState::Active)],
+            instances: self.instances.of_group(group),
+            ..self.clone()
+        })
+    }
+
+    /// The route that callers follow.
+    pub fn effective_route(&self) -> &Arc<Route> {
+        self.fallback_route.as_ref().unwrap_or(&self.route)
+    }
+}
