@@ -7,25 +7,59 @@ use std::path::{Path, PathBuf};
 /// later tiers.
 const SERVER: &[&[&str]] = &[
     &["node"],
-    &["event_dispatch"],
-    &["drain_expiry"],
-    &["cluster_version"],
     &["bootstrap"],
-    &["api::metrics", "api::dns", "api::xds"],
+    &["controllers"],
+    &["api::http", "api::dns", "api::xds"],
     &["api::grpc"],
-    &["api::listener"],
-    &["api::connection_limit"],
-    &["api::connection"],
+    &["api"],
+    &["net"],
+    &["admission"],
+    &["admin"],
+    &["replica"],
     &["config"],
     &["backup"],
     &["lease"],
-    &["watch"],
+    &["callers"],
+    &["load"],
+    &["views"],
     &["raft"],
     &["raft::transport", "raft::storage"],
     &["auth"],
     &["audit"],
     &["convert"],
-    &["wall_clock"],
+    &["long_work", "sparse_map", "wall_clock"],
+];
+
+/// The modules of the state machine, in the same order.
+const REGISTRY: &[&[&str]] = &[
+    &["encoding"],
+    &["apply"],
+    &["guards"],
+    &["model"],
+    &["model::state"],
+    &["model::service"],
+    &["model::view"],
+    &["model::answered_request", "model::drain"],
+    &["model::outcome"],
+    &["model::event"],
+    &["model::command", "model::cluster_changes"],
+    &["model::group"],
+    &["model::history"],
+    &["model::route"],
+    &["model::policy"],
+    &["model::instances"],
+    &["model::instance"],
+    &["model::rejection"],
+    &["model::name", "model::metadata"],
+    &["model::address"],
+    &["model::text"],
+    &[
+        "model::group_state",
+        "model::limits",
+        "model::printable",
+        "model::revision",
+        "model::validation_error",
+    ],
 ];
 
 /// The modules of the client, in the same order.
@@ -57,6 +91,26 @@ const CLIENT_CORE: &[&[&str]] = &[
 fn modules_of_the_server_import_in_one_direction() {
     let found = wrong_imports(&super::root().join("server/src"), SERVER);
     assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+#[test]
+fn modules_of_the_state_machine_import_in_one_direction() {
+    let found = wrong_imports(&super::root().join("server/registry/src"), REGISTRY);
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+/// A module without a tier could import everything.
+#[test]
+fn each_module_of_the_server_has_a_tier() {
+    for (folder, order) in [("server/src", SERVER), ("server/registry/src", REGISTRY)] {
+        let source = super::root().join(folder);
+        let mut files = Vec::new();
+        super::files(&source, ".rs", &mut files);
+        for module in files.iter().map(|file| module_path(&source, file)) {
+            let has_tier = module.is_empty() || tier(order, &module).is_some();
+            assert!(has_tier, "{module} in {folder} has no tier");
+        }
+    }
 }
 
 #[test]

@@ -60,6 +60,24 @@ fn every_file_says_first_what_it_is_for() {
     );
 }
 
+/// rustfmt wraps only code.
+#[test]
+fn comments_are_not_wider_than_code() {
+    let mut wide = Vec::new();
+    for path in sources() {
+        let text = fs::read_to_string(&path).expect("readable");
+        let mut is_example = false;
+        for (number, line) in (1..).zip(text.lines()) {
+            let is_comment = line.trim_start().starts_with("//");
+            is_example ^= is_comment && line.contains("```");
+            if is_comment && !is_example && line.chars().count() > 100 {
+                wide.push(format!("{}:{number}", path.display()));
+            }
+        }
+    }
+    assert!(wide.is_empty(), "wrap at 100 characters: {wide:#?}");
+}
+
 #[test]
 fn neither_protoc_nor_rust_protobuf_is_needed() {
     let lock = fs::read_to_string(root().join("Cargo.lock")).expect("readable");
