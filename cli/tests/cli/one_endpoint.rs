@@ -109,9 +109,11 @@ fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
     let _v3 = registry.start_command(&["register", "catalog", "v3", &address]);
     assert!(waits.line().contains("1 ready"));
 
-    // The keepalives have moved, too.
+    // The keepalives have moved, too. These commands bypass the balancer. Otherwise each of them
+    // would make the follower the next target again, also for the instances.
+    let leader = &registry.addresses[(registry.follower + 2) % 3];
     wait_until("keepalive streams at the other replicas", || {
-        let status = registry.run(&["cluster", "status", "--output=json"]).json();
+        let status = run(&["cluster", "status", "--output=json", "-e", leader]).json();
         let replicas = status["replicas"].as_array().unwrap().iter();
         let streams = replicas.filter_map(|replica| replica["keepalive_streams"].as_u64());
         (streams.sum::<u64>() == 3).then_some(())
