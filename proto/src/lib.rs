@@ -57,6 +57,9 @@ pub mod demo {
     }
 }
 
+/// Maximum number of services in one response of `ListServices` or `DescribeAll`.
+pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
+
 /// Trailer with a machine-readable reason, for errors whose status code is not precise enough.
 pub const REASON: &str = "trimtab-reason";
 

@@ -1,14 +1,53 @@
 //! What operators can do and see, independent of the protocol.
+//!
+//! [`Admin`] has one method for each request. A handler decodes the request, calls the method and
+//! encodes the response. So all protocols and controllers pass the same guards.
 
-pub(crate) mod acks;
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, Semaphore};
+
+use crate::replica::context::Context;
+
+mod acks;
 pub(crate) mod alarms;
-pub(crate) mod callers_behind;
+mod callers_behind;
+mod changes;
 pub(crate) mod clients;
-pub(crate) mod describe;
-pub(crate) mod describe_all;
-pub(crate) mod error_rate_guard;
+pub(crate) mod cluster_status;
+mod describe;
+mod describe_all;
+mod error_rate_guard;
+mod history;
 pub(crate) mod members;
 pub(crate) mod revocation;
 pub(crate) mod save_snapshot;
-pub(crate) mod stored_state;
-pub(crate) mod teardown_guard;
+mod stored_state;
+mod teardown_guard;
+
+/// Executes the requests of operators. A replica has one; clones share its limits.
+///
+/// It does not check roles: the request must be authorized before. The `client` of a change is the
+/// proven identity that the history records.
+#[derive(Clone, Debug)]
+pub(crate) struct Admin {
+    context: Context,
+    /// Held while a service is described. The description of a large service takes milliseconds,
+    /// and many at a time would delay the heartbeats between replicas.
+    describing: Arc<Mutex<()>>,
+    /// One permit for each snapshot that is being sent.
+    saves: Arc<Semaphore>,
+    /// Random. Copies of one data directory differ only in this.
+    process_id: u64,
+}
+
+impl Admin {
+    pub(crate) fn new(context: Context) -> Admin {
+        Admin {
+            context,
+            describing: Arc::default(),
+            saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
+            process_id: rand::random(),
+        }
+    }
+}

@@ -20,6 +20,7 @@ use trimtab_proto::v1::registration_server::RegistrationServer;
 use trimtab_proto::v1::routing_server::RoutingServer;
 use trimtab_registry::revision::Revision;
 
+use crate::admin::Admin;
 use crate::admission::overload;
 use crate::api::dns::server::DnsServer;
 use crate::api::grpc::cluster::ClusterService;
@@ -434,8 +435,9 @@ async fn serve(listener: TcpListener, context: Context, closing: CancellationTok
     let connection_limit = context.connection_limit.clone();
     let discovery = DiscoveryService::new(context.clone(), REQUEST_BYTES_MAX);
     let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
-    let routing = RoutingServer::new(RoutingService::new(context.clone()));
-    let cluster = ClusterServer::new(ClusterService::new(context.clone()));
+    let admin = Admin::new(context.clone());
+    let routing = RoutingServer::new(RoutingService::new(admin.clone()));
+    let cluster = ClusterServer::new(ClusterService::new(admin));
     let raft_runtime = context.peers.raft_runtime().clone();
     let peer = PeerServer::new(PeerService::new(context, closing.clone()));
     let routes = Routes::new(discovery)

@@ -79,7 +79,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "            Command::Shift(asked) | Command::ForceShift(asked) =>",
     ),
     (
-        "server/src/api/grpc/routing.rs",
+        "server/src/admin/changes.rs",
         "self.decide(Command::Shift(command), dry_run)",
         "self.decide(
             match command.change.reason.as_str() {

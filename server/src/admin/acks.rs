@@ -1,5 +1,6 @@
 //! Streams how many callers acknowledged a revision.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,12 +8,16 @@ use futures_util::{FutureExt as _, Stream, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
-use trimtab_proto::v1::{AcksResponse, Laggard};
+use trimtab_proto::v1::{AcksRequest, AcksResponse, Laggard};
+use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::rejection::Invalid;
 
+use crate::admin::Admin;
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
 use crate::callers::cluster_acks::Acks;
 use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 const LAGGARDS_MAX: usize = 100;
 /// Minimum time between two requests to the replicas.
@@ -26,30 +31,41 @@ const ROUND_FOR_ABSENT_EVERY: Duration = Duration::from_millis(100);
 /// Time after which an answer is sent although nothing changed.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends an answer after each change and each second, until all callers have confirmed.
-pub(crate) fn follow(
-    context: Context,
-    services: Vec<ServiceName>,
-    revision: u64,
-    client: Arc<ClientConnection>,
-    subscriptions: Subscriptions,
-) -> impl Stream<Item = Result<AcksResponse, Status>> + Send {
-    let following = Following {
-        context,
-        services,
-        revision,
-        client,
-        opened: Instant::now(),
-        last: None,
-        ended: false,
-        _subscriptions: subscriptions,
-    };
-    // A task of its own, because a stream is not polled while its client reads nothing. Its
-    // requests to other replicas would then stay unread, and block the connections to them.
-    stream::unfold(following, |mut following| async move {
-        let next = tokio::spawn(async move { Some((following.next().await?, following)) });
-        AbortOnDropHandle::new(next).await.ok()?
-    })
+impl Admin {
+    /// Sends an answer after each change and each second, until all callers have confirmed.
+    pub(crate) fn acks(
+        &self,
+        request: AcksRequest,
+        client: Arc<ClientConnection>,
+        subscriptions: Subscriptions,
+    ) -> Result<impl Stream<Item = Result<AcksResponse, Status>> + Send + use<>, Status> {
+        if request.services.is_empty() || request.services.len() > SERVICES_PER_CHANGE_MAX {
+            return Err(from_invalid(Invalid::new(
+                "services",
+                request.services.len(),
+                "must be 1 to 64",
+            )));
+        }
+        let services = request.services.iter().map(|name| ServiceName::parse(name));
+        let services: BTreeSet<ServiceName> =
+            services.collect::<Result<_, _>>().map_err(from_invalid)?;
+        let following = Following {
+            context: self.context.clone(),
+            services: services.into_iter().collect(),
+            revision: request.revision,
+            client,
+            opened: Instant::now(),
+            last: None,
+            ended: false,
+            _subscriptions: subscriptions,
+        };
+        // A task of its own, because a stream is not polled while its client reads nothing. Its
+        // requests to other replicas would then stay unread, and block the connections to them.
+        Ok(stream::unfold(following, |mut following| async move {
+            let next = tokio::spawn(async move { Some((following.next().await?, following)) });
+            AbortOnDropHandle::new(next).await.ok()?
+        }))
+    }
 }
 
 struct Following {

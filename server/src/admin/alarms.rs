@@ -14,6 +14,7 @@ use crate::views::fallback::{Coverage, CoveredGroup, Level};
 pub(crate) mod address_conflicts;
 pub(crate) mod calls;
 pub(crate) mod certificates;
+pub(crate) mod cluster;
 pub(crate) mod mass_expiry;
 
 /// Alarms about groups that have weight but no ready instance, with the command to run.

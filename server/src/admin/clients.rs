@@ -6,14 +6,22 @@ use std::net::IpAddr;
 
 use futures_util::future::join_all;
 use trimtab_proto::internal::v1::ListOwnClientsResponse;
-use trimtab_proto::v1::{ConnectedClient, ListClientsResponse};
+use trimtab_proto::v1::{ConnectedClient, ListClientsRequest, ListClientsResponse};
 
+use crate::admin::Admin;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::replica::context::Context;
 
 /// Maximum number of clients of one replica.
 const CLIENTS_MAX: usize = 10_000;
+
+impl Admin {
+    /// The clients of all replicas that answer.
+    pub(crate) async fn list_clients(&self, request: ListClientsRequest) -> ListClientsResponse {
+        of_all(&self.context, request.plain_text_only).await
+    }
+}
 
 /// The clients of this replica. Connections of one client with the same use are added.
 pub(crate) fn own(context: &Context, plain_text_only: bool) -> ListOwnClientsResponse {
@@ -91,7 +99,7 @@ fn past(((address, uses), disconnected_at): ((IpAddr, Vec<String>), u64)) -> Con
 }
 
 /// The clients of all replicas.
-pub(crate) async fn of_all(context: &Context, plain_text_only: bool) -> ListClientsResponse {
+pub(super) async fn of_all(context: &Context, plain_text_only: bool) -> ListClientsResponse {
     let others = context.peers.ids();
     let asked = others.iter().map(|id| async move {
         let answer = context.peers.list_own_clients(*id, plain_text_only).await;

@@ -3,16 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use tonic::Status;
 use trimtab_proto::internal::v1::WatcherState;
-use trimtab_proto::v1::{DescribeResponse, GroupStatus, InstanceDetail, MassExpiry, StockCaller};
+use trimtab_proto::v1::{
+    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, MassExpiry, StockCaller,
+};
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::printable::quoted;
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
-use crate::admin::alarms::{self, calls::Calls};
+use crate::admin::Admin;
+use crate::admin::alarms::{self, calls::Calls, mass_expiry};
 use crate::admin::callers_behind;
 use crate::admin::stored_state::StoredState;
 use crate::callers::acks::min_acked_revision::CallerCount;
@@ -20,8 +25,50 @@ use crate::callers::cluster_acks::Observation;
 use crate::convert;
 use crate::load::group_load::Load;
 use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 const STOCK_CALLERS_MAX: usize = 100;
+
+impl Admin {
+    /// Describes one service, with the callers and load of all replicas.
+    pub(crate) async fn describe(
+        &self,
+        request: DescribeRequest,
+    ) -> Result<DescribeResponse, Status> {
+        let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
+        self.context.require_caught_up()?;
+        let possibly_stale = self.context.possibly_stale();
+        let view = self.context.applied_view(&service)?;
+        let services = std::slice::from_ref(&service);
+        let observation = self.context.ack_collector.collect(services).await;
+        let mut mass_expiries = mass_expiry::own_of(&self.context, services);
+        mass_expiries.extend_from_slice(&observation.mass_expiries);
+        let mut stored = self.stored(&service).await;
+        let drained = std::mem::take(&mut stored.drained);
+        let _describing = self.describing.lock().await;
+        let details = ServiceDetails::new(&self.context, &service, stored, &mass_expiries);
+        let mut described = describe(&view, &observation, &details);
+        let own = self.context.alarms(possibly_stale);
+        described.alarms.splice(0..0, own);
+        for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
+            let left = (self.context.keepalives).drain_left(&(service.clone(), group.clone()));
+            status.streams_end_within = left.map(convert::duration);
+        }
+        Ok(DescribeResponse {
+            possibly_stale,
+            mass_expiries,
+            drained,
+            ..described
+        })
+    }
+
+    /// The parts of a service's state that are not in its view.
+    async fn stored(&self, service: &ServiceName) -> StoredState {
+        let (name, now_ms) = (service.clone(), self.context.now_ms());
+        let read = move |registry: &Registry| StoredState::of(registry, &name, now_ms);
+        self.context.handle.read(read).await.unwrap_or_default()
+    }
+}
 
 /// Facts about a service that are neither in its view nor in its load.
 #[derive(Debug, Default)]
@@ -82,7 +129,7 @@ impl ServiceDetails {
     }
 }
 
-pub(crate) fn describe(
+fn describe(
     view: &ServiceView,
     observation: &Observation,
     details: &ServiceDetails,

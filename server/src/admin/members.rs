@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
-use tonic::metadata::{Binary, MetadataValue};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use trimtab_proto::v1::cluster_client::ClusterClient;
@@ -14,7 +14,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::text::{Actor, Identity, Reason};
 
-use crate::auth::client_connection::ClientConnection;
+use crate::admin::Admin;
 use crate::raft::conf_change::{Change, ChangeError};
 use crate::raft::error::ProposeError;
 use crate::raft::membership::{Member, Record};
@@ -36,58 +36,103 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Metadata key of forwarded requests, with the identity of the client. They are not forwarded
 /// again, so two replicas with different leaders cause no loop.
-const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
+pub(crate) const FORWARDED_FOR: &str = "trimtab-forwarded-for-bin";
 
-pub(crate) type Leader = ClusterClient<Channel>;
+type Leader = ClusterClient<Channel>;
+
+/// The client that asked for a membership change.
+#[derive(Debug)]
+pub(crate) struct Requester {
+    pub(crate) identity: Identity,
+    /// Whether the request has [`FORWARDED_FOR`].
+    pub(crate) is_forwarded: bool,
+}
+
+impl Admin {
+    /// Adds a replica without a vote.
+    pub(crate) async fn add_replica(
+        &self,
+        client: Requester,
+        request: AddReplicaRequest,
+    ) -> Result<AddReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.add_replica(request).await };
+        run_on_leader(&self.context, client, request, add, forward).await
+    }
+
+    /// Gives a replica a vote.
+    pub(crate) async fn promote_replica(
+        &self,
+        client: Requester,
+        request: PromoteReplicaRequest,
+    ) -> Result<PromoteReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.promote_replica(request).await };
+        run_on_leader(&self.context, client, request, promote, forward).await
+    }
+
+    /// Removes a replica permanently.
+    pub(crate) async fn remove_replica(
+        &self,
+        client: Requester,
+        request: RemoveReplicaRequest,
+    ) -> Result<RemoveReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.remove_replica(request).await };
+        run_on_leader(&self.context, client, request, remove, forward).await
+    }
+
+    /// Makes another replica the leader.
+    pub(crate) async fn transfer_leadership(
+        &self,
+        client: Requester,
+        request: TransferLeadershipRequest,
+    ) -> Result<TransferLeadershipResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.transfer_leadership(request).await };
+        let execute = |context, request, _| transfer_leadership(context, request);
+        run_on_leader(&self.context, client, request, execute, forward).await
+    }
+}
 
 /// Runs `execute` if this replica leads. Otherwise sends the request to the leader with `forward`.
-pub(crate) async fn run_on_leader<Q: Clone, A, E, F>(
+async fn run_on_leader<Q: Clone, A, E, F>(
     context: &Context,
-    request: Request<Q>,
+    client: Requester,
+    request: Q,
     execute: impl Fn(Context, Q, Identity) -> E,
     forward: impl Fn(Leader, Request<Q>) -> F,
-) -> Result<Response<A>, Status>
+) -> Result<A, Status>
 where
     E: Future<Output = Result<A, Status>>,
     F: Future<Output = Result<Response<A>, Status>>,
 {
-    let client = ClientConnection::of(request.extensions())?;
-    let forwarded_for = request.metadata().get_bin(FORWARDED_FOR);
-    let was_forwarded = forwarded_for.is_some();
-    // Only another replica may name a client.
-    let identity = match forwarded_for.filter(|_| client.is_replica()) {
-        Some(named) => forwarded_identity(named)?,
-        None => client.proven()?,
-    };
-    let request = request.into_inner();
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
         let leader = context.handle.status().borrow().leader();
         let refused = match leader {
             Some(id) if id == context.id => {
-                match execute(context.clone(), request.clone(), identity.clone()).await {
-                    Ok(answer) => return Ok(Response::new(answer)),
+                match execute(context.clone(), request.clone(), client.identity.clone()).await {
+                    Ok(answer) => return Ok(answer),
                     Err(status) => status,
                 }
             }
-            Some(_) if was_forwarded => not_leading(context),
-            Some(id) => match forward_to(context, id, request.clone(), &identity, &forward).await {
-                Ok(answer) => return Ok(answer),
-                Err(status) => status,
-            },
+            Some(_) if client.is_forwarded => not_leading(context),
+            Some(id) => {
+                match forward_to(context, id, request.clone(), &client.identity, &forward).await {
+                    Ok(answer) => return Ok(answer),
+                    Err(status) => status,
+                }
+            }
             None => not_leading(context),
         };
         // UNAVAILABLE means that nothing was changed, so it is safe to retry.
-        if refused.code() != Code::Unavailable || was_forwarded || Instant::now() >= deadline {
+        if refused.code() != Code::Unavailable || client.is_forwarded || Instant::now() >= deadline
+        {
             return Err(refused);
         }
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-fn forwarded_identity(named: &MetadataValue<Binary>) -> Result<Identity, Status> {
-    let named = named.to_bytes().unwrap_or_default();
-    Identity::parse(&String::from_utf8_lossy(&named)).map_err(from_invalid)
 }
 
 fn not_leading(context: &Context) -> Status {
@@ -104,7 +149,7 @@ async fn forward_to<Q, A, F>(
     request: Q,
     identity: &Identity,
     forward: impl Fn(Leader, Request<Q>) -> F,
-) -> Result<Response<A>, Status>
+) -> Result<A, Status>
 where
     F: Future<Output = Result<Response<A>, Status>>,
 {
@@ -115,7 +160,7 @@ where
     request.metadata_mut().insert_bin(FORWARDED_FOR, named);
     let answer = forward(Leader::new(channel), request);
     match tokio::time::timeout(LEADER_RESPONSE_TIMEOUT, answer).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(answer)) => Ok(answer.into_inner()),
         // An error without a source came from the leader. Otherwise the connection broke, and the
         // leader may have made the change.
         Ok(Err(status)) if std::error::Error::source(&status).is_none() => Err(status),
@@ -176,7 +221,7 @@ fn members(context: &Context) -> Option<Members> {
     })
 }
 
-pub(crate) async fn add(
+async fn add(
     context: Context,
     request: AddReplicaRequest,
     identity: Identity,
@@ -239,7 +284,7 @@ async fn identify_new_replica(context: &Context, address: &str) -> Result<(u64, 
     Ok((id, Member { address, disk_id }))
 }
 
-pub(crate) async fn promote(
+async fn promote(
     context: Context,
     request: PromoteReplicaRequest,
     identity: Identity,
@@ -266,7 +311,7 @@ pub(crate) async fn promote(
     })
 }
 
-pub(crate) async fn remove(
+async fn remove(
     context: Context,
     request: RemoveReplicaRequest,
     identity: Identity,
@@ -303,7 +348,7 @@ async fn give_up_leadership(context: &Context) -> Status {
     }
 }
 
-pub(crate) async fn transfer_leadership(
+async fn transfer_leadership(
     context: Context,
     request: TransferLeadershipRequest,
 ) -> Result<TransferLeadershipResponse, Status> {

@@ -16,8 +16,8 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::text::{Actor, Author, Identity, Reason};
 use trimtab_tls::Role;
 
+use crate::admin::Admin;
 use crate::admin::clients;
-use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, unexpected_outcome};
@@ -55,58 +55,76 @@ impl RevokedUpdates {
 /// A revocation does not wait longer for the other replicas to count connections.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn revoke(
-    context: &Context,
-    client: &ClientConnection,
-    request: RevokeRequest,
-) -> Result<RevokeResponse, Status> {
-    let mut identities = identities(&request.identity)?;
-    if !request.restore {
-        identities = with_role(context, identities)?;
-        for identity in &identities {
-            refuse_member(context, identity)?;
+impl Admin {
+    /// Revokes an identity, or accepts it again.
+    pub(crate) async fn revoke(
+        &self,
+        client: Identity,
+        request: RevokeRequest,
+    ) -> Result<RevokeResponse, Status> {
+        let context = &self.context;
+        let mut identities = identities(&request.identity)?;
+        if !request.restore {
+            identities = with_role(context, identities)?;
+            for identity in &identities {
+                refuse_member(context, identity)?;
+            }
+        }
+        let change = Change {
+            author: Author {
+                actor: Actor::parse(&request.actor).map_err(from_invalid)?,
+                identity: client,
+            },
+            reason: Reason::parse(&request.reason).map_err(from_invalid)?,
+            at_ms: context.now_ms(),
+            // An operator could have registered instances of any service to escape.
+            force: request.force
+                || identities
+                    .iter()
+                    .any(|identity| is_operator(context, identity)),
+            ..Change::default()
+        };
+        let is_replica = identities
+            .iter()
+            .any(|identity| is_replica(context, identity));
+        let connections = if request.restore {
+            0
+        } else {
+            count_connections(context, &identities).await
+        };
+        let command = Command::Revoke(Revoke {
+            identities,
+            restore: request.restore,
+            change,
+        });
+        match context.handle.propose(command).await? {
+            Outcome::Revoked { changed, removed } => {
+                let instances = removed.iter().take(INSTANCES_MAX);
+                let instances = instances.map(|key| format!("{}/{}", key.service, key.instance));
+                Ok(RevokeResponse {
+                    changed,
+                    connections,
+                    instance_count: removed.len() as u32,
+                    instances: instances.collect(),
+                    is_replica,
+                })
+            }
+            other => Err(unexpected_outcome(&other)),
         }
     }
-    let change = Change {
-        author: Author {
-            actor: Actor::parse(&request.actor).map_err(from_invalid)?,
-            identity: client.proven()?,
-        },
-        reason: Reason::parse(&request.reason).map_err(from_invalid)?,
-        at_ms: context.now_ms(),
-        // An operator could have registered instances of any service to escape.
-        force: request.force
-            || identities
-                .iter()
-                .any(|identity| is_operator(context, identity)),
-        ..Change::default()
-    };
-    let is_replica = identities
-        .iter()
-        .any(|identity| is_replica(context, identity));
-    let connections = if request.restore {
-        0
-    } else {
-        count_connections(context, &identities).await
-    };
-    let command = Command::Revoke(Revoke {
-        identities,
-        restore: request.restore,
-        change,
-    });
-    match context.handle.propose(command).await? {
-        Outcome::Revoked { changed, removed } => {
-            let instances = removed.iter().take(INSTANCES_MAX);
-            let instances = instances.map(|key| format!("{}/{}", key.service, key.instance));
-            Ok(RevokeResponse {
-                changed,
-                connections,
-                instance_count: removed.len() as u32,
-                instances: instances.collect(),
-                is_replica,
-            })
-        }
-        other => Err(unexpected_outcome(&other)),
+
+    /// The revoked identities.
+    pub(crate) async fn list_revoked(&self) -> Result<ListRevokedResponse, Status> {
+        self.context.handle.operator_read_barrier().await?;
+        let registry = self.context.handle.registry();
+        let revoked = registry.revoked().iter();
+        let revoked = revoked.map(|(identity, change)| Revocation {
+            identity: identity.to_string(),
+            change: Some(convert::cluster_change(change)),
+        });
+        Ok(ListRevokedResponse {
+            revoked: revoked.collect(),
+        })
     }
 }
 
@@ -198,17 +216,4 @@ fn refuse_member(context: &Context, identity: &Identity) -> Result<(), Status> {
             _ => return Ok(()),
         },
     ))
-}
-
-pub(crate) async fn list(context: &Context) -> Result<ListRevokedResponse, Status> {
-    context.handle.operator_read_barrier().await?;
-    let registry = context.handle.registry();
-    let revoked = registry.revoked().iter();
-    let revoked = revoked.map(|(identity, change)| Revocation {
-        identity: identity.to_string(),
-        change: Some(convert::cluster_change(change)),
-    });
-    Ok(ListRevokedResponse {
-        revoked: revoked.collect(),
-    })
 }

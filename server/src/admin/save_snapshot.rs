@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, TryStreamExt as _, stream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,12 +16,13 @@ use trimtab_proto::internal::v1::{SnapshotFileHeader, SnapshotFileSource};
 use trimtab_proto::v1::save_snapshot_response::Part;
 use trimtab_proto::v1::{SaveSnapshotRequest, SaveSnapshotResponse, SnapshotEnd};
 
+use crate::admin::Admin;
 use crate::backup::format;
 use crate::raft::entry::encode_state;
 use crate::replica::context::Context;
 
 /// Maximum number of concurrent snapshots. Each copies the whole state.
-pub(crate) const SAVES_MAX: usize = 2;
+pub(super) const SAVES_MAX: usize = 2;
 
 /// With `allow_stale`: how long to wait for a quorum before the snapshot is marked as possibly
 /// stale.
@@ -33,37 +34,39 @@ const STALLED_AFTER: Duration = Duration::from_secs(30);
 pub(crate) type SnapshotStream =
     Pin<Box<dyn Stream<Item = Result<SaveSnapshotResponse, Status>> + Send>>;
 
-/// Encodes and sends the current state.
-pub(crate) async fn save(
-    context: &Context,
-    saves: &Arc<Semaphore>,
-    request: SaveSnapshotRequest,
-) -> Result<SnapshotStream, Status> {
-    let permit = Arc::clone(saves).try_acquire_owned().map_err(|_| {
-        Status::resource_exhausted(format!(
-            "replica {} is sending {SAVES_MAX} snapshots already; use another replica, or try \
+impl Admin {
+    /// Encodes and sends the current state.
+    pub(crate) async fn save_snapshot(
+        &self,
+        request: SaveSnapshotRequest,
+    ) -> Result<SnapshotStream, Status> {
+        let context = &self.context;
+        let permit = Arc::clone(&self.saves).try_acquire_owned().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "replica {} is sending {SAVES_MAX} snapshots already; use another replica, or try \
              again later",
-            context.id
-        ))
-    })?;
-    let source = confirm(context, request.allow_stale).await?;
-    let registry = context.handle.registry();
-    let members = Arc::clone(&context.handle.status().borrow().members);
-    let header = SnapshotFileHeader {
-        cluster_id: context.handle.cluster_id(),
-        saved_at_ms: context.now_ms(),
-        saved_by: context.id,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        source: source.into(),
-        unconfirmed_entries: 0,
-    };
-    let encode = move || format::encode(&header, encode_state(&members.membership, &registry));
-    let encoded = async move {
-        let parts = spawn_blocking(encode).await;
-        let parts = parts.map_err(|error| Status::internal(error.to_string()))?;
-        Ok::<_, Status>(stream_parts(parts, permit))
-    };
-    Ok(Box::pin(stream::once(encoded).try_flatten()))
+                context.id
+            ))
+        })?;
+        let source = confirm(context, request.allow_stale).await?;
+        let registry = context.handle.registry();
+        let members = Arc::clone(&context.handle.status().borrow().members);
+        let header = SnapshotFileHeader {
+            cluster_id: context.handle.cluster_id(),
+            saved_at_ms: context.now_ms(),
+            saved_by: context.id,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            source: source.into(),
+            unconfirmed_entries: 0,
+        };
+        let encode = move || format::encode(&header, encode_state(&members.membership, &registry));
+        let encoded = async move {
+            let parts = spawn_blocking(encode).await;
+            let parts = parts.map_err(|error| Status::internal(error.to_string()))?;
+            Ok::<_, Status>(stream_parts(parts, permit))
+        };
+        Ok(Box::pin(stream::once(encoded).try_flatten()))
+    }
 }
 
 /// Confirms with a quorum that the state is up to date.

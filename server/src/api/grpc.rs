@@ -1,12 +1,12 @@
 //! The gRPC services, one file each.
 
-pub mod cluster;
+pub(crate) mod cluster;
 pub mod discovery;
 pub(super) mod encoded_messages;
 mod keepalive_stream;
 mod lease_cache;
 pub mod peer;
 pub mod registration;
-pub mod routing;
+pub(crate) mod routing;
 mod watch_session;
 pub mod watch_stream;

@@ -11,7 +11,7 @@ use tracing::warn;
 use trimtab_tls::credentials;
 
 use crate::admin::alarms::certificates;
-use crate::api::grpc::cluster::own_status;
+use crate::admin::cluster_status::own_status;
 use crate::callers::ack_collector::{AckCollector, CONTACT_INTERVAL};
 use crate::callers::acks::callers::Callers;
 use crate::callers::callers_file::{self, KeptCallers};

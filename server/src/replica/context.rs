@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_registry::name::ServiceName;
+use trimtab_registry::view::ServiceView;
 
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::ack_collector::AckCollector;
@@ -126,6 +127,14 @@ impl Context {
     /// Whether data read from now on may be stale. Call it before the read.
     pub(crate) fn possibly_stale(&self) -> bool {
         self.handle.may_be_stale()
+    }
+
+    /// The view that this replica has applied.
+    pub(crate) fn applied_view(&self, service: &ServiceName) -> Result<ServiceView, Status> {
+        match self.views.latest(service).present() {
+            Some(present) => Ok(present.view.clone()),
+            None => Err(self.unknown_service(service)),
+        }
     }
 
     /// The error for a service that this replica does not have. Only a replica with a leader knows

@@ -16,6 +16,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
+use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::v1::discovery_server::SERVICE_NAME;
 use trimtab_proto::v1::{
     ListServicesRequest, ListServicesResponse, ResolveRequest, ResolveResponse, ServiceSummary,
@@ -30,8 +31,6 @@ use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
-
-pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 
 /// Maximum time for a replica to get all confirmed changes before a watch stream begins. Callers
 /// wait 2 seconds for the stream.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
+use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::Peer;
 use trimtab_proto::internal::v1::{
@@ -21,8 +22,7 @@ use trimtab_registry::rejection::Invalid;
 use crate::admin::alarms::certificates;
 use crate::admin::alarms::mass_expiry;
 use crate::admin::clients;
-use crate::api::grpc::cluster::own_status;
-use crate::api::grpc::discovery::SERVICES_PER_PAGE_MAX;
+use crate::admin::cluster_status::own_status;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::raft::error::DeliverError;

@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 use trimtab_proto::v1::{ReplicaRole, ReplicaStatus};
 
-use crate::api::grpc::cluster::own_status;
+use crate::admin::cluster_status::own_status;
 use crate::auth::access::Access;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::acks::WatcherCounts;

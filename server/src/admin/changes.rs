@@ -1,0 +1,243 @@
+//! Changes by operators: shift, rollback, teardown, drain and forget, each behind its guards.
+
+use std::time::Duration;
+
+use tonic::Status;
+use trimtab_proto::v1::{
+    AdjustInstanceRequest, AdjustInstanceResponse, ChangeOptions, ForgetRequest, ForgetResponse,
+    RollbackRequest, RollbackResponse, RouteChange, ShiftRequest, ShiftResponse, TeardownRequest,
+    TeardownResponse,
+};
+use trimtab_registry::command::{Command, Shift, Teardown};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::outcome::{Effect, Outcome, Routed};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::text::Identity;
+
+use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
+use crate::admin::{Admin, error_rate_guard};
+use crate::convert;
+use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
+
+/// How long a shift waits for the load reported to other replicas.
+const LOADS_WITHIN: Duration = Duration::from_millis(500);
+
+impl Admin {
+    /// Changes routes. Refuses to give more calls to a release that clearly fails more of them.
+    pub(crate) async fn shift(
+        &self,
+        client: Identity,
+        request: ShiftRequest,
+    ) -> Result<ShiftResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::shift(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        let (failures, silent) = self.find_failures(&command).await?;
+        if let (Some(failures), false) = (&failures, command.change.force) {
+            let hint = "To change the route anyway, use --force";
+            return Err(Status::failed_precondition(format!("{failures}. {hint}")));
+        }
+        match self.decide(Command::Shift(command), dry_run).await? {
+            Outcome::Shifted(outcome) => {
+                let (revision, changes) = routed(&outcome);
+                let silent = silent.into_iter().filter(|_| !changes.is_empty());
+                let warnings = outcome.warnings.into_iter().chain(failures).chain(silent);
+                let warnings = warnings.collect();
+                Ok(ShiftResponse {
+                    revision,
+                    changes,
+                    warnings,
+                })
+            }
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Takes calls back from a group, or restores an earlier route.
+    pub(crate) async fn rollback(
+        &self,
+        client: Identity,
+        request: RollbackRequest,
+    ) -> Result<RollbackResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::rollback(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        match self.decide(Command::Rollback(command), dry_run).await? {
+            Outcome::RolledBack(outcome) => {
+                let (revision, changes) = routed(&outcome);
+                Ok(RollbackResponse {
+                    revision,
+                    changes,
+                    warnings: outcome.warnings,
+                })
+            }
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Ends a group. Refuses while callers may still use it.
+    pub(crate) async fn teardown(
+        &self,
+        client: Identity,
+        request: TeardownRequest,
+    ) -> Result<TeardownResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let quiet = request.quiet.map(|quiet| {
+            trimtab_proto::duration::parse(&quiet).ok_or_else(|| {
+                let seconds = format_args!("{} s", quiet.seconds);
+                from_invalid(Invalid::new("quiet", seconds, "must not be negative"))
+            })
+        });
+        let quiet = quiet.transpose()?;
+        let mut command =
+            convert::teardown(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        // The dry run comes first, because the reasons of `apply` are more precise.
+        self.decide(Command::Teardown(command.clone()), true)
+            .await?;
+        let notes = self.check_unused(&mut command, quiet).await?;
+        match self.decide(Command::Teardown(command), dry_run).await? {
+            Outcome::TornDown {
+                revision,
+                instances,
+                warnings,
+            } => Ok(TeardownResponse {
+                revision: revision.0,
+                instances,
+                warnings: warnings.into_iter().chain(notes).collect(),
+            }),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Drains an instance, ends its drain, or overrides its capacity.
+    pub(crate) async fn adjust_instance(
+        &self,
+        client: Identity,
+        request: AdjustInstanceRequest,
+    ) -> Result<AdjustInstanceResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::adjust(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        match self
+            .decide(Command::AdjustInstance(command), dry_run)
+            .await?
+        {
+            Outcome::Adjusted {
+                revision,
+                instance,
+                warnings,
+            } => Ok(AdjustInstanceResponse {
+                revision: revision.0,
+                instance: instance.map(|instance| convert::instance(&instance)),
+                warnings,
+            }),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Deletes services without instances.
+    pub(crate) async fn forget(
+        &self,
+        client: Identity,
+        request: ForgetRequest,
+    ) -> Result<ForgetResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::forget(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        match self.decide(Command::Forget(command), dry_run).await? {
+            Outcome::Forgotten { revision, services } => {
+                let forgotten: Vec<String> = services.iter().map(ToString::to_string).collect();
+                Ok(ForgetResponse {
+                    revision: revision.0,
+                    forgotten,
+                })
+            }
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// Executes a command, or only checks it.
+    async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
+        Ok(if dry_run {
+            self.context.handle.dry_run(command).await?
+        } else {
+            self.context.handle.propose(command).await?
+        })
+    }
+
+    /// Finds a release that would get more calls although it clearly fails more of them. Load is
+    /// not part of the replicated state, so `apply` cannot check this.
+    async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
+        let routes = shift.shifts.iter().map(|shift| (shift.service.clone(), 0));
+        let routes: Vec<(ServiceName, u64)> = routes.collect();
+        let observation = self
+            .context
+            .ack_collector
+            .summary(&routes, LOADS_WITHIN)
+            .await;
+        let silent = observation.silent.iter().map(|replica| {
+            format!("replica {replica} did not answer: failed calls that its callers reported are not known")
+        });
+        let silent = silent.collect();
+        if !error_rate_guard::may_refuse(&observation) {
+            return Ok((None, silent));
+        }
+        // A dry run returns the resulting weights, also for an even share, and detects repeated
+        // requests. `force` skips the other guards, which are checked later.
+        let mut plan = shift.clone();
+        plan.change.force = true;
+        match self.decide(Command::Shift(plan), true).await? {
+            Outcome::Shifted(planned) if planned.effect == Effect::Changed => {
+                let failures = error_rate_guard::find(&planned.changes, &observation);
+                Ok((failures, silent))
+            }
+            _ => Ok((None, silent)),
+        }
+    }
+
+    /// Refuses a teardown while callers may still use the group. Sets the expected route revision
+    /// to the one that was checked. Returns warnings.
+    async fn check_unused(
+        &self,
+        teardown: &mut Teardown,
+        quiet: Option<Duration>,
+    ) -> Result<Vec<String>, Status> {
+        self.context.handle.operator_read_barrier().await?;
+        let view = self.context.applied_view(&teardown.service)?;
+        let route_revision = *teardown.expected.get_or_insert(view.route_revision);
+        if teardown.change.force {
+            return Ok(Vec::new());
+        }
+        let end_streams_after = Duration::from_millis(teardown.end_streams_after_ms);
+        let guard = TeardownCheck {
+            service: &teardown.service,
+            group: &teardown.group,
+            route_revision: route_revision.0,
+            quiet: quiet.unwrap_or(if end_streams_after.is_zero() {
+                QUIET_DEFAULT
+            } else {
+                Duration::ZERO
+            }),
+            end_streams_after,
+        };
+        let mut services = vec![teardown.service.clone()];
+        services.extend(teardown.service.of_group(&teardown.group));
+        let observation = self.context.ack_collector.collect(&services).await;
+        guard.check(&observation).map_err(|in_use| match in_use {
+            InUse::ForNow(reason) => not_ready(Status::failed_precondition(reason)),
+            InUse::ByName(reason) => Status::failed_precondition(reason),
+        })
+    }
+}
+
+fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
+    let changes = routed.changes.iter();
+    (
+        routed.revision.0,
+        changes.map(|change| convert::change(change)).collect(),
+    )
+}
+
+fn is_dry_run(options: Option<&ChangeOptions>) -> bool {
+    options.is_some_and(|options| options.dry_run)
+}

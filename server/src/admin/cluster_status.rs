@@ -1,0 +1,161 @@
+//! The status of this replica, and of all replicas.
+
+use std::net::SocketAddr;
+
+use futures_util::future::join_all;
+use trimtab_proto::v1::{GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
+use trimtab_tls::credentials;
+
+use crate::admin::Admin;
+use crate::admin::alarms::cluster::{self, self_declared_leader};
+use crate::admin::alarms::{certificates, mass_expiry};
+use crate::convert;
+use crate::raft::status::{ConsensusStatus, Role};
+use crate::replica::context::Context;
+
+impl Admin {
+    /// Asks all replicas for their status.
+    pub(crate) async fn cluster_status(&self) -> StatusResponse {
+        let context = &self.context;
+        let possibly_stale = context.possibly_stale();
+        let consensus = context.handle.status().borrow().clone();
+        let others = context.peers.ids();
+        let asked = others.iter().map(|id| async move {
+            match context.peers.replica_status(*id).await {
+                Ok(answer) => answer.status.unwrap_or_default(),
+                Err(error) => ReplicaStatus {
+                    id: *id,
+                    error: error.to_string(),
+                    ..ReplicaStatus::default()
+                },
+            }
+        });
+        let mut replicas = join_all(asked).await;
+        for replica in &mut replicas {
+            if let Some(address) = context.peers.address(replica.id) {
+                replica.address = address;
+            }
+        }
+        replicas.push(own_status(context).await);
+        for replica in &mut replicas {
+            replica.is_learner = consensus.members.is_learner(replica.id);
+        }
+        replicas.sort_by_key(|replica| replica.id);
+        let other_leader = self_declared_leader(&replicas);
+        let registry = context.handle.registry();
+        StatusResponse {
+            leader_id: consensus.leader().or(other_leader).unwrap_or_default(),
+            has_quorum: consensus.has_leader() || other_leader.is_some(),
+            alarms: [
+                cluster::alarms(&consensus, &replicas),
+                certificates::alarms_of(&replicas, credentials::now()),
+            ]
+            .concat(),
+            replicas,
+            answered_by: context.id,
+            possibly_stale,
+            cluster_version: registry.cluster_version(),
+            changes: registry
+                .cluster_changes()
+                .map(|change| convert::cluster_change(change))
+                .collect(),
+        }
+    }
+
+    /// Identifies this replica without asking another one.
+    pub(crate) fn get_replica_id(&self) -> GetReplicaIdResponse {
+        GetReplicaIdResponse {
+            cluster_id: self.context.handle.cluster_id(),
+            replica_id: self.context.id,
+            process_id: self.process_id,
+        }
+    }
+}
+
+pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
+    let status = context.handle.status().borrow().clone();
+    let address = context.peers.own().contact.address.clone();
+    let counts = context.handle.read(|registry| {
+        let instances = registry.services().map(|service| service.instances().len());
+        (registry.services().len(), instances.sum::<usize>())
+    });
+    let (services, instances) = counts.await.unwrap_or_default();
+    let (leases, suspect) = context.lessor.lock().counts();
+    let space = context.gauge.measure().await;
+    let advertised = |listener: Option<SocketAddr>| {
+        listener.map(|listener| advertised_address(listener, &address))
+    };
+    let (xds_address, dns_address) = (
+        advertised(context.listeners.xds),
+        advertised(context.listeners.dns),
+    );
+    ReplicaStatus {
+        id: status.id,
+        address,
+        reachable: true,
+        role: role(&status).into(),
+        divergence: status.divergence_alarm().unwrap_or_default(),
+        stuck_followers: status.stuck_followers,
+        term: status.term,
+        commit_index: status.commit,
+        applied_index: status.applied,
+        snapshot_index: status.snapshot_index,
+        caught_up: status.caught_up,
+        services: services as u32,
+        instances: instances as u32,
+        watchers: context.watchers.count() as u32,
+        keepalive_streams: context.keepalives.stream_count() as u32,
+        uptime: Some(convert::duration(context.started.elapsed())),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        error: status.fatal.unwrap_or_default(),
+        halted: status.halted.unwrap_or_default(),
+        leases: leases as u64,
+        suspect: suspect as u64,
+        mass_expiries: mass_expiry::own(context),
+        snapshot_time: status.snapshot_time.map(Into::into),
+        snapshot_bytes: status.snapshot_bytes,
+        data_bytes: space.data_bytes,
+        disk_free_bytes: space.free_bytes,
+        is_learner: status.members.is_learner(status.id),
+        xds_address: xds_address.unwrap_or_default(),
+        dns_address: dns_address.unwrap_or_default(),
+        connections: context.connection_limit.open() as u64,
+        connections_max: context.connection_limit.max() as u64,
+        unanswered_by: context.ack_collector.silent_members(),
+        audit_problem: (context.connection_limit.audit().problem()).unwrap_or_default(),
+        other_cluster: context.other_cluster_alarm().unwrap_or_default(),
+        certificates: certificates::own(context),
+        accepts_plain_text: context.accepts_plain_text,
+    }
+}
+
+/// The address that others use for a listener. For `0.0.0.0` it has the advertised host.
+fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
+    match advertised.rsplit_once(':') {
+        Some((host, _)) if listener.ip().is_unspecified() => format!("{host}:{}", listener.port()),
+        _ => listener.to_string(),
+    }
+}
+
+fn role(status: &ConsensusStatus) -> ReplicaRole {
+    match status.role {
+        Role::Follower => ReplicaRole::Follower,
+        Role::Candidate => ReplicaRole::Candidate,
+        Role::Leader => ReplicaRole::Leader,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listener_on_all_addresses_has_the_advertised_host() {
+        let named = |listener: &str| {
+            advertised_address(listener.parse().expect("an address"), "registry-1:7070")
+        };
+        assert_eq!(named("0.0.0.0:7080"), "registry-1:7080");
+        assert_eq!(named("[::]:7080"), "registry-1:7080");
+        assert_eq!(named("10.0.0.1:7080"), "10.0.0.1:7080");
+    }
+}
