@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use tokio::time::Instant;
-use trimtab_admin::change::{
-    AdjustmentOutcome, ChangeOptions, Route, RouteChange, ServiceShift, ShiftOutcome,
-    TeardownOutcome,
-};
+use trimtab_admin::change::{ChangeOptions, ServiceShift};
 use trimtab_client::Error;
+use trimtab_proto::v1::{
+    AdjustInstanceResponse, RollbackResponse, Route, RouteChange, ShiftResponse, TeardownResponse,
+};
 
 use crate::args::ChangeArgs;
 use crate::context::Context;
@@ -43,7 +43,29 @@ macro_rules! outcome {
     )*};
 }
 
-outcome!(ShiftOutcome, AdjustmentOutcome, TeardownOutcome);
+outcome!(
+    ShiftResponse,
+    RollbackResponse,
+    AdjustInstanceResponse,
+    TeardownResponse
+);
+
+/// The result of a change of routes.
+pub(crate) trait RouteOutcome: Outcome {
+    fn changes(&self) -> &[RouteChange];
+}
+
+impl RouteOutcome for ShiftResponse {
+    fn changes(&self) -> &[RouteChange] {
+        &self.changes
+    }
+}
+
+impl RouteOutcome for RollbackResponse {
+    fn changes(&self) -> &[RouteChange] {
+        &self.changes
+    }
+}
 
 /// A change whose result was printed.
 #[derive(Debug)]
@@ -101,27 +123,27 @@ impl<T: Outcome> Made<T> {
 }
 
 /// Changes the routes of `services`.
-pub(crate) async fn routes(
+pub(crate) async fn routes<T: RouteOutcome>(
     context: &Context,
     args: &ChangeArgs,
     services: &[String],
-    send: impl AsyncFnOnce(&ChangeOptions) -> Result<ShiftOutcome, Error>,
+    send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
 ) -> Result<(), CliError> {
     let made = make(context, args, send, outcome_table).await?;
     let outcome = &made.outcome;
-    match (outcome.changes.is_empty(), outcome.warnings.is_empty()) {
+    match (outcome.changes().is_empty(), outcome.warnings().is_empty()) {
         (true, true) => context
             .output
             .note("nothing to change: the route is like this already"),
         // The warning has the reason.
         (true, false) => {}
-        (false, _) if made.waits || outcome.dry_run => {}
+        (false, _) if made.waits || outcome.is_dry_run() => {}
         (false, _) => {
-            let revision = format!("revision {}", outcome.revision);
+            let revision = format!("revision {}", outcome.revision());
             context.output.note(&revision);
         }
     }
-    let check = async || replaced::check_routes(context, services, outcome.revision).await;
+    let check = async || replaced::check_routes(context, services, outcome.revision()).await;
     made.follow(context, args, services, check).await
 }
 
@@ -155,17 +177,17 @@ pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
     }
 }
 
-fn outcome_table(outcome: &ShiftOutcome) -> String {
-    let tables: Vec<String> = outcome.changes.iter().map(change_table).collect();
+fn outcome_table(outcome: &impl RouteOutcome) -> String {
+    let tables: Vec<String> = outcome.changes().iter().map(change_table).collect();
     tables.join("\n")
 }
 
 fn change_table(change: &RouteChange) -> String {
     let nothing = Route::default();
     let before = change.before.as_ref().unwrap_or(&nothing);
-    let differences = route::differences(&before.policy, &change.after.policy);
+    let differences = route::differences(&route::policy(before), &route::policy(change.after()));
     let mut text = String::new();
-    if before.weights != change.after.weights || differences.is_empty() {
+    if before.weights != change.after().weights || differences.is_empty() {
         text.push_str(&weight_table(change, before));
     }
     if !differences.is_empty() {
@@ -184,10 +206,11 @@ fn change_table(change: &RouteChange) -> String {
 }
 
 fn weight_table(change: &RouteChange, before: &Route) -> String {
-    let groups = before.weights.keys().chain(change.after.weights.keys());
+    let groups = before.weights.iter().chain(&change.after().weights);
+    let groups = groups.map(|weight| &weight.group);
     let mut table = Table::new(&["SERVICE", "GROUP", ">BEFORE", ">AFTER"]);
     for group in groups.collect::<BTreeSet<_>>() {
-        let (old, new) = (before.weight(group), change.after.weight(group));
+        let (old, new) = (before.weight(group), change.after().weight(group));
         let style = match new.cmp(&old) {
             Ordering::Greater => GOOD,
             Ordering::Less => NOTICE,

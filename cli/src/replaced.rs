@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_admin::change::RouteChange;
+use trimtab_proto::v1::RouteChange;
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -27,17 +27,12 @@ pub(crate) async fn check_routes(
         let Ok(history) = admin.history(service, None).await else {
             continue;
         };
-        if let Some(newer) = replacement(&history, revision) {
+        if let Some(newer) = replacement(&history.changes, revision) {
             let message = format!(
                 "the change of {service} was made, and is replaced by revision {}: {}{}",
                 newer.revision,
-                newer.kind,
-                author(
-                    context.uses_tls,
-                    newer.identity.as_deref(),
-                    &newer.actor,
-                    ""
-                )
+                newer.kind(),
+                author(context.uses_tls, &newer.identity, &newer.actor, "")
             );
             let hint = format!("`trimtab history {service}` shows both");
             return Err(CliError::new(ExitCode::Replaced, message).hint(hint));
@@ -56,12 +51,12 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let (newer, older) = history.split_at(position);
     let made = older.first()?;
     let before = made.before.as_ref();
-    let set_weights = before.is_none_or(|before| before.weights != made.after.weights);
+    let set_weights = before.is_none_or(|before| before.weights != made.after().weights);
     let replaces = |later: &&RouteChange| {
         if set_weights {
-            later.after.weights != made.after.weights
+            later.after().weights != made.after().weights
         } else {
-            later.after.policy != made.after.policy
+            later.after().policy != made.after().policy
         }
     };
     newer.first().filter(replaces)?;
@@ -72,18 +67,18 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
 mod tests {
     use super::*;
 
-    use std::num::NonZeroU32;
-
-    use trimtab_admin::change::{ChangeKind, Route};
+    use trimtab_proto::v1::{GroupWeight, Route, RoutePolicy};
 
     /// Creates a history. Each entry has a revision, the group that gets all calls, and the size of
     /// subsets.
     fn history(routes: &[(u64, &str, u32)]) -> Vec<RouteChange> {
-        let route = |(_, group, subset): &(u64, &str, u32)| {
-            let mut route = Route::default();
-            route.weights.insert((*group).to_owned(), 10_000);
-            route.policy.subset_size = NonZeroU32::new(*subset);
-            route
+        let route = |(_, group, subset): &(u64, &str, u32)| Route {
+            weights: vec![GroupWeight::new(*group, 10_000)],
+            policy: Some(RoutePolicy {
+                subset_size: *subset,
+                ..RoutePolicy::default()
+            }),
+            salt: 0,
         };
         let changes = routes
             .iter()
@@ -91,16 +86,9 @@ mod tests {
             .map(|(position, entry)| RouteChange {
                 service: "catalog".into(),
                 revision: entry.0,
-                at: None,
-                actor: "ci".into(),
-                identity: None,
-                reason: String::new(),
-                kind: ChangeKind::Switch,
-                subject: None,
                 before: position.checked_sub(1).map(|before| route(&routes[before])),
-                after: route(entry),
-                restored_revision: None,
-                request_id: String::new(),
+                after: Some(route(entry)),
+                ..RouteChange::default()
             });
         let mut changes: Vec<_> = changes.collect();
         changes.reverse();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use trimtab_admin::AdminClient;
-use trimtab_admin::acks::{AckProgress, Laggard};
+use trimtab_proto::v1::{AcksResponse, Laggard};
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -31,7 +31,7 @@ pub(crate) struct AckReport {
     /// The revision that the command waited for.
     pub(crate) revision: u64,
     #[serde(flatten)]
-    pub(crate) progress: AckProgress,
+    pub(crate) progress: AcksResponse,
     /// The time from sending the change to the end of the wait.
     pub(crate) elapsed_ms: f64,
     /// The time from sending the change until all connected callers used it. `None` while some of
@@ -142,7 +142,7 @@ fn never_heard(revision: u64, elapsed: Duration, why: Option<String>) -> CliErro
 impl AckReport {
     fn new(
         revision: u64,
-        progress: AckProgress,
+        progress: AcksResponse,
         elapsed: Duration,
         before: Option<&AckReport>,
     ) -> Self {
@@ -285,11 +285,11 @@ mod tests {
     fn report(confirmed: u32, watchers: u32, complete: bool) -> AckReport {
         AckReport {
             revision: 8_812,
-            progress: AckProgress {
+            progress: AcksResponse {
                 watchers,
                 confirmed,
                 complete,
-                ..AckProgress::default()
+                ..AcksResponse::default()
             },
             elapsed_ms: 14.2,
             followed_ms: (confirmed == watchers).then_some(14.2),

@@ -2,10 +2,17 @@
 //!
 //! The `.proto` files next to this crate document each service. The feature `grpc` adds clients and
 //! servers for them.
+//! The messages of [`v1`] also serialize as [`json`].
+
+mod display;
+mod getters;
+mod status;
 
 pub mod digest;
 pub mod duration;
+pub mod json;
 pub mod latency;
+pub mod timestamp;
 pub mod view;
 
 /// The public API, for callers, instances and operators.

@@ -5,9 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::ops::Deref;
 
 use bytes::Bytes;
 use prost::Message;
+use serde::Serialize;
 
 use crate::checksum;
 use crate::v1::{SharedMetadata, View, ViewUpdate};
@@ -25,6 +27,24 @@ const PAIR_OVERHEAD_BYTES: usize = 6;
 pub struct InvalidView {
     service: String,
     reason: String,
+}
+
+/// A decoded view, as a replica reported it.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct ServiceView {
+    /// What callers receive.
+    #[serde(flatten)]
+    pub view: View,
+    /// Whether the view may be old, because the replica has no leader.
+    pub possibly_stale: bool,
+}
+
+impl Deref for ServiceView {
+    type Target = View;
+
+    fn deref(&self) -> &View {
+        &self.view
+    }
 }
 
 /// Encodes a view whose instances have all their metadata. Equal views have equal bytes.

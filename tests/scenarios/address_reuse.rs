@@ -4,12 +4,11 @@
 use std::time::Duration;
 
 use trimtab_admin::change::Adjustment;
-use trimtab_admin::service_status::{InstanceDetail, InstanceStatus, ServiceStatus};
 use trimtab_client::{Balancer, Client, Registration};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
-use trimtab_proto::v1::{self, RegisterRequest};
+use trimtab_proto::v1::{self, DescribeResponse, InstanceDetail, InstanceStatus, RegisterRequest};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
@@ -53,10 +52,10 @@ async fn call(balancer: &Balancer) -> String {
     answer.expect("the call succeeds").into_inner().instance_id
 }
 
-fn status_of(status: &ServiceStatus, id: &str) -> Option<InstanceStatus> {
+fn status_of(status: &DescribeResponse, id: &str) -> Option<InstanceStatus> {
     let mut instances = status.instances.iter();
-    let detail = instances.find(|detail| detail.instance.id == id);
-    detail.map(|detail| detail.instance.status)
+    let detail = instances.find(|detail| detail.instance().id == id);
+    detail.map(|detail| detail.instance().status())
 }
 
 /// Kills processes of `catalog`, and starts other processes at their addresses. Returns the new
@@ -176,7 +175,7 @@ async fn reused_address_is_taken_at_once_from_process_that_died_while_the_regist
         status.expect("described").instances
     };
     let is_gone =
-        |instances: &Vec<InstanceDetail>| instances.iter().all(|detail| detail.instance.id != id);
+        |instances: &Vec<InstanceDetail>| instances.iter().all(|detail| detail.instance().id != id);
     eventually("the dead instance to be removed", instances, is_gone).await;
 }
 
@@ -238,7 +237,7 @@ async fn service_takes_address_with_a_host_name_only_if_the_name_resolves_to_its
         let status = cluster.operator().describe("catalog").await;
         status.expect("described")
     };
-    let is_taken = |status: &ServiceStatus| status_of(status, "a").is_none();
+    let is_taken = |status: &DescribeResponse| status_of(status, "a").is_none();
     let taken = eventually("a to be removed", status, is_taken).await;
     assert_eq!(status_of(&taken, "b"), Some(InstanceStatus::Ready));
 }

@@ -86,7 +86,7 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
                 .await
                 .expect("described")
         };
-        let total = |groups: &[trimtab_admin::service_status::GroupStatus]| {
+        let total = |groups: &[trimtab_proto::v1::GroupStatus]| {
             groups.iter().map(|group| group.calls).sum::<u64>()
         };
         let before = total(&status().await.groups);

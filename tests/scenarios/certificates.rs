@@ -4,14 +4,13 @@
 use std::time::{Duration, SystemTime};
 
 use tonic::Code;
-use trimtab_admin::service_status::InstanceStatus;
 use trimtab_client::Client;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::watch_response::Kind;
 use trimtab_proto::v1::{
-    DeregisterRequest, GroupWeight, Instance, KeepaliveRequest, KnownRoute, LeaseRef,
-    ListServicesRequest, RegisterRequest, Route,
+    DeregisterRequest, GroupWeight, Instance, InstanceStatus, KeepaliveRequest, KnownRoute,
+    LeaseRef, ListServicesRequest, RegisterRequest, Route,
 };
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::{Cluster, address_of};
@@ -76,7 +75,7 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
     let web = list
         .clients
         .iter()
-        .find(|client| client.role.as_deref() == Some("service/web"));
+        .find(|client| client.role == "service/web");
     let web = web.expect("connected");
     assert_eq!((&*web.uses[0], web.connections), ("caller w1-name", 1));
 }
@@ -106,7 +105,11 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
         let [instance] = &status.instances[..] else {
             panic!("instances of {service}: {:?}", status.instances);
         };
-        assert_eq!(instance.instance.status, InstanceStatus::Ready, "{service}");
+        assert_eq!(
+            instance.instance().status(),
+            InstanceStatus::Ready,
+            "{service}"
+        );
         instance.lease
     };
     let leases = [lease("catalog").await, lease("cart").await];
@@ -241,7 +244,7 @@ async fn expired_certificate_keeps_registrations_and_allows_no_new_ones() {
                 .expect("described")
                 .instances
         },
-        |all| all[0].instance.status == InstanceStatus::Suspect,
+        |all| all[0].instance().status() == InstanceStatus::Suspect,
     )
     .await;
     let with = |change: &dyn Fn(&mut Instance)| {

@@ -94,7 +94,7 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         ..ChangeOptions::default()
     };
     let forced = switch("worse", force).await.expect("forced");
-    assert_eq!(forced.changes[0].after.weight("v2"), 10_000);
+    assert_eq!(forced.changes[0].after().weight("v2"), 10_000);
     assert!(
         forced.warnings[0].contains("fails 30.0%"),
         "{:?}",

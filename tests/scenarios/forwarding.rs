@@ -145,7 +145,7 @@ async fn all_replicas_restart_from_their_disks() {
         .history("catalog", None)
         .await
         .expect("history");
-    assert_eq!(history.len(), 2);
+    assert_eq!(history.changes.len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -41,10 +41,7 @@ async fn history_has_the_proven_identity_beside_another_actor() {
     let operator = cluster.operator_of(followers[0]);
     let changed = operator.shift(&[switch], &options).await.expect("switched");
     let change = &changed.changes[0];
-    assert_eq!(
-        (&*change.actor, change.identity.as_deref()),
-        ("bob", Some(ANN))
-    );
+    assert_eq!((&*change.actor, &*change.identity), ("bob", ANN));
 
     // A follower sends the identity of the client to the leader.
     let forwarded = operator.clone().with_author("bob", "");
@@ -66,11 +63,8 @@ async fn history_has_the_proven_identity_beside_another_actor() {
     let changes = status.expect("a status").changes;
     let authors = changes
         .iter()
-        .map(|change| (&*change.actor, change.identity.as_deref()));
-    assert_eq!(
-        authors.collect::<Vec<_>>(),
-        [("bob", Some(ANN)), ("bob", Some(ANN))]
-    );
+        .map(|change| (&*change.actor, &*change.identity));
+    assert_eq!(authors.collect::<Vec<_>>(), [("bob", ANN), ("bob", ANN)]);
 }
 
 const CART: &str = "spiffe://trimtab/service/cart";
@@ -168,11 +162,8 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
         }
     }
     let revoked = operator.revoked().await.expect("a list");
-    let change = &revoked[0].change;
-    assert_eq!(
-        (&*revoked[0].identity, change.identity.as_deref()),
-        (CART, Some(ANN))
-    );
+    let change = revoked[0].change();
+    assert_eq!((&*revoked[0].identity, &*change.identity), (CART, ANN));
 
     assert!(operator.restore(CART).await.expect("restored"));
     let accepted = async || refusal(&cluster, cluster.address(2)).await;

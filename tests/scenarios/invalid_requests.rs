@@ -12,7 +12,7 @@ use trimtab_tests::cluster::Cluster;
 
 async fn weights(cluster: &Cluster, service: &str) -> BTreeMap<String, u32> {
     let route = cluster.operator().route(service).await.expect("a route");
-    route.route.weights
+    route.route().weights_by_group()
 }
 
 /// The tests of the registry check the rules for these options. This test checks that gRPC requests
@@ -41,8 +41,11 @@ async fn options_of_a_change_reach_the_registry() {
     };
     let switch = [switch(current.route_revision)];
     let planned = operator.shift(&switch, &dry_run).await.expect("planned");
-    assert_eq!(planned.changes[0].after.weight("v2"), 10_000);
-    assert_eq!(weights(&cluster, "catalog").await, current.route.weights);
+    assert_eq!(planned.changes[0].after().weight("v2"), 10_000);
+    assert_eq!(
+        weights(&cluster, "catalog").await,
+        current.route().weights_by_group()
+    );
 
     let named = ChangeOptions {
         request_id: Some("deploy-2".to_owned()),
@@ -53,7 +56,11 @@ async fn options_of_a_change_reach_the_registry() {
     let first = operator.shift(&switch, &named).await.expect("switched");
     let again = operator.shift(&switch, &named).await.expect("the same");
     assert_eq!(first.changes, again.changes);
-    let history = operator.history("catalog", None).await.expect("history");
+    let history = operator
+        .history("catalog", None)
+        .await
+        .expect("history")
+        .changes;
     assert_eq!(history.len(), 2);
     let newest = (&*history[0].actor, &*history[0].reason);
     assert_eq!(newest, ("deploy", "release v2"));

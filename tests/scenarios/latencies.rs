@@ -60,8 +60,8 @@ async fn latencies_are_merged_over_callers_and_replicas() {
         let ratio = told.expect("a latency").as_secs_f64() / true_one.as_secs_f64();
         assert!((0.5..1.5).contains(&ratio), "{told:?} for {true_one:?}");
     };
-    near(group.latency_p50, fast);
-    near(group.latency_p99, slow);
+    near(group.latency_p50(), fast);
+    near(group.latency_p99(), slow);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,7 +120,7 @@ async fn client_crate_reports_latencies_and_failures() {
     let group = status.group("v1").expect("a group");
     assert_eq!(group.errors, FAILED);
     // The width of a latency bucket is half of its lower bound.
-    let (p50, p99) = (group.latency_p50, group.latency_p99);
+    let (p50, p99) = (group.latency_p50(), group.latency_p99());
     assert!(p50 >= Some(took * 2 / 3), "{p50:?}");
     assert!(p99 >= p50, "{p99:?}");
 }

@@ -8,10 +8,9 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 use trimtab_admin::change::{ChangeOptions, Teardown};
-use trimtab_admin::service_status::{InstanceStatus, ServiceStatus};
 use trimtab_proto::v1::{
-    DeregisterRequest, Instance, InstanceStatus as WireStatus, KeepaliveRequest, KeepaliveResponse,
-    LeaseRef, RegisterRequest, SetStatusRequest,
+    DeregisterRequest, DescribeResponse, Instance, InstanceStatus, InstanceStatus as WireStatus,
+    KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterRequest, SetStatusRequest,
 };
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
@@ -86,17 +85,17 @@ async fn register_for(cluster: &Cluster, instance: &str, seconds: i64) -> LeaseR
     lease_of(instance, answer.expect("registered").into_inner().lease)
 }
 
-fn status_of(status: &ServiceStatus, instance: &str) -> Option<InstanceStatus> {
+fn status_of(status: &DescribeResponse, instance: &str) -> Option<InstanceStatus> {
     let mut instances = status.instances.iter();
-    let detail = instances.find(|detail| detail.instance.id == instance);
-    detail.map(|detail| detail.instance.status)
+    let detail = instances.find(|detail| detail.instance().id == instance);
+    detail.map(|detail| detail.instance().status())
 }
 
 async fn until(
     cluster: &Cluster,
     instance: &str,
     expected: Option<InstanceStatus>,
-) -> ServiceStatus {
+) -> DescribeResponse {
     eventually(
         &format!("{instance} to be {expected:?}"),
         async || {

@@ -7,9 +7,10 @@ use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
-use trimtab_admin::mass_expiry::MassExpiry;
-use trimtab_admin::service_status::{InstanceStatus, ServiceStatus};
-use trimtab_proto::v1::{Instance, KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterRequest};
+use trimtab_proto::v1::{
+    DescribeResponse, Instance, InstanceStatus, KeepaliveRequest, KeepaliveResponse, LeaseRef,
+    MassExpiry, RegisterRequest,
+};
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
@@ -82,14 +83,14 @@ impl Drop for Renewing {
     }
 }
 
-fn ready(status: &ServiceStatus) -> usize {
+fn ready(status: &DescribeResponse) -> usize {
     let instances = status.instances.iter();
     instances
-        .filter(|detail| detail.instance.status == InstanceStatus::Ready)
+        .filter(|detail| detail.instance().status() == InstanceStatus::Ready)
         .count()
 }
 
-async fn status_at(cluster: &Cluster, replica: u64) -> ServiceStatus {
+async fn status_at(cluster: &Cluster, replica: u64) -> DescribeResponse {
     let status = cluster.operator_of(replica).describe("catalog").await;
     status.expect("described")
 }
@@ -99,14 +100,15 @@ fn check(mass_expiries: &[MassExpiry], via: u64) {
         [mass_expiry] => mass_expiry,
         other => panic!("{other:?}"),
     };
-    assert_eq!(mass_expiry.zone.as_deref(), Some("a"));
-    assert_eq!(mass_expiry.via_replica, Some(via));
+    assert_eq!(mass_expiry.zone, "a");
+    assert_eq!(mass_expiry.via_replica, via);
     assert_eq!(
         (mass_expiry.delayed, mass_expiry.suspect, mass_expiry.leases),
         (4, 4, 4)
     );
     assert!(
-        mass_expiry.ends_in <= Duration::from_secs(60) && mass_expiry.age < Duration::from_secs(30)
+        mass_expiry.ends_in().expect("set") <= Duration::from_secs(60)
+            && mass_expiry.age().expect("set") < Duration::from_secs(30)
     );
 }
 

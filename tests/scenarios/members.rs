@@ -137,7 +137,9 @@ impl Follower {
 /// The ids of the instances that a replica returns.
 async fn served(cluster: &Cluster, id: u64) -> BTreeSet<String> {
     let view = cluster.operator_of(id).resolve("catalog", false).await;
-    let instances = view.map(|view| view.instances).unwrap_or_default();
+    let instances = view
+        .map(|resolved| resolved.view.instances)
+        .unwrap_or_default();
     instances.into_iter().map(|instance| instance.id).collect()
 }
 
@@ -155,7 +157,7 @@ async fn all_serve(cluster: &Cluster, acknowledged: &[String]) {
 async fn promote(operator: &AdminClient, id: u64, replacing: Option<u64>) {
     let promoted = operator.promote_replica(id, replacing).await;
     let promoted = promoted.expect("the replica gets a vote");
-    assert!(promoted.voters.contains(&id), "{promoted:?}");
+    assert!(promoted.members().voters.contains(&id), "{promoted:?}");
 }
 
 /// At first, the new replica lacks more entries than a voter may lack.
@@ -202,7 +204,10 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
         .promote_replica(3, None)
         .await
         .expect("replica 3 already has a vote");
-    assert_eq!((again.changed, again.voters), (false, vec![1, 2, 3]));
+    assert_eq!(
+        (again.changed, &*again.members().voters),
+        (false, &[1, 2, 3][..])
+    );
 
     // Replica 2 is lost permanently. Replica 4 replaces it in one step.
     cluster.stop(2).await;
@@ -219,7 +224,7 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
         .remove_replica(leader, false)
         .await
         .expect("removed");
-    assert!(!removed.voters.contains(&leader), "{removed:?}");
+    assert!(!removed.members().voters.contains(&leader), "{removed:?}");
     let why = cluster.ended(leader).await;
     assert!(why.contains("was removed from the cluster"), "{why}");
     let again = operator
@@ -234,7 +239,7 @@ async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
         .remove_replica(other, false)
         .await
         .expect("removed");
-    assert_eq!(removed.voters, [last]);
+    assert_eq!(removed.members().voters, [last]);
     let refused = operator.remove_replica(last, true).await;
     assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
     cluster.ended(other).await;
@@ -285,7 +290,7 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
         |status| status.as_ref().is_ok_and(|status| !status.has_quorum),
     )
     .await;
-    assert_eq!(alone.expect("answers").leader_id, None);
+    assert_eq!(alone.expect("answers").leader_id, 0);
     assert_eq!(served(&cluster, 2).await.len(), 2);
 }
 
@@ -304,7 +309,7 @@ async fn a_replica_that_lost_its_disk_is_refused_until_it_is_removed_and_taken_i
     let operator = cluster.operator();
     let lead = cluster.leader().await;
     let removed = operator.remove_replica(2, false).await.expect("removed");
-    assert_eq!(removed.voters, [1, 3]);
+    assert_eq!(removed.members().voters, [1, 3]);
     // A removed replica cannot start as an initial member. It must join the cluster.
     let refused = Node::start(cluster.founding(2))
         .await
@@ -359,7 +364,7 @@ async fn a_replica_that_was_removed_while_it_was_off_finds_out_when_it_starts() 
     let operator = cluster.operator();
     cluster.stop(3).await;
     let removed = operator.remove_replica(3, false).await.expect("removed");
-    assert_eq!(removed.voters, [1, 2]);
+    assert_eq!(removed.members().voters, [1, 2]);
     cluster.start_again(3).await;
     let why = cluster.ended(3).await;
     assert!(why.contains("was removed from the cluster"), "{why}");

@@ -5,14 +5,13 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use trimtab_admin::change::{
-    CanaryShare, ChangeKind, ChangeOptions, RollbackTarget, Route, ServiceShift, ShiftOutcome,
-    ShiftTarget, Undo,
+    CanaryShare, ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo,
 };
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, EndpointPicker, Error};
 use trimtab_proto::v1::watch_response::Kind as Answer;
-use trimtab_proto::v1::{self, View};
+use trimtab_proto::v1::{self, ChangeKind, Route, ShiftResponse, View};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
@@ -39,7 +38,7 @@ async fn shift(
     cluster: &Cluster,
     target: ShiftTarget,
     policy: Option<Policy>,
-) -> Result<ShiftOutcome, Error> {
+) -> Result<ShiftResponse, Error> {
     let shift = ServiceShift {
         policy,
         ..ServiceShift::new("catalog", target)
@@ -57,7 +56,12 @@ fn canary(basis_points: u32) -> ShiftTarget {
 
 async fn current(cluster: &Cluster) -> Route {
     let operator = cluster.operator();
-    operator.route("catalog").await.expect("a route").route
+    operator
+        .route("catalog")
+        .await
+        .expect("a route")
+        .route()
+        .clone()
 }
 
 async fn catalog() -> Cluster {
@@ -92,7 +96,7 @@ async fn policy_and_salt_reach_watchers_at_every_replica() {
     let begun = shift(&cluster, canary(100), None).await.expect("shifted");
     let changed = shift(&cluster, ShiftTarget::Keep, Some(every_policy())).await;
     let changed = changed.expect("changed");
-    assert_eq!(changed.changes[0].kind, ChangeKind::Policy);
+    assert_eq!(changed.changes[0].kind(), ChangeKind::Policy);
     for watch in &mut watches {
         let route = route_of(watch, changed.revision).await;
         assert_eq!(route.salt, begun.revision);
@@ -117,7 +121,10 @@ async fn policy_and_salt_reach_watchers_at_every_replica() {
             Some(10)
         );
     }
-    assert_eq!(current(&cluster).await.policy, every_policy());
+    assert_eq!(
+        current(&cluster).await.policy.as_ref().map(Policy::from),
+        Some(every_policy())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,7 +148,7 @@ async fn a_rollback_goes_back_to_policy_and_salt_even_after_a_restart() {
     let operator = cluster.operator();
     let options = ChangeOptions::default();
     let back = operator.rollback(&[target], &options).await;
-    assert_eq!(back.expect("rolled back").changes[0].after, before);
+    assert_eq!(back.expect("rolled back").changes[0].after(), &before);
     assert_eq!(current(&cluster).await, before);
 }
 

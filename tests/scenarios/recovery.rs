@@ -16,12 +16,12 @@ use tokio::net::TcpListener;
 use tonic::Code;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
-use trimtab_admin::service_status::{InstanceDetail, InstanceStatus, ServiceView};
 use trimtab_client::Error;
 use trimtab_client::registry::Replicas;
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{RaftRequest, SnapshotFileSource};
-use trimtab_proto::v1::DeregisterRequest;
+use trimtab_proto::v1::{DeregisterRequest, InstanceDetail, InstanceStatus};
+use trimtab_proto::view::ServiceView;
 use trimtab_server::backup::data_dir::StoppedReplica;
 use trimtab_server::backup::file::SnapshotFile;
 use trimtab_server::backup::format;
@@ -77,7 +77,7 @@ async fn view(operator: &AdminClient) -> ServiceView {
 
 fn status_of(view: &ServiceView, id: &str) -> Option<InstanceStatus> {
     let found = view.instances.iter().find(|instance| instance.id == id);
-    found.map(|instance| instance.status)
+    found.map(|instance| instance.status())
 }
 
 async fn has_alarm(operator: &AdminClient, words: &str) -> bool {
@@ -87,7 +87,7 @@ async fn has_alarm(operator: &AdminClient, words: &str) -> bool {
 
 async fn leases(operator: &AdminClient) -> Vec<(String, u64)> {
     let status = operator.describe("catalog").await.expect("described");
-    let lease = |detail: InstanceDetail| (detail.instance.id, detail.lease);
+    let lease = |detail: InstanceDetail| (detail.instance().id.clone(), detail.lease);
     status.instances.into_iter().map(lease).collect()
 }
 
@@ -358,7 +358,7 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     confirmed(&operator, restored.revision).await;
     caller.reaches("v3").await;
     let status = operator.describe("catalog").await.expect("described");
-    assert_eq!(status.route.weights, weights);
+    assert_eq!(status.route().weights_by_group(), weights);
     let alarm = &status.alarms[0];
     assert!(alarm.ends_with("trimtab reroute catalog"), "{alarm}");
     // The lease of the old instance expires later.
@@ -504,7 +504,10 @@ async fn a_restored_cluster_grows_to_three_and_bears_the_loss_of_its_first_repli
     let rolled_back = rollback(&cluster.operator()).await;
     assert!(rolled_back > REVISION_JUMP);
     let kept = cluster.operator().history("catalog", None).await;
-    let (kept, history) = (kept.expect("history"), history.expect("history"));
+    let (kept, history) = (
+        kept.expect("history").changes,
+        history.expect("history").changes,
+    );
     assert_eq!(kept[1..], history[..]);
     assert_eq!(kept[0].after, history[1].after);
 }

@@ -64,5 +64,5 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
     assert!(status.alarms[0].starts_with(alarm), "{:?}", status.alarms);
     let behind = &status.callers_behind[0];
     assert_eq!(behind.revision, view.revision);
-    assert!(behind.behind_for >= Some(Duration::from_secs(2)));
+    assert!(behind.behind_for() >= Some(Duration::from_secs(2)));
 }

@@ -199,7 +199,7 @@ impl Cluster {
             Result::is_ok,
         )
         .await;
-        assert_eq!(added.map(|added| added.change.id), Ok(id));
+        assert_eq!(added.map(|added| added.id), Ok(id));
         let node = starting
             .await
             .expect("no panic")

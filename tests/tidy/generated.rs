@@ -6,6 +6,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use prost_types::FileDescriptorSet;
+
+mod json;
+
 /// The `.proto` files of Trimtab's own protocols, and of the supported part of xDS.
 const PROTO: &[&str] = &[
     "trimtab/v1/discovery_service.proto",
@@ -33,17 +37,16 @@ fn generated_code_is_that_of_the_proto_files() {
     let own = own
         .client_mod_attribute(".", "#[cfg(feature = \"grpc\")]")
         .server_mod_attribute(".", "#[cfg(feature = \"grpc\")]");
+    let descriptors = compile(&root.join("proto"), PROTO);
     let wrong = [
         differences(
-            own,
-            &root.join("proto"),
-            PROTO,
+            json::derive(own, &descriptors),
+            descriptors,
             &root.join("proto/src/generated"),
         ),
         differences(
             tonic_prost_build::configure().build_server(false),
-            &root.join("bench/proto"),
-            BENCH,
+            compile(&root.join("bench/proto"), BENCH),
             &root.join("bench/src/backends/generated"),
         ),
     ]
@@ -55,21 +58,24 @@ fn generated_code_is_that_of_the_proto_files() {
     );
 }
 
-/// Returns the files in `committed` that differ from the code generated for `protos`. If
-/// `TRIMTAB_BLESS` is set, updates them instead.
-fn differences(
-    compiler: tonic_prost_build::Builder,
-    include: &Path,
-    protos: &[&str],
-    committed: &Path,
-) -> Vec<String> {
-    let generated = tempfile::tempdir().expect("a temporary directory");
+fn compile(include: &Path, protos: &[&str]) -> FileDescriptorSet {
     let mut descriptors = protox::compile(protos, [include]).expect("valid .proto files");
     // Remove the comments. They stay in the .proto files.
     descriptors
         .file
         .iter_mut()
         .for_each(|file| file.source_code_info = None);
+    descriptors
+}
+
+/// Returns the files in `committed` that differ from the code generated for `descriptors`. If
+/// `TRIMTAB_BLESS` is set, updates them instead.
+fn differences(
+    compiler: tonic_prost_build::Builder,
+    descriptors: FileDescriptorSet,
+    committed: &Path,
+) -> Vec<String> {
+    let generated = tempfile::tempdir().expect("a temporary directory");
     compiler
         // Use `Bytes`, so that views and log entries are shared instead of copied.
         .bytes(".")

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use trimtab_admin::revocation::{self, Revocation};
+use trimtab_proto::v1::{Revocation, RevokeResponse};
 use trimtab_tls::Identity;
 use trimtab_tls::roles::parse_identity;
 
@@ -78,7 +78,7 @@ struct Restored {
 struct Revoked {
     identity: String,
     #[serde(flatten)]
-    ended: revocation::Revoked,
+    ended: RevokeResponse,
     warnings: Vec<String>,
 }
 
@@ -156,7 +156,7 @@ fn describe(revoked: &Revoked) -> String {
     }
     let mut instances = ended.instances.clone();
     instances.truncate(INSTANCES_MAX);
-    let more = ended.instance_count as usize - instances.len();
+    let more = (ended.instance_count as usize).saturating_sub(instances.len());
     if more > 0 {
         instances.push(format!("and {more} more"));
     }
@@ -171,14 +171,9 @@ fn describe(revoked: &Revoked) -> String {
 
 fn list(revoked: &[Revocation], uses_tls: bool) -> String {
     let entry = |revocation: &Revocation| {
-        let change = &revocation.change;
-        let author = author(
-            uses_tls,
-            change.identity.as_deref(),
-            &change.actor,
-            &change.reason,
-        );
-        let when = format_age(change.at);
+        let change = revocation.change();
+        let author = author(uses_tls, &change.identity, &change.actor, &change.reason);
+        let when = format_age(change.at());
         wrapped(
             "-",
             PLAIN,

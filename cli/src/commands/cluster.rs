@@ -1,9 +1,8 @@
 //! `trimtab cluster`: the replicas of the registry.
 
 use clap::{Args, Subcommand, value_parser};
-use trimtab_admin::cluster_status::ClusterChange;
-use trimtab_admin::members::{AddedReplica, Leadership, MembersChange};
 use trimtab_client::Error;
+use trimtab_proto::v1::{AddReplicaResponse, ClusterChange, Members, TransferLeadershipResponse};
 
 use crate::args::AuthorArgs;
 use crate::context::Context;
@@ -120,22 +119,23 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 .promote_replica(*id, *replacing)
                 .await
                 .map_err(of_replica)?;
-            context
-                .output
-                .result(&change, |change| changed_text(change, "has a vote"))
+            context.output.result(&change, |change| {
+                changed_text(*id, "has a vote", change.changed, change.members())
+            })
         }
         Verb::Remove { id, force, author } => {
             let change = by(author)
                 .remove_replica(*id, *force)
                 .await
                 .map_err(of_replica)?;
-            context
-                .output
-                .result(&change, |change| changed_text(change, "is removed"))
+            context.output.result(&change, |change| {
+                changed_text(*id, "is removed", change.changed, change.members())
+            })
         }
         Verb::Transfer { id } => {
             let leadership = admin.transfer_leadership(*id).await.map_err(of_replica)?;
-            let text = |now: &Leadership| format!("replica {} leads\n", now.leader_id);
+            let text =
+                |now: &TransferLeadershipResponse| format!("replica {} leads\n", now.leader_id);
             context.output.result(&leadership, text)
         }
     }
@@ -144,13 +144,8 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
 fn history(changes: &[ClusterChange], uses_tls: bool) -> String {
     let entry = |change: &ClusterChange| {
         let (when, author) = (
-            format_age(change.at),
-            author(
-                uses_tls,
-                change.identity.as_deref(),
-                &change.actor,
-                &change.reason,
-            ),
+            format_age(change.at()),
+            author(uses_tls, &change.identity, &change.actor, &change.reason),
         );
         wrapped("-", PLAIN, &format!("{}, {when}{author}", change.what))
     };
@@ -166,11 +161,11 @@ fn of_replica(error: Error) -> CliError {
     }
 }
 
-fn added_text(added: &AddedReplica) -> String {
-    let id = added.change.id;
+fn added_text(added: &AddReplicaResponse) -> String {
+    let id = added.id;
     let what = format!("at {} is a member", added.address);
-    let mut text = changed_text(&added.change, &what);
-    if added.change.learners.contains(&id) {
+    let mut text = changed_text(id, &what, added.changed, added.members());
+    if added.members().learners.contains(&id) {
         text.push_str(&format!(
             "it has no vote. To give it one: trimtab cluster promote {id}\n"
         ));
@@ -178,8 +173,8 @@ fn added_text(added: &AddedReplica) -> String {
     text
 }
 
-fn changed_text(change: &MembersChange, what: &str) -> String {
-    let already = if change.changed { "" } else { " already" };
+fn changed_text(id: u64, what: &str, changed: bool, members: &Members) -> String {
+    let already = if changed { "" } else { " already" };
     let ids = |ids: &[u64]| {
         ids.iter()
             .map(u64::to_string)
@@ -187,12 +182,11 @@ fn changed_text(change: &MembersChange, what: &str) -> String {
             .join(", ")
     };
     let mut text = format!(
-        "replica {} {what}{already}; {} vote",
-        change.id,
-        ids(&change.voters)
+        "replica {id} {what}{already}; {} vote",
+        ids(&members.voters)
     );
-    if !change.learners.is_empty() {
-        text.push_str(&format!(", {} without a vote", ids(&change.learners)));
+    if !members.learners.is_empty() {
+        text.push_str(&format!(", {} without a vote", ids(&members.learners)));
     }
     text.push('\n');
     text

@@ -1,7 +1,7 @@
 //! `trimtab history`: the changes of a service, with time, author and reason.
 
 use clap::Args;
-use trimtab_admin::change::{ChangeKind, RouteChange};
+use trimtab_proto::v1::{ChangeKind, RouteChange};
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -40,22 +40,15 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
     let width = |change: &RouteChange| change.revision.to_string().len();
     let width = changes.iter().map(width).max().unwrap_or_default();
     let entry = |change: &RouteChange| {
-        let what = match &change.subject {
-            Some(subject) => subject.clone(),
-            None => match sides(change) {
-                (before, after) if before == NOTHING => after,
-                (before, after) => format!("{before} -> {after}"),
-            },
+        let what = match sides(change) {
+            _ if !change.subject.is_empty() => change.subject.clone(),
+            (before, after) if before == NOTHING => after,
+            (before, after) => format!("{before} -> {after}"),
         };
         let what = format!("{}: {what}", kind(change));
         let (when, author) = (
-            format_age(change.at),
-            author(
-                uses_tls,
-                change.identity.as_deref(),
-                &change.actor,
-                &change.reason,
-            ),
+            format_age(change.at()),
+            author(uses_tls, &change.identity, &change.actor, &change.reason),
         );
         let revision = format!("{:>width$} ", change.revision);
         let indent = " ".repeat(width + 1);
@@ -65,9 +58,9 @@ fn text(changes: &[RouteChange], uses_tls: bool) -> String {
 }
 
 fn kind(change: &RouteChange) -> String {
-    match (change.kind, change.restored_revision) {
-        (ChangeKind::Rollback, Some(revision)) => format!("rollback to {revision}"),
-        (ChangeKind::Unknown, _) => "change".into(),
+    match (change.kind(), change.restored_revision) {
+        (ChangeKind::Rollback, revision @ 1..) => format!("rollback to {revision}"),
+        (ChangeKind::Unspecified, _) => "change".into(),
         (kind, _) => kind.to_string(),
     }
 }
@@ -78,27 +71,27 @@ mod tests {
 
     use std::time::{Duration, SystemTime};
 
-    use trimtab_admin::change::Route;
+    use trimtab_proto::v1::{GroupWeight, Route};
 
     #[test]
     fn change_is_told_within_80_columns() {
         let route = |group: &str| Route {
-            weights: [(group.to_owned(), 10_000)].into(),
+            weights: vec![GroupWeight::new(group, 10_000)],
             ..Route::default()
         };
         let change = RouteChange {
             service: "catalog".into(),
             revision: 12,
-            at: Some(SystemTime::now() - Duration::from_secs(200)),
+            at: Some((SystemTime::now() - Duration::from_secs(200)).into()),
             actor: "deploy@build-7.example".into(),
-            identity: None,
+
             reason: "29.9% of the calls to v42 fail, and v41 still runs".into(),
-            kind: ChangeKind::Rollback,
-            subject: None,
+            kind: ChangeKind::Rollback.into(),
+
             before: Some(route("v42")),
-            after: route("v41"),
-            restored_revision: Some(3),
-            request_id: String::new(),
+            after: Some(route("v41")),
+            restored_revision: 3,
+            ..RouteChange::default()
         };
         let plain = anstream::adapter::strip_str(&text(&[change], false)).to_string();
         assert_eq!(

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use trimtab_admin::change::{Adjustment, AdjustmentOutcome, ChangeOptions, InstanceAdjustment};
+use trimtab_admin::change::{Adjustment, ChangeOptions, InstanceAdjustment};
+use trimtab_proto::v1::AdjustInstanceResponse;
 
 use crate::args::{ChangeArgs, positive_duration};
 use crate::change;
@@ -100,26 +101,26 @@ async fn check_holds(context: &Context, made: &InstanceAdjustment) -> Result<(),
     let status = admin.describe(&made.service).await;
     let instances = status.map(|status| status.instances).unwrap_or_default();
     // The adjustment of an instance that is not registered cannot be checked here.
-    let Some(now) = instances.iter().find(|detail| detail.instance.id == *id) else {
+    let Some(now) = instances.iter().find(|detail| detail.instance().id == *id) else {
         return Ok(());
     };
     let holds = match made.adjustment {
         Adjustment::Drain(_) => now.drained_by_operator,
         Adjustment::Undrain => !now.drained_by_operator,
-        Adjustment::Capacity(0) => now.capacity_override.is_none(),
-        Adjustment::Capacity(capacity) => now.capacity_override == Some(capacity),
+
+        Adjustment::Capacity(capacity) => now.capacity_override == capacity,
     };
     if holds {
         return Ok(());
     }
-    let (status, capacity) = (now.instance.status, now.instance.capacity);
+    let (status, capacity) = (now.instance().status(), now.instance().capacity);
     let message = format!(
         "the change was made, and another one replaced it since: instance {id} is {status}, with capacity {capacity}"
     );
     Err(CliError::new(ExitCode::Replaced, message))
 }
 
-fn table(outcome: &AdjustmentOutcome) -> String {
+fn table(outcome: &AdjustInstanceResponse) -> String {
     let Some(instance) = &outcome.instance else {
         return "the instance is not registered now\n".to_owned();
     };
@@ -129,7 +130,7 @@ fn table(outcome: &AdjustmentOutcome) -> String {
         instance.group.clone().into(),
         instance.address.clone().into(),
         instance.capacity.to_string().into(),
-        status_cell(instance.status),
+        status_cell(instance.status()),
     ]);
     table.render()
 }

@@ -5,9 +5,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use trimtab_admin::change::{ChangeOptions, CurrentRoute, ServiceShift, ShiftOutcome, ShiftTarget};
+use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
+use trimtab_proto::v1::{GetRouteResponse, ShiftResponse};
 
 use crate::args::{self, ChangeArgs};
 use crate::change;
@@ -148,12 +149,12 @@ async fn change(
     context: &Context,
     expected: Option<u64>,
     options: &ChangeOptions,
-) -> Result<ShiftOutcome, Error> {
+) -> Result<ShiftResponse, Error> {
     let mut attempts = 1;
     loop {
         let current = context.admin.route(&args.service).await?;
         let shift = ServiceShift {
-            policy: Some(args.settings.applied_to(current.route.policy)),
+            policy: Some(args.settings.applied_to(route::policy(current.route()))),
             expected_route_revision: Some(expected.unwrap_or(current.route_revision)),
             ..ServiceShift::new(&args.service, ShiftTarget::Keep)
         };
@@ -167,10 +168,12 @@ async fn change(
     }
 }
 
-fn shown(current: &CurrentRoute) -> String {
+fn shown(current: &GetRouteResponse) -> String {
     let mut table = Table::new(&["SETTING", "VALUE", "DEFAULT"]);
     let defaults = route::of(&Policy::default());
-    let all = route::of(&current.route.policy).into_iter().zip(defaults);
+    let all = route::of(&route::policy(current.route()))
+        .into_iter()
+        .zip(defaults);
     for ((setting, value), (_, default)) in all {
         let style = if value == default { PLAIN } else { NOTICE };
         table.row([

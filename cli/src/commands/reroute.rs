@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde::Serialize;
-use trimtab_admin::change::{Route, ServiceShift, ShiftTarget, WHOLE_BASIS_POINTS};
-use trimtab_admin::service_status::{GroupState, GroupStatus, ServiceStatus};
+use trimtab_admin::change::{ServiceShift, ShiftTarget, WHOLE_BASIS_POINTS};
+use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, GroupWeight, Route};
 
 use crate::args::RecordArgs;
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::{format_count, format_duration};
-use crate::output::route::route_line;
+use crate::output::route::{self, route_line};
 use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, Table};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -69,7 +69,7 @@ struct Rerouted {
     route_revision: u64,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "result", rename_all = "snake_case")]
 enum Outcome {
     /// The service now follows the newest reported route, or uses the only group with ready
@@ -98,7 +98,7 @@ pub(crate) async fn run(args: &RerouteArgs, context: &Context) -> Result<(), Cli
     context.note_if_stale(statuses.iter().any(|status| status.possibly_stale));
     if let Some(left) = statuses
         .iter()
-        .filter_map(|status| status.registers_within)
+        .filter_map(DescribeResponse::registers_within)
         .max()
     {
         let message = "instances are still registering after the restore; nothing was changed";
@@ -144,8 +144,11 @@ async fn change_all(
         if ended.is_ok() {
             let shift = ServiceShift {
                 expected_route_revision: Some(planned.route_revision),
-                policy: Some(to.policy),
-                ..ServiceShift::new(&planned.service, ShiftTarget::Weights(to.weights.clone()))
+                policy: Some(route::policy(to)),
+                ..ServiceShift::new(
+                    &planned.service,
+                    ShiftTarget::Weights(to.weights_by_group()),
+                )
             };
             let mut options = args.record.options();
             if options.reason.is_empty() {
@@ -164,13 +167,17 @@ async fn change_all(
 }
 
 /// Plans the change of a service. Returns `None` if its route needs no change.
-fn plan(status: &ServiceStatus) -> Option<Rerouted> {
+fn plan(status: &DescribeResponse) -> Option<Rerouted> {
     let lost: Vec<&GroupStatus> = status.lost_groups().collect();
     if lost.is_empty() || status.gone_for().is_some() {
         return None;
     }
     let able = |group: &&GroupStatus| {
-        group.ready > 0 && !matches!(group.state, GroupState::Retiring | GroupState::RolledBack)
+        group.ready > 0
+            && matches!(
+                group.state(),
+                GroupState::Dark | GroupState::Active | GroupState::Standby
+            )
     };
     let able = status.groups.iter().filter(able);
     let ready: BTreeMap<String, u32> = able
@@ -185,18 +192,18 @@ fn plan(status: &ServiceStatus) -> Option<Rerouted> {
         (None, None, _) => Outcome::NoneReady,
         (None, Some(only), None) => Outcome::Rerouted {
             to: Route {
-                weights: [(only.clone(), WHOLE_BASIS_POINTS)].into(),
-                ..status.route.clone()
+                weights: vec![GroupWeight::new(only, WHOLE_BASIS_POINTS)],
+                ..status.route().clone()
             },
         },
         (None, Some(_), Some(_)) => Outcome::SeveralReady,
     };
     Some(Rerouted {
         service: status.service.clone(),
-        weights: status.route.weights.clone(),
+        weights: status.route().weights_by_group(),
         ready,
         result,
-        route: route_line(&status.route),
+        route: route_line(status.route()),
         route_revision: status.route_revision,
     })
 }
@@ -247,9 +254,9 @@ mod tests {
 
     /// Creates a service whose weight is on v41. That group has this number of suspect and of
     /// starting instances.
-    fn service(suspect: u32, starting: u32, others: &[(&str, GroupState)]) -> ServiceStatus {
+    fn service(suspect: u32, starting: u32, others: &[(&str, GroupState)]) -> DescribeResponse {
         let mut status = catalog();
-        status.route.weights = [("v41".to_owned(), 10_000)].into();
+        status.route = Some(route(&[("v41", 10_000)]));
         let mut lost = group("v41", GroupState::Active, 10_000, 0, 0);
         (lost.ready, lost.suspect, lost.starting) = (0, suspect, starting);
         let others = others
@@ -263,13 +270,13 @@ mod tests {
         let weights = weights.iter();
         Route {
             weights: weights
-                .map(|(name, weight)| ((*name).to_owned(), *weight))
+                .map(|(name, weight)| GroupWeight::new(*name, *weight))
                 .collect(),
             ..Route::default()
         }
     }
 
-    fn result(status: &ServiceStatus) -> Option<Outcome> {
+    fn result(status: &DescribeResponse) -> Option<Outcome> {
         plan(status).map(|planned| planned.result)
     }
 
@@ -288,6 +295,8 @@ mod tests {
         let several = service(0, 0, &[("v42", Dark), ("v43", Dark)]);
         assert_eq!(result(&several), Some(Outcome::SeveralReady));
         assert_eq!(result(&service(0, 0, &[])), Some(Outcome::NoneReady));
+        let unknown = service(0, 0, &[("v42", GroupState::Unspecified)]);
+        assert_eq!(result(&unknown), Some(Outcome::NoneReady));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! `trimtab resolve`: the route and the instances that callers see.
 
 use clap::Args;
-use trimtab_admin::service_status::ServiceView;
+use trimtab_proto::view::ServiceView;
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -15,7 +15,7 @@ Examples:
   trimtab resolve catalog
   trimtab resolve v42.catalog                 one release only, whatever its weight
   trimtab resolve catalog --linearizable      includes every change made before
-  trimtab resolve catalog --output json | jq -r '.instances[] | select(.status==\"ready\").address'";
+  trimtab resolve catalog --output json | jq -r '.instances[] | select(.status()==\"ready\").address'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ResolveArgs {
@@ -49,7 +49,7 @@ fn table(view: &ServiceView) -> String {
     let has_tls = view
         .instances
         .iter()
-        .any(|instance| instance.tls_identity.is_some());
+        .any(|instance| !instance.tls_identity.is_empty());
     columns.extend(has_tls.then_some("TLS IDENTITY"));
     let mut table = Table::new(&columns);
     for instance in &view.instances {
@@ -59,17 +59,17 @@ fn table(view: &ServiceView) -> String {
             instance.address.clone().into(),
             instance.zone.clone().into(),
             instance.capacity.to_string().into(),
-            status_cell(instance.status),
+            status_cell(instance.status()),
         ];
-        let identity = || instance.tls_identity.clone().unwrap_or_default();
-        row.extend(has_tls.then(|| identity().into()));
+
+        row.extend(has_tls.then(|| instance.tls_identity.clone().into()));
         table.row_of(row);
     }
-    let policy = route::unusual(&view.route.policy);
+    let policy = route::unusual(view.route());
     format!(
         "{}: {}, revision {}, route set by revision {}\n{}{}",
         view.service,
-        route_line(&view.route),
+        route_line(view.route()),
         view.revision,
         view.route_revision,
         policy.map_or(String::new(), |unusual| format!("policy: {unusual}\n")),

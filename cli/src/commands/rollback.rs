@@ -64,7 +64,7 @@ pub(crate) async fn run(args: &RollbackArgs, context: &Context) -> Result<(), Cl
         let outcome = context.admin.rollback(&targets, options).await?;
         for change in &outcome.changes {
             let goes = if outcome.dry_run { "would go" } else { "go" };
-            let (service, route) = (&change.service, route_line(&change.after));
+            let (service, route) = (&change.service, route_line(change.after()));
             let note = format!("the calls to {service} {goes} to {route}");
             context.output.note(&note);
         }

@@ -1,6 +1,6 @@
 //! `trimtab services`: lists the registered services.
 
-use trimtab_admin::service_status::ServiceList;
+use trimtab_proto::v1::ListServicesResponse;
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -19,7 +19,7 @@ pub(crate) async fn run(context: &Context) -> Result<(), CliError> {
     Ok(())
 }
 
-fn table(list: &ServiceList) -> String {
+fn table(list: &ListServicesResponse) -> String {
     let mut table = Table::new(&["SERVICE", ">GROUPS", ">INSTANCES", ">READY", ">REVISION"]);
     for service in &list.services {
         table.row([

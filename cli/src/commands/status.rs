@@ -7,8 +7,8 @@ use clap::Args;
 use serde::Serialize;
 use tokio::time::sleep;
 use trimtab_admin::AdminClient;
-use trimtab_admin::service_status::ServiceStatus;
 use trimtab_client::Error;
+use trimtab_proto::v1::DescribeResponse;
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -67,7 +67,7 @@ pub(crate) struct StatusArgs {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 enum Shown {
-    Service(Box<ServiceStatus>),
+    Service(Box<DescribeResponse>),
     All(Listing),
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use trimtab_admin::change::{ChangeOptions, Teardown, TeardownOutcome};
-use trimtab_admin::service_status::InstanceDetail;
+use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
+use trimtab_proto::v1::{InstanceDetail, TeardownResponse};
 
 use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
@@ -108,7 +108,7 @@ async fn send_when_unused(
     context: &Context,
     request: &Teardown,
     options: &ChangeOptions,
-) -> Result<TeardownOutcome, Error> {
+) -> Result<TeardownResponse, Error> {
     let waits = args.change.waits(context.output.is_attended());
     let quiet = args.quiet.unwrap_or(QUIET_DEFAULT);
     let mut is_told = false;
@@ -152,7 +152,7 @@ async fn for_retirement(
                 complete = group.is_none();
                 in_flight = group.map_or(0, |group| group.in_flight);
                 remaining = status.instances;
-                remaining.retain(|detail| detail.instance.group == args.group);
+                remaining.retain(|detail| detail.instance().group == args.group);
             }
             // The service was deleted with its only group.
             Err(Error::NotFound(_)) => {
@@ -206,7 +206,7 @@ impl Retirement {
     }
 }
 
-fn sentence(args: &TeardownArgs, outcome: &TeardownOutcome) -> String {
+fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     let told = match (outcome.dry_run, args.end_streams_after) {
         (true, _) => "would be told",
         (false, Some(_)) => "will be told",
@@ -237,9 +237,9 @@ fn remaining_table(remaining: &[InstanceDetail]) -> String {
     let mut table = Table::new(&["STILL THERE", "ADDRESS", "STATUS"]);
     for detail in remaining {
         table.row([
-            detail.instance.id.clone().into(),
-            detail.instance.address.clone().into(),
-            detail.instance.status.to_string().into(),
+            detail.instance().id.clone().into(),
+            detail.instance().address.clone().into(),
+            detail.instance().status().to_string().into(),
         ]);
     }
     table.render().trim_end().to_owned()

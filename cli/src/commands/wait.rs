@@ -5,8 +5,9 @@ use std::time::Duration;
 use clap::{Args, value_parser};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
-use trimtab_admin::service_status::{InstanceStatus, ServiceView};
 use trimtab_client::Error;
+use trimtab_proto::v1::InstanceStatus;
+use trimtab_proto::view::ServiceView;
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -90,6 +91,6 @@ pub(crate) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliErr
 fn ready_in(view: &ServiceView, group: &str) -> u32 {
     let instances = view.instances.iter();
     let ready = instances
-        .filter(|instance| instance.group == group && instance.status == InstanceStatus::Ready);
+        .filter(|instance| instance.group == group && instance.status() == InstanceStatus::Ready);
     ready.count() as u32
 }

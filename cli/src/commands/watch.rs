@@ -1,8 +1,9 @@
 //! `trimtab watch`: prints each change that callers see.
 
 use clap::Args;
-use trimtab_admin::service_status::{InstanceStatus, ServiceView};
 use trimtab_admin::watch::WatchEvent;
+use trimtab_proto::v1::InstanceStatus;
+use trimtab_proto::view::ServiceView;
 
 use crate::actor::default_actor;
 use crate::context::{Context, STALE};
@@ -67,23 +68,28 @@ fn view_line(view: &ServiceView) -> String {
         .groups
         .iter()
         .map(|group| {
-            let mut all = view.instances.iter().filter(|i| i.group == group.name);
+            let mut all = view
+                .instances
+                .iter()
+                .filter(|instance| instance.group == group.name);
             let instances = all.clone().count();
-            let ready = all.by_ref().filter(|i| i.status == InstanceStatus::Ready);
+            let ready = all
+                .by_ref()
+                .filter(|instance| instance.status() == InstanceStatus::Ready);
             format!(
                 "{} {} {}/{instances} ready",
                 group.name,
-                group.state,
+                group.state(),
                 ready.count()
             )
         })
         .collect();
-    let policy = route::unusual(&view.route.policy);
+    let policy = route::unusual(view.route());
     format!(
         "{}  {}: {}; {}{}\n",
         view.revision,
         view.service,
-        route_line(&view.route),
+        route_line(view.route()),
         ready.join(", "),
         policy.map_or(String::new(), |unusual| format!("; {unusual}"))
     )

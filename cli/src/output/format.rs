@@ -44,12 +44,12 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
 /// another actor than its certificate, both are shown: " by operator/ci (says: deploy-17)". If this
 /// command uses TLS, an author without a certificate is shown as such, because it can claim any
 /// name.
-pub(crate) fn author(uses_tls: bool, identity: Option<&str>, actor: &str, reason: &str) -> String {
-    let by = match (identity.map(short_identity), actor) {
-        (None, "") => String::new(),
-        (None, actor) if uses_tls => format!(" by a client without TLS (says: {actor})"),
-        (None, actor) => format!(" by {actor}"),
-        (Some(identity), actor) => {
+pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) -> String {
+    let by = match (short_identity(identity), actor) {
+        ("", "") => String::new(),
+        ("", actor) if uses_tls => format!(" by a client without TLS (says: {actor})"),
+        ("", actor) => format!(" by {actor}"),
+        (identity, actor) => {
             let name = identity.rsplit('/').next().unwrap_or_default();
             // The default actor is user@host.
             let user = actor.split('@').next().unwrap_or_default();
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn author_is_the_proven_identity_and_another_name_is_only_a_claim() {
-        let ann = Some("spiffe://trimtab/operator/ann");
-        let plain = |uses_tls| author(uses_tls, None, "operator/ann", "why");
+        let ann = "spiffe://trimtab/operator/ann";
+        let plain = |uses_tls| author(uses_tls, "", "operator/ann", "why");
         assert_eq!(plain(false), " by operator/ann: why");
         assert_eq!(
             plain(true),
@@ -125,7 +125,7 @@ mod tests {
         assert_eq!(author(ann, "ann@laptop", "why"), " by operator/ann: why");
         assert_eq!(author(ann, "bob", ""), " by operator/ann (says: bob)");
         let other = "spiffe://corp/operator/ann";
-        assert_eq!(author(Some(other), "", ""), format!(" by {other}"));
+        assert_eq!(author(other, "", ""), format!(" by {other}"));
     }
 
     #[test]

@@ -3,11 +3,16 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use trimtab_admin::change::{Route, RouteChange};
 use trimtab_client::policy::Policy;
+use trimtab_proto::v1::{Route, RouteChange};
 
 use crate::output::percent::Percent;
 use crate::output::table::NOTHING;
+
+/// The policy that callers apply for a route.
+pub(crate) fn policy(route: &Route) -> Policy {
+    Policy::from(&route.policy.unwrap_or_default())
+}
 
 /// Returns every setting with its value, in the order and with the names of the flags.
 pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
@@ -39,8 +44,8 @@ pub(crate) fn differences(before: &Policy, after: &Policy) -> Vec<(&'static str,
 
 /// Lists the settings that differ from the defaults: "prefer-zone on, warm-up 30s". Returns `None`
 /// if there are none.
-pub(crate) fn unusual(policy: &Policy) -> Option<String> {
-    let differences = differences(&Policy::default(), policy).into_iter();
+pub(crate) fn unusual(route: &Route) -> Option<String> {
+    let differences = differences(&Policy::default(), &policy(route)).into_iter();
     let said: Vec<String> = differences
         .map(|(setting, _, value)| format!("{setting} {value}"))
         .collect();
@@ -50,11 +55,11 @@ pub(crate) fn unusual(policy: &Policy) -> Option<String> {
 /// Formats the route before and after a change, each as one line. A line has the weights, unless
 /// only the policy changed, and the settings that differ.
 pub(crate) fn sides(change: &RouteChange) -> (String, String) {
-    let after = &change.after;
+    let after = change.after();
     let Some(before) = &change.before else {
         return (NOTHING.to_owned(), route_line(after));
     };
-    let differences = differences(&before.policy, &after.policy);
+    let differences = differences(&policy(before), &policy(after));
     let (mut old, mut new) = (Vec::new(), Vec::new());
     if before.weights != after.weights || differences.is_empty() {
         old.push(route_line(before));
@@ -75,7 +80,10 @@ pub(crate) fn route_line(route: &Route) -> String {
     let shares: Vec<String> = route
         .weights
         .iter()
-        .map(|(group, weight)| format!("{group} {}", Percent::from_basis_points(*weight)))
+        .map(|weight| {
+            let share = Percent::from_basis_points(weight.basis_points);
+            format!("{} {share}", weight.group)
+        })
         .collect();
     shares.join(", ")
 }

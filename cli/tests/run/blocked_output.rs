@@ -7,7 +7,7 @@ use std::os::unix::net::UnixStream;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::time::timeout;
-use trimtab_admin::service_status::InstanceStatus;
+use trimtab_proto::v1::InstanceStatus;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 
 use crate::fixture::{Fixture, SERVICE};

@@ -1,8 +1,8 @@
 //! Health checks: when a program is registered, and how later checks change its status.
 
 use rustix::process::Signal;
-use trimtab_admin::service_status::InstanceStatus;
 use trimtab_client::Error;
+use trimtab_proto::v1::InstanceStatus;
 
 use crate::fixture::Fixture;
 
@@ -23,8 +23,8 @@ async fn a_program_is_ready_when_its_check_passes_and_not_before() {
     assert_eq!(message, format!("registered at {}", fixture.address));
     let instances = fixture.instances().await;
     assert_eq!(instances.len(), 1);
-    let instance = &instances[0].instance;
-    assert_eq!(instance.status, InstanceStatus::Ready);
+    let instance = instances[0].instance();
+    assert_eq!(instance.status(), InstanceStatus::Ready);
     assert_eq!(
         (&*instance.id, &*instance.address),
         ("a", &*fixture.address)
@@ -96,8 +96,11 @@ async fn program_that_warms_up_takes_its_address_from_a_dead_instance() {
 
     program.tell("well").await;
     billing.event("registered").await;
-    let route = operator.route("billing").await.unwrap().route;
-    assert_eq!(route.weights, [("v1".to_owned(), 10_000)].into());
+    let route = operator.route("billing").await.unwrap();
+    assert_eq!(
+        route.route().weights_by_group(),
+        [("v1".to_owned(), 10_000)].into()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

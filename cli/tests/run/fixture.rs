@@ -1,8 +1,8 @@
 //! A registry with one replica, an address for a program, and the status of its instance.
 
 use tokio::process::Command;
-use trimtab_admin::service_status::{InstanceDetail, InstanceStatus};
 use trimtab_client::Error;
+use trimtab_proto::v1::{InstanceDetail, InstanceStatus};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -103,7 +103,7 @@ impl Fixture {
         let is_so = |instances: &Vec<InstanceDetail>| {
             instances
                 .iter()
-                .any(|detail| detail.instance.status == wanted)
+                .any(|detail| detail.instance().status() == wanted)
         };
         let what = format!("{wanted}");
         let instances = eventually(&what, async || self.instances().await, is_so).await;

@@ -1,7 +1,7 @@
 //! A program runs without a registry, and is registered as soon as the registry is back.
 
 use rustix::process::Signal;
-use trimtab_admin::service_status::InstanceStatus;
+use trimtab_proto::v1::InstanceStatus;
 
 use crate::fixture::Fixture;
 

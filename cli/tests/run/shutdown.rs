@@ -3,7 +3,7 @@
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tokio::process::Command;
 use trimtab_admin::change::{ChangeOptions, Teardown};
-use trimtab_admin::service_status::InstanceStatus;
+use trimtab_proto::v1::InstanceStatus;
 use trimtab_proto::v1::InstanceStatus as Status;
 use trimtab_tests::eventually::eventually;
 
@@ -216,7 +216,7 @@ async fn address_is_the_id_unless_another_one_is_given() {
     assert_eq!(id, fixture.address);
     program.tell("serve").await;
     supervisor.event("registered").await;
-    assert_eq!(fixture.instances().await[0].instance.id, id);
+    assert_eq!(fixture.instances().await[0].instance().id, id);
 }
 
 async fn until_dead(process: i32) {

@@ -6,8 +6,8 @@ use tonic::Streaming;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use trimtab_admin::service_status::{GroupState, GroupStatus};
 use trimtab_client::Client;
+use trimtab_proto::v1::{GroupState, GroupStatus};
 use trimtab_tests::eventually::eventually;
 
 use crate::fixture::{Fixture, SERVICE};
@@ -99,10 +99,10 @@ async fn teardown_gives_open_stream_time_to_end() {
     let group = eventually(
         "a time limit below 597 s",
         async || scene.group().await,
-        |group| group.streams_end_within.is_some_and(|left| left < limit),
+        |group| group.streams_end_within().is_some_and(|left| left < limit),
     )
     .await;
-    assert_eq!((group.state, group.in_flight), (GroupState::Retiring, 1));
+    assert_eq!((group.state(), group.in_flight), (GroupState::Retiring, 1));
     scene.program.tell("ill").await;
     assert_eq!(scene.next_message().await, ServingStatus::NotServing);
     assert_eq!(scene.program.said().await, Vec::<String>::new());

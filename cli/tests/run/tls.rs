@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use rustix::process::{Pid, Signal, kill_process};
-use trimtab_admin::service_status::InstanceStatus;
+use trimtab_proto::v1::InstanceStatus;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;

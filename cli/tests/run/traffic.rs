@@ -140,12 +140,9 @@ async fn no_call_fails_while_programs_are_replaced_one_by_one() {
 #[tokio::test(flavor = "multi_thread")]
 async fn no_call_fails_when_each_replacement_is_a_group_of_its_own() {
     let fixture = replace_one_by_one(|id| format!("v{id}")).await;
-    let route = fixture
-        .cluster
-        .operator()
-        .route(SERVICE)
-        .await
-        .unwrap()
-        .route;
-    assert_eq!(route.weights, [("v0".to_owned(), 10_000)].into());
+    let route = fixture.cluster.operator().route(SERVICE).await.unwrap();
+    assert_eq!(
+        route.route().weights_by_group(),
+        [("v0".to_owned(), 10_000)].into()
+    );
 }

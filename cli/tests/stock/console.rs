@@ -7,10 +7,10 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{
     Adjustment, ChangeOptions, InstanceAdjustment, ServiceShift, ShiftTarget, Teardown,
 };
-use trimtab_admin::service_status::ServiceStatus;
 use trimtab_client::Error;
 use trimtab_client::policy::{Balancing, Policy};
 use trimtab_client::registry::Replicas;
+use trimtab_proto::v1::DescribeResponse;
 use trimtab_tests::eventually::{PATIENCE, wait_until};
 
 use crate::instances::SERVICE;
@@ -40,7 +40,7 @@ impl Console {
     }
 
     /// The status of the service. `None` if the request fails.
-    pub(crate) fn status(&self) -> Option<ServiceStatus> {
+    pub(crate) fn status(&self) -> Option<DescribeResponse> {
         let described = self.operator.describe(SERVICE);
         self.runtime.block_on(described).ok()
     }
@@ -49,7 +49,7 @@ impl Console {
     pub(crate) fn leader(&self) -> u64 {
         wait_until("a leader", || {
             let status = self.runtime.block_on(self.operator.cluster_status()).ok()?;
-            status.leader_id.filter(|_| status.has_quorum)
+            status.has_quorum.then_some(status.leader_id)
         })
     }
 

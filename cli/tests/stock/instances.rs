@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use trimtab_admin::service_status::{InstanceDetail, InstanceStatus};
+use trimtab_proto::v1::{InstanceDetail, InstanceStatus};
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
 
@@ -56,7 +56,7 @@ impl Instances {
         wait_until(&format!("{id} to be ready"), || {
             let mut instances = console.status()?.instances.into_iter();
             let is_ready = |detail: InstanceDetail| {
-                detail.instance.id == id && detail.instance.status == InstanceStatus::Ready
+                detail.instance().id == id && detail.instance().status() == InstanceStatus::Ready
             };
             instances.any(is_ready).then_some(())
         });

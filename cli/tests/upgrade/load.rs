@@ -105,7 +105,11 @@ impl Load {
         replicas.check_equal().await;
         let operator = replicas.operator();
         let history = operator.history(CALLED, None).await.expect("a history");
-        let kept: BTreeSet<u64> = history.iter().map(|change| change.revision).collect();
+        let kept: BTreeSet<u64> = history
+            .changes
+            .iter()
+            .map(|change| change.revision)
+            .collect();
         let oldest = *kept.first().expect("there were shifts");
         let lost: Vec<_> = written
             .shifts
@@ -190,8 +194,8 @@ async fn read(operator: AdminClient, id: u64, stop: CancellationToken) {
             };
             let instances = view
                 .instances
-                .into_iter()
-                .map(|instance| instance.id)
+                .iter()
+                .map(|instance| instance.id.clone())
                 .collect();
             let (revision, earlier) = last.entry(service).or_default();
             assert!(

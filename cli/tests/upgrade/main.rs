@@ -13,8 +13,8 @@ mod replicas;
 use std::path::Path;
 
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
-use trimtab_admin::cluster_status::ClusterStatus;
 use trimtab_client::Error;
+use trimtab_proto::v1::StatusResponse;
 
 use load::Load;
 use replicas::{IDS, Replicas};
@@ -55,7 +55,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
         assert_eq!(version.expect("a status").cluster_version, 1);
         replicas.restart(id, next).await;
     }
-    let is_upgraded = |status: &ClusterStatus| {
+    let is_upgraded = |status: &StatusResponse| {
         let mut releases = status.replicas.iter().map(|replica| &replica.version);
         status.cluster_version == 2 && releases.all(|release| release == next_release::VERSION)
     };
@@ -69,7 +69,7 @@ async fn replicas_are_upgraded_one_by_one_and_back_under_load() {
     check_tickets(&replicas).await;
 
     // Each replica starts from a snapshot that has the new field.
-    let is_in_snapshots = |status: &ClusterStatus| {
+    let is_in_snapshots = |status: &StatusResponse| {
         let mut snapshots = status.replicas.iter().map(|replica| replica.snapshot_index);
         snapshots.all(|index| index >= newest)
     };
@@ -116,10 +116,8 @@ async fn check_held_back(replicas: &Replicas, ids: &[u64]) {
 async fn check_tickets(replicas: &Replicas) {
     for id in IDS {
         let history = replicas.operator_of(id).history(load::IDLE, None).await;
-        let history = history.expect("a history");
-        let tickets = history
-            .iter()
-            .filter(|change| change.subject.as_deref() == Some(TICKET));
+        let history = history.expect("a history").changes;
+        let tickets = history.iter().filter(|change| change.subject == TICKET);
         assert_eq!(tickets.count(), IDS.len(), "replica {id}: {history:#?}");
     }
 }

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 use tempfile::TempDir;
 use tokio::task::block_in_place;
 use trimtab_admin::AdminClient;
-use trimtab_admin::cluster_status::ClusterStatus;
 use trimtab_client::Error;
 use trimtab_client::registry::Replicas as Addresses;
+use trimtab_proto::v1::StatusResponse;
 use trimtab_server::backup::format;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::eventually;
@@ -131,11 +131,11 @@ impl Replicas {
     pub(crate) async fn status(
         &self,
         what: &str,
-        is_done: impl Fn(&ClusterStatus) -> bool,
-    ) -> ClusterStatus {
+        is_done: impl Fn(&StatusResponse) -> bool,
+    ) -> StatusResponse {
         let operator = self.operator();
         let ask = async || operator.cluster_status().await;
-        let is_done = |status: &Result<ClusterStatus, Error>| status.as_ref().is_ok_and(&is_done);
+        let is_done = |status: &Result<StatusResponse, Error>| status.as_ref().is_ok_and(&is_done);
         let status = eventually(what, ask, is_done).await;
         status.expect("it satisfies the condition")
     }

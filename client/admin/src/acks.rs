@@ -6,12 +6,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use trimtab_proto::v1 as wire;
 
-use crate::convert;
 use crate::stubs::routing;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
-
-pub use crate::progress::{AckProgress, Laggard};
 
 /// A replica sends the state at least once a second. After this time without a message, another
 /// replica is used.
@@ -52,14 +49,13 @@ impl Acks {
     /// # Errors
     /// The errors of [`AdminClient`](crate::AdminClient). [`Error::Deadline`]: no replica answered
     /// before the deadline. It may be called again after an error.
-    pub async fn next(&mut self) -> Result<Option<AckProgress>, Error> {
+    pub async fn next(&mut self) -> Result<Option<wire::AcksResponse>, Error> {
         if self.complete {
             return Ok(None);
         }
         let started = Instant::now();
         loop {
-            if let Some(answer) = self.ask().await? {
-                let progress = convert::ack_progress(answer);
+            if let Some(progress) = self.ask().await? {
                 self.complete = progress.complete;
                 return Ok(Some(progress));
             }

@@ -5,17 +5,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 use trimtab_proto::v1 as wire;
+use trimtab_proto::view::ServiceView;
 
 use crate::acks::Acks;
 use crate::change::{
-    AdjustmentOutcome, ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift,
-    ShiftOutcome, Teardown, TeardownOutcome, Undo,
+    ChangeOptions, InstanceAdjustment, RollbackTarget, ServiceShift, Teardown, Undo,
 };
-use crate::cluster_status::ClusterStatus;
 use crate::convert;
-use crate::history::History;
-use crate::route::CurrentRoute;
-use crate::service_status::{Overview, ServiceList, ServiceStatus, ServiceView};
 use crate::snapshot::{self, SnapshotDownload};
 use crate::stubs::{cluster, discovery, routing};
 use crate::watch::ServiceWatch;
@@ -122,23 +118,16 @@ impl AdminClient {
         &self,
         shifts: &[ServiceShift],
         options: &ChangeOptions,
-    ) -> Result<ShiftOutcome, Error> {
+    ) -> Result<wire::ShiftResponse, Error> {
         let shifts: Vec<_> = shifts.iter().map(convert::shift_to_wire).collect();
-        let answer = self
-            .change("Shift", options, |channel, options| {
-                let request = wire::ShiftRequest {
-                    shifts: shifts.clone(),
-                    options: Some(options),
-                };
-                async move { routing(channel).shift(request).await }
-            })
-            .await?;
-        Ok(convert::shift_outcome(
-            answer.revision,
-            answer.changes,
-            answer.warnings,
-            options.dry_run,
-        ))
+        self.change("Shift", options, |channel, options| {
+            let request = wire::ShiftRequest {
+                shifts: shifts.clone(),
+                options: Some(options),
+            };
+            async move { routing(channel).shift(request).await }
+        })
+        .await
     }
 
     /// Takes all weight from groups, or restores earlier routes: for all targets or none.
@@ -150,14 +139,14 @@ impl AdminClient {
         &self,
         targets: &[RollbackTarget],
         options: &ChangeOptions,
-    ) -> Result<ShiftOutcome, Error> {
+    ) -> Result<wire::RollbackResponse, Error> {
         let is_pinned = |target: &RollbackTarget| {
             target.expected_route_revision.is_some() || target.undo == Undo::LastChange
         };
         let may_ask_again = !targets.iter().any(is_pinned);
         let targets: Vec<_> = targets.iter().map(convert::rollback_to_wire).collect();
         let (started, within) = (Instant::now(), self.time_for_change("Rollback")?);
-        let answer = loop {
+        loop {
             let asked = self.change("Rollback", options, |channel, options| {
                 let request = wire::RollbackRequest {
                     targets: targets.clone(),
@@ -169,15 +158,9 @@ impl AdminClient {
                 Err(Error::Conflict(reason)) if may_ask_again && started.elapsed() < within => {
                     tracing::debug!(reason, "asking for the rollback again");
                 }
-                answered => break answered?,
+                answered => return answered,
             }
-        };
-        Ok(convert::shift_outcome(
-            answer.revision,
-            answer.changes,
-            answer.warnings,
-            options.dry_run,
-        ))
+        }
     }
 
     /// Tears a group down: asks its instances to shut down.
@@ -185,23 +168,16 @@ impl AdminClient {
         &self,
         teardown: &Teardown,
         options: &ChangeOptions,
-    ) -> Result<TeardownOutcome, Error> {
+    ) -> Result<wire::TeardownResponse, Error> {
         let request = convert::teardown_to_wire(teardown)?;
-        let answer = self
-            .change("Teardown", options, |channel, options| {
-                let request = wire::TeardownRequest {
-                    options: Some(options),
-                    ..request.clone()
-                };
-                async move { routing(channel).teardown(request).await }
-            })
-            .await?;
-        Ok(TeardownOutcome {
-            revision: answer.revision,
-            dry_run: options.dry_run,
-            instances: answer.instances,
-            warnings: answer.warnings,
+        self.change("Teardown", options, |channel, options| {
+            let request = wire::TeardownRequest {
+                options: Some(options),
+                ..request.clone()
+            };
+            async move { routing(channel).teardown(request).await }
         })
+        .await
     }
 
     /// Drains or undrains an instance, or sets its capacity.
@@ -209,18 +185,16 @@ impl AdminClient {
         &self,
         adjustment: &InstanceAdjustment,
         options: &ChangeOptions,
-    ) -> Result<AdjustmentOutcome, Error> {
+    ) -> Result<wire::AdjustInstanceResponse, Error> {
         let request = convert::adjustment_to_wire(adjustment)?;
-        let answer = self
-            .change("AdjustInstance", options, |channel, options| {
-                let request = wire::AdjustInstanceRequest {
-                    options: Some(options),
-                    ..request.clone()
-                };
-                async move { routing(channel).adjust_instance(request).await }
-            })
-            .await?;
-        Ok(convert::adjustment_outcome(answer, options.dry_run))
+        self.change("AdjustInstance", options, |channel, options| {
+            let request = wire::AdjustInstanceRequest {
+                options: Some(options),
+                ..request.clone()
+            };
+            async move { routing(channel).adjust_instance(request).await }
+        })
+        .await
     }
 
     /// Deletes services that have no instances, with their routes and histories: all or none, at
@@ -257,26 +231,19 @@ impl AdminClient {
     // === reads ===
 
     /// The state of a service.
-    pub async fn describe(&self, service: &str) -> Result<ServiceStatus, Error> {
-        let answer = self
-            .read_fresh("Describe", |channel| {
-                let request = wire::DescribeRequest {
-                    service: service.to_owned(),
-                };
-                async move { routing(channel).describe(request).await }
-            })
-            .await?;
-        Ok(convert::service_status(answer))
+    pub async fn describe(&self, service: &str) -> Result<wire::DescribeResponse, Error> {
+        self.read_fresh("Describe", |channel| {
+            let request = wire::DescribeRequest {
+                service: service.to_owned(),
+            };
+            async move { routing(channel).describe(request).await }
+        })
+        .await
     }
 
     /// The state of all services.
-    pub async fn describe_all(&self) -> Result<Overview, Error> {
-        let mut all = Overview {
-            services: Vec::new(),
-            alarms: Vec::new(),
-            warnings: Vec::new(),
-            possibly_stale: false,
-        };
+    pub async fn describe_all(&self) -> Result<wire::DescribeAllResponse, Error> {
+        let mut all = wire::DescribeAllResponse::default();
         for _ in 0..PAGES_MAX {
             let after = all.services.last().map(|last| last.service.clone());
             let after = after.unwrap_or_default();
@@ -287,13 +254,12 @@ impl AdminClient {
                     async move { routing(channel).describe_all(request).await }
                 })
                 .await?;
-            let more = page.more && !page.services.is_empty();
-            let services = page.services.into_iter();
-            all.services.extend(services.map(convert::service_status));
+            all.more = page.more && !page.services.is_empty();
+            all.services.extend(page.services);
             all.alarms = page.alarms;
             all.warnings = page.warnings;
             all.possibly_stale |= page.possibly_stale;
-            if !more {
+            if !all.more {
                 break;
             }
         }
@@ -302,49 +268,42 @@ impl AdminClient {
 
     /// The changes of a service, newest first. Without a limit, these are all changes that the
     /// registry keeps.
-    pub async fn history(&self, service: &str, limit: Option<u32>) -> Result<History, Error> {
-        let answer = self
-            .read_fresh("History", |channel| {
-                let request = wire::HistoryRequest {
-                    service: service.to_owned(),
-                    limit: limit.unwrap_or(0),
-                };
-                async move { routing(channel).history(request).await }
-            })
-            .await?;
-        Ok(History {
-            changes: convert::route_changes(answer.changes),
-            possibly_stale: answer.possibly_stale,
+    pub async fn history(
+        &self,
+        service: &str,
+        limit: Option<u32>,
+    ) -> Result<wire::HistoryResponse, Error> {
+        self.read_fresh("History", |channel| {
+            let request = wire::HistoryRequest {
+                service: service.to_owned(),
+                limit: limit.unwrap_or(0),
+            };
+            async move { routing(channel).history(request).await }
         })
+        .await
     }
 
     /// The route of a service and its revision.
-    pub async fn route(&self, service: &str) -> Result<CurrentRoute, Error> {
-        let answer = self
-            .read_fresh("GetRoute", |channel| {
-                let request = wire::GetRouteRequest {
-                    service: service.to_owned(),
-                };
-                async move { routing(channel).get_route(request).await }
-            })
-            .await?;
-        Ok(convert::current_route(service, answer))
+    pub async fn route(&self, service: &str) -> Result<wire::GetRouteResponse, Error> {
+        self.read_fresh("GetRoute", |channel| {
+            let request = wire::GetRouteRequest {
+                service: service.to_owned(),
+            };
+            async move { routing(channel).get_route(request).await }
+        })
+        .await
     }
 
     /// All services, sorted by name.
-    pub async fn list_services(&self) -> Result<ServiceList, Error> {
-        let mut list = ServiceList {
-            services: Vec::new(),
-            possibly_stale: false,
-        };
+    pub async fn list_services(&self) -> Result<wire::ListServicesResponse, Error> {
+        let mut list = wire::ListServicesResponse::default();
         for _ in 0..PAGES_MAX {
             let after = list.services.last().map(|last| last.service.clone());
             let page = self.service_page(after.unwrap_or_default()).await?;
             list.possibly_stale |= page.possibly_stale;
-            let more = page.more && !page.services.is_empty();
-            list.services
-                .extend(page.services.into_iter().map(convert::service_summary));
-            if !more {
+            list.more = page.more && !page.services.is_empty();
+            list.services.extend(page.services);
+            if !list.more {
                 break;
             }
         }
@@ -380,7 +339,11 @@ impl AdminClient {
         };
         let view = trimtab_proto::view::decode(&update)
             .map_err(|error| Error::Malformed(error.to_string()))?;
-        Ok(convert::service_view(view, answer.possibly_stale))
+        let possibly_stale = answer.possibly_stale;
+        Ok(ServiceView {
+            view,
+            possibly_stale,
+        })
     }
 
     /// Watches the view of a service that callers receive. `name` is the name of this process for
@@ -395,13 +358,11 @@ impl AdminClient {
     }
 
     /// The state of the registry. Each replica reports its own state.
-    pub async fn cluster_status(&self) -> Result<ClusterStatus, Error> {
-        let answer = self
-            .read_fresh("Status", |channel| async move {
-                cluster(channel).status(wire::StatusRequest {}).await
-            })
-            .await?;
-        Ok(convert::cluster::cluster_status(answer))
+    pub async fn cluster_status(&self) -> Result<wire::StatusResponse, Error> {
+        self.read_fresh("Status", |channel| async move {
+            cluster(channel).status(wire::StatusRequest {}).await
+        })
+        .await
     }
 
     /// Downloads the whole state as a snapshot file. It comes from the first replica whose state a

@@ -1,16 +1,12 @@
-//! Changes of routes, groups and instances, and their results.
+//! Requests that change routes, groups and instances.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use serde::Serialize;
-
-use crate::serde_helpers;
-use crate::service_status::Instance;
 use trimtab_client::policy::Policy;
 
-pub use crate::route::{CurrentRoute, Route, WHOLE_BASIS_POINTS};
+/// The sum of all weights.
+pub const WHOLE_BASIS_POINTS: u32 = 10_000;
 
 /// Options of every change.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -164,126 +160,4 @@ pub struct InstanceAdjustment {
     pub adjustment: Adjustment,
     /// Refuse the change unless the service's route still has this revision.
     pub expected_route_revision: Option<u64>,
-}
-
-/// The kind of a change in the history.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ChangeKind {
-    /// The first group of the service got all calls.
-    Created,
-    /// A canary got a share.
-    Canary,
-    /// The weights were set.
-    Shift,
-    /// All calls were switched to one group.
-    Switch,
-    /// A rollback.
-    Rollback,
-    /// Only the policy was changed.
-    Policy,
-    /// The registry lost its data, and an instance reported the route that it knew.
-    Recovered,
-    /// A group was torn down.
-    Teardown,
-    /// An instance was drained.
-    Drain,
-    /// A drain was ended.
-    Undrain,
-    /// The capacity of an instance was changed.
-    Capacity,
-    /// A kind that this version does not know.
-    Unknown,
-}
-
-impl fmt::Display for ChangeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Created => "created",
-            Self::Canary => "canary",
-            Self::Shift => "shift",
-            Self::Switch => "switch",
-            Self::Rollback => "rollback",
-            Self::Policy => "policy",
-            Self::Recovered => "recovered",
-            Self::Teardown => "teardown",
-            Self::Drain => "drain",
-            Self::Undrain => "undrain",
-            Self::Capacity => "capacity",
-            Self::Unknown => "change",
-        })
-    }
-}
-
-/// An entry of the history of a service.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct RouteChange {
-    /// The service.
-    pub service: String,
-    /// The revision at which it took effect.
-    pub revision: u64,
-    /// The time, by the clock of the replica that processed the request.
-    #[serde(serialize_with = "serde_helpers::timestamp")]
-    pub at: Option<SystemTime>,
-    /// The actor, as the client named it.
-    pub actor: String,
-    /// The identity that the certificate of the client proved; `None` without TLS.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub identity: Option<String>,
-    /// The reason.
-    pub reason: String,
-    /// The kind of change.
-    pub kind: ChangeKind,
-    /// The changed group or instance; `None` for a change of the route.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub subject: Option<String>,
-    /// The previous route. `None` for the first route of a service, and if the route did not
-    /// change.
-    pub before: Option<Route>,
-    /// The route after the change.
-    pub after: Route,
-    /// For a rollback: the revision whose weights it restored.
-    pub restored_revision: Option<u64>,
-    /// The request id of the change.
-    pub request_id: String,
-}
-
-/// The result of a shift or rollback.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct ShiftOutcome {
-    /// The revision at which it took effect. For a dry run, or if nothing had to change: the
-    /// revision of the newest of these routes.
-    pub revision: u64,
-    /// Whether it was a dry run.
-    pub dry_run: bool,
-    /// The changed routes, one for each service; empty if nothing had to change.
-    pub changes: Vec<RouteChange>,
-    /// Warnings for the operator.
-    pub warnings: Vec<String>,
-}
-
-/// The result of a teardown.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct TeardownOutcome {
-    /// The revision at which it took effect.
-    pub revision: u64,
-    /// Whether it was a dry run.
-    pub dry_run: bool,
-    /// The number of instances that were asked to shut down.
-    pub instances: u32,
-    /// Warnings for the operator.
-    pub warnings: Vec<String>,
-}
-
-/// The result of an adjustment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct AdjustmentOutcome {
-    /// The revision at which it took effect.
-    pub revision: u64,
-    /// Whether it was a dry run.
-    pub dry_run: bool,
-    /// The instance as callers see it now; `None` if it is not registered.
-    pub instance: Option<Instance>,
-    /// Warnings for the operator.
-    pub warnings: Vec<String>,
 }

@@ -1,9 +1,9 @@
 //! An admin client of the registry for deploy scripts: changes weights, rolls back, waits for
 //! callers, reads the status.
 //!
-//! [`AdminClient`] has a method for each request. The other modules are plain data. The data
-//! serializes with serde, and `trimtab --output json` prints it in that form. Weights are in basis
-//! points, parts per 10,000.
+//! [`AdminClient`] has a method for each request. It takes the types of [`change`], and returns
+//! the messages of the protocol, which are in [`v1`]. They serialize with serde, and
+//! `trimtab --output json` prints them in that form. Weights are in basis points, parts per 10,000.
 //!
 //! ```no_run
 //! use trimtab_admin::AdminClient;
@@ -23,23 +23,18 @@
 
 mod admin_client;
 mod attempts;
+mod clients;
 mod convert;
 mod fresh_reads;
-mod progress;
-mod route;
-mod serde_helpers;
+mod members;
+mod revocation;
 mod stubs;
 
 pub mod acks;
 pub mod change;
-pub mod clients;
-pub mod cluster_status;
-pub mod history;
-pub mod mass_expiry;
-pub mod members;
-pub mod revocation;
-pub mod service_status;
 pub mod snapshot;
 pub mod watch;
 
 pub use admin_client::AdminClient;
+pub use trimtab_proto::v1;
+pub use trimtab_proto::view::ServiceView;

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trimtab_proto::v1 as wire;
 
@@ -17,40 +16,10 @@ const MEMBERS_DEADLINE: Duration = Duration::from_secs(16);
 /// The interval of checks whether a replica has caught up.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
-/// The replicas after a change.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct MembersChange {
-    /// The changed replica.
-    pub id: u64,
-    /// False if nothing had to change.
-    pub changed: bool,
-    /// The ids of the voters.
-    pub voters: Vec<u64>,
-    /// The ids of the learners.
-    pub learners: Vec<u64>,
-}
-
-/// An added replica.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct AddedReplica {
-    /// Its address.
-    pub address: String,
-    /// Its id, and the replicas after the change.
-    #[serde(flatten)]
-    pub change: MembersChange,
-}
-
-/// The result of a leadership transfer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-pub struct Leadership {
-    /// The new leader.
-    pub leader_id: u64,
-}
-
 impl AdminClient {
     /// Adds the replica at `address` as a learner. It must run with `--join` and an empty data
     /// directory.
-    pub async fn add_replica(&self, address: &str) -> Result<AddedReplica, Error> {
+    pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
             address: address.to_owned(),
@@ -58,17 +27,12 @@ impl AdminClient {
             reason,
         };
         let deadline = self.time_for("AddReplica", MEMBERS_DEADLINE)?;
-        let answer = self
-            .cluster
+        self.cluster
             .call("AddReplica", Retry::Idempotent, deadline, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).add_replica(request).await }
             })
-            .await?;
-        Ok(AddedReplica {
-            address: answer.address,
-            change: members_change(answer.id, answer.changed, answer.members),
-        })
+            .await
     }
 
     /// Makes a replica a voter as soon as it has caught up. With `replacing`, removes that voter in
@@ -77,7 +41,7 @@ impl AdminClient {
         &self,
         id: u64,
         replacing: Option<u64>,
-    ) -> Result<MembersChange, Error> {
+    ) -> Result<wire::PromoteReplicaResponse, Error> {
         let replacing = replacing.unwrap_or(0);
         let (actor, reason) = self.author.clone();
         let request = wire::PromoteReplicaRequest {
@@ -98,17 +62,18 @@ impl AdminClient {
                 Err(Error::NotReady(_)) if started.elapsed() + CATCH_UP_PAUSE < deadline => {
                     sleep(CATCH_UP_PAUSE).await;
                 }
-                answer => {
-                    let answer = answer?;
-                    return Ok(members_change(id, answer.changed, answer.members));
-                }
+                answer => return answer,
             }
         }
     }
 
     /// Removes a replica. With `force`, it is removed even if too few of the other replicas can be
     /// reached for a quorum.
-    pub async fn remove_replica(&self, id: u64, force: bool) -> Result<MembersChange, Error> {
+    pub async fn remove_replica(
+        &self,
+        id: u64,
+        force: bool,
+    ) -> Result<wire::RemoveReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::RemoveReplicaRequest {
             id,
@@ -117,18 +82,19 @@ impl AdminClient {
             reason,
         };
         let deadline = self.time_for("RemoveReplica", MEMBERS_DEADLINE)?;
-        let answer = self
-            .cluster
+        self.cluster
             .call("RemoveReplica", Retry::Idempotent, deadline, |channel| {
                 let request = request.clone();
                 async move { cluster(channel).remove_replica(request).await }
             })
-            .await?;
-        Ok(members_change(id, answer.changed, answer.members))
+            .await
     }
 
     /// Transfers the leadership to the replica `to`, or to the replica with the newest log.
-    pub async fn transfer_leadership(&self, to: Option<u64>) -> Result<Leadership, Error> {
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<u64>,
+    ) -> Result<wire::TransferLeadershipResponse, Error> {
         let to = to.unwrap_or(0);
         let request = wire::TransferLeadershipRequest { to };
         let deadline = self.time_for("TransferLeadership", MEMBERS_DEADLINE)?;
@@ -137,26 +103,13 @@ impl AdminClient {
             0 => Retry::OnlyIfNotSent,
             _ => Retry::Idempotent,
         };
-        let answer = self
-            .cluster
+        self.cluster
             .call(
                 "TransferLeadership",
                 repeat,
                 deadline,
                 |channel| async move { cluster(channel).transfer_leadership(request).await },
             )
-            .await?;
-        let leader_id = answer.leader_id;
-        Ok(Leadership { leader_id })
-    }
-}
-
-fn members_change(id: u64, changed: bool, members: Option<wire::Members>) -> MembersChange {
-    let members = members.unwrap_or_default();
-    MembersChange {
-        id,
-        changed,
-        voters: members.voters,
-        learners: members.learners,
+            .await
     }
 }

@@ -12,9 +12,8 @@ use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::view::ServiceView;
 
-use crate::convert;
-use crate::service_status::ServiceView;
 use crate::stubs::discovery;
 use trimtab_client::Error;
 use trimtab_client::registry::{ConnectionId, Replicas, Retry};
@@ -27,11 +26,11 @@ const REQUESTS_QUEUED_MAX: usize = 4;
 const STALE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// A change of the watched service.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum WatchEvent {
     /// The new view.
-    View(ServiceView),
+    View(Box<ServiceView>),
     /// The service is not registered.
     Absent {
         /// The name of the service.
@@ -254,8 +253,11 @@ impl ServiceWatch {
                     checksum: update.checksum,
                     absent: false,
                 };
-                let view = convert::service_view(view, possibly_stale);
-                Ok(Some(WatchEvent::View(view)))
+                let view = ServiceView {
+                    view,
+                    possibly_stale,
+                };
+                Ok(Some(WatchEvent::View(Box::new(view))))
             }
             Some(Answer::Absent(absent)) if absent.revision >= self.known.revision => {
                 let told = self.known.absent;

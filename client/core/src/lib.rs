@@ -21,7 +21,7 @@ pub mod load_report;
 pub mod metrics;
 pub mod outcome;
 pub mod policy;
-pub mod serde_helpers;
+mod serde_helpers;
 pub mod sticky;
 pub mod view;
 pub mod watch;

@@ -10,18 +10,15 @@ fn rounded_milliseconds(duration: Duration) -> f64 {
 }
 
 /// Serializes a duration.
-///
-/// # Errors
-/// The errors of the serializer.
-pub fn milliseconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+pub(crate) fn milliseconds<S: Serializer>(
+    duration: &Duration,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(rounded_milliseconds(*duration))
 }
 
 /// Serializes a duration that may be missing.
-///
-/// # Errors
-/// The errors of the serializer.
-pub fn milliseconds_or_null<S: Serializer>(
+pub(crate) fn milliseconds_or_null<S: Serializer>(
     duration: &Option<Duration>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {

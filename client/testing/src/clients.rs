@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_admin::service_status::Instance;
+use trimtab_proto::v1::Instance;
 
 /// The callers and instances that are connected now, and the reported load since the start.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Clients {
     /// The connected callers.
     pub watchers: Vec<Watcher>,
@@ -30,7 +30,7 @@ pub struct Watcher {
 }
 
 /// A registered instance.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct RegisteredInstance {
     /// The name of the service.
     pub service: String,

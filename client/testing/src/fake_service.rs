@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_proto::v1 as wire;
+use trimtab_proto::v1::{self as wire, InstanceStatus};
 
-use trimtab_admin::service_status::InstanceStatus;
 use trimtab_client::Error;
 use trimtab_client::policy::Policy;
 
@@ -280,18 +279,8 @@ impl FakeInstance {
             zone: self.zone.clone(),
             capacity: self.capacity,
             metadata: self.metadata.clone(),
-            status: status_to_wire(self.status).into(),
+            status: self.status.into(),
             tls_identity: String::new(),
         }
-    }
-}
-
-fn status_to_wire(status: InstanceStatus) -> wire::InstanceStatus {
-    match status {
-        InstanceStatus::Starting => wire::InstanceStatus::Starting,
-        InstanceStatus::Ready => wire::InstanceStatus::Ready,
-        InstanceStatus::Suspect => wire::InstanceStatus::Suspect,
-        InstanceStatus::Draining => wire::InstanceStatus::Draining,
-        InstanceStatus::Unknown => wire::InstanceStatus::Unspecified,
     }
 }

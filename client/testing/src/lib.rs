@@ -79,4 +79,4 @@ pub use clients::{Clients, RegisteredInstance, ReportedLoad, Watcher};
 pub use fake_registry::FakeRegistry;
 pub use fake_service::{FakeInstance, FakeService};
 
-pub use trimtab_admin::service_status::{Instance, InstanceStatus};
+pub use trimtab_proto::v1::{Instance, InstanceStatus};

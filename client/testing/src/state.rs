@@ -7,12 +7,12 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tonic::Status;
 use trimtab_proto::duration::parse;
-use trimtab_proto::v1 as wire;
+use trimtab_proto::v1::{self as wire, InstanceStatus};
 use wire::watch_response::Kind as Answer;
 
 use crate::clients::{Clients, RegisteredInstance, ReportedLoad, Watcher};
 use crate::fake_service::{FakeInstance, FakeService};
-use trimtab_admin::service_status::{Instance, InstanceStatus};
+
 use trimtab_client::Error;
 
 /// The TTL of instances that set none.
@@ -223,9 +223,9 @@ impl State {
     }
 }
 
-fn declared(status: wire::InstanceStatus) -> InstanceStatus {
+fn declared(status: InstanceStatus) -> InstanceStatus {
     match status {
-        wire::InstanceStatus::Starting => InstanceStatus::Starting,
+        InstanceStatus::Starting => InstanceStatus::Starting,
         _ => InstanceStatus::Ready,
     }
 }
@@ -319,9 +319,9 @@ impl State {
     ) -> Result<wire::SetStatusResponse, Status> {
         let (service, id) = self.holder(request.lease.as_ref())?;
         let status = match request.status() {
-            wire::InstanceStatus::Starting => InstanceStatus::Starting,
-            wire::InstanceStatus::Ready => InstanceStatus::Ready,
-            wire::InstanceStatus::Draining => InstanceStatus::Draining,
+            status @ (InstanceStatus::Starting
+            | InstanceStatus::Ready
+            | InstanceStatus::Draining) => status,
             other => {
                 return Err(Status::invalid_argument(format!(
                     "status {other:?} must be STARTING, READY or DRAINING"
@@ -379,16 +379,7 @@ impl State {
             let found = instances.find(|instance| instance.id == *id)?;
             Some(RegisteredInstance {
                 service: service.clone(),
-                instance: Instance {
-                    id: found.id.clone(),
-                    group: found.group.clone(),
-                    address: found.address.clone(),
-                    zone: found.zone.clone(),
-                    capacity: found.capacity,
-                    status: found.status,
-                    metadata: found.metadata.clone(),
-                    tls_identity: None,
-                },
+                instance: found.described(),
                 ttl: lease.ttl,
                 keepalives: lease.keepalives,
             })

@@ -117,7 +117,7 @@ async fn drain_without_a_registry_fails_at_its_timeout() {
     let registration = registration.start().await.unwrap();
     let clients = registry.clients();
     assert_eq!(
-        clients.registrations[0].instance.status,
+        clients.registrations[0].instance.status(),
         InstanceStatus::Ready
     );
     registry.stop().await;

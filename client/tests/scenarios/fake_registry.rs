@@ -137,7 +137,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
     let clients = registry.until("renewals", renewed).await.unwrap();
     let said = &clients.registrations[0];
     assert_eq!((&*said.instance.zone, said.ttl.as_secs()), ("z", 3));
-    assert_eq!(said.instance.status, InstanceStatus::Ready);
+    assert_eq!(said.instance.status(), InstanceStatus::Ready);
 
     registry.expire("catalog", "a");
     registry.until("new keepalives", renewed).await.unwrap();

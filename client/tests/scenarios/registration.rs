@@ -42,9 +42,9 @@ async fn registration_has_the_settings_of_its_builder_and_follows_readiness() {
     assert_eq!((&*registered.group, &*registered.zone), ("v1", "z1"));
     assert_eq!((registered.capacity, told.ttl.as_secs()), (200, 3));
     assert_eq!(registered.metadata["build"], "77");
-    assert_eq!(registered.status, InstanceStatus::Starting);
+    assert_eq!(registered.status(), InstanceStatus::Starting);
     registration.set_readiness(Readiness::Ready).await.unwrap();
-    let status = registry.clients().registrations[0].instance.status;
+    let status = registry.clients().registrations[0].instance.status();
     assert_eq!(status, InstanceStatus::Ready);
 }
 
@@ -55,7 +55,7 @@ async fn instance_that_lost_its_lease_registers_again_with_its_last_status() {
     registration.set_readiness(Readiness::Ready).await.unwrap();
     registry.expire("catalog", "a");
     is_kept_alive(&registry, "a").await;
-    let status = registry.clients().registrations[0].instance.status;
+    let status = registry.clients().registrations[0].instance.status();
     assert_eq!(status, InstanceStatus::Ready);
 }
 

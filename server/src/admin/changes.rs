@@ -47,6 +47,7 @@ impl Admin {
                     revision,
                     changes,
                     warnings,
+                    dry_run,
                 })
             }
             other => Err(unexpected_outcome(&other)),
@@ -69,6 +70,7 @@ impl Admin {
                     revision,
                     changes,
                     warnings: outcome.warnings,
+                    dry_run,
                 })
             }
             other => Err(unexpected_outcome(&other)),
@@ -104,6 +106,7 @@ impl Admin {
                 revision: revision.0,
                 instances,
                 warnings: warnings.into_iter().chain(notes).collect(),
+                dry_run,
             }),
             other => Err(unexpected_outcome(&other)),
         }
@@ -130,6 +133,7 @@ impl Admin {
                 revision: revision.0,
                 instance: instance.map(|instance| convert::instance(&instance)),
                 warnings,
+                dry_run,
             }),
             other => Err(unexpected_outcome(&other)),
         }

@@ -116,5 +116,7 @@ pub(super) async fn of_all(context: &Context, plain_text_only: bool) -> ListClie
             Err(replica) => all.unreachable_replicas.push(replica),
         }
     }
+    all.clients
+        .sort_by(|a, b| (&a.identity, &a.address).cmp(&(&b.identity, &b.address)));
     all
 }

@@ -37,8 +37,12 @@ impl Admin {
             }
         }
         replicas.push(own_status(context).await);
+        let committed = replicas.iter().map(|replica| replica.commit_index).max();
         for replica in &mut replicas {
             replica.is_learner = consensus.members.is_learner(replica.id);
+            if replica.reachable {
+                replica.lag = committed.unwrap_or(0).saturating_sub(replica.applied_index);
+            }
         }
         replicas.sort_by_key(|replica| replica.id);
         let other_leader = self_declared_leader(&replicas);
@@ -99,6 +103,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         term: status.term,
         commit_index: status.commit,
         applied_index: status.applied,
+        lag: status.commit.saturating_sub(status.applied),
         snapshot_index: status.snapshot_index,
         caught_up: status.caught_up,
         services: services as u32,

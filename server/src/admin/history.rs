@@ -24,6 +24,7 @@ impl Admin {
         let possibly_stale = self.context.possibly_stale();
         let view = self.context.applied_view(&service)?;
         Ok(GetRouteResponse {
+            service: service.to_string(),
             possibly_stale,
             route: Some(convert::route(&view.route)),
             route_revision: view.route_revision.0,

@@ -306,6 +306,7 @@ async fn promote(
     )
     .await?;
     Ok(PromoteReplicaResponse {
+        id: request.id,
         changed,
         members: members(&context),
     })
@@ -333,6 +334,7 @@ async fn remove(
     )
     .await?;
     Ok(RemoveReplicaResponse {
+        id: request.id,
         changed,
         members: members(&context),
     })

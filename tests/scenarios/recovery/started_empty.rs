@@ -6,9 +6,9 @@ use std::net::TcpListener;
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
 use trimtab_admin::AdminClient;
-use trimtab_admin::change::{ChangeKind, ChangeOptions, ServiceShift, ShiftTarget};
+use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::{Client, Registration};
-use trimtab_proto::v1::{GroupWeight, Instance, KnownRoute, RegisterRequest, Route};
+use trimtab_proto::v1::{ChangeKind, GroupWeight, Instance, KnownRoute, RegisterRequest, Route};
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{PATIENCE, eventually};
 
@@ -143,7 +143,7 @@ async fn report_route_of_v1(cluster: &Cluster) {
 
 async fn is_served_by_v1(cluster: &Cluster) {
     let view = cluster.operator().resolve("catalog", true).await;
-    let weights = view.expect("known").route.weights;
+    let weights = view.expect("known").route().weights_by_group();
     assert_eq!(weights, [("v1".to_owned(), 10_000)].into());
 }
 
@@ -171,11 +171,11 @@ async fn live_groups_keep_their_weight(mut cluster: Cluster, endpoints: &str, lo
     }
     for number in 0..SERVICES {
         let view = operator.resolve(&name(number), true).await.expect("known");
-        let weight = view.route.weights.get(live_group(number)).copied();
-        assert_eq!(weight, Some(10_000), "{}: {:?}", name(number), view.route);
+        let weight = view.route().weight(live_group(number));
+        assert_eq!(weight, 10_000, "{}: {:?}", name(number), view.route);
         let history = operator.history(&name(number), None).await.expect("known");
-        assert_eq!(history.len(), 1);
-        assert_eq!(history[0].kind, ChangeKind::Recovered);
+        assert_eq!(history.changes.len(), 1);
+        assert_eq!(history.changes[0].kind(), ChangeKind::Recovered);
     }
 }
 

@@ -2,7 +2,8 @@
 
 use clap::Args;
 use humantime::format_rfc3339_seconds;
-use trimtab_admin::clients::{ClientList, ConnectedClient};
+use trimtab_proto::timestamp::from_seconds;
+use trimtab_proto::v1::{ConnectedClient, ListClientsResponse};
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -24,7 +25,7 @@ pub(super) async fn run(args: &CallersArgs, context: &Context) -> Result<(), Cli
 }
 
 /// Warnings about clients that are not in the list.
-fn missing(list: &ClientList) -> Vec<String> {
+fn missing(list: &ListClientsResponse) -> Vec<String> {
     let unreachable = list.unreachable_replicas.iter();
     let unreachable =
         unreachable.map(|id| format!("replica {id} does not answer: its clients are missing"));
@@ -35,15 +36,19 @@ fn missing(list: &ClientList) -> Vec<String> {
     unreachable.chain(omitted).collect()
 }
 
-fn table(list: &ClientList) -> String {
+fn table(list: &ListClientsResponse) -> String {
     let mut table = Table::new(&["CLIENT", "ROLE", "USED BY", "ENDS", ">OPEN", ">REPLICA"]);
     for client in &list.clients {
-        let name = client.identity.as_ref().unwrap_or(&client.address);
+        let name = if client.identity.is_empty() {
+            &client.address
+        } else {
+            &client.identity
+        };
         table.row([
             name.clone().into(),
             role(client),
             client.uses.join(", ").into(),
-            match client.certificate_ends {
+            match from_seconds(client.certificate_ends) {
                 Some(ends) => {
                     let ends = format_rfc3339_seconds(ends).to_string();
                     ends.chars().take("2026-12-24".len()).collect()
@@ -51,8 +56,8 @@ fn table(list: &ClientList) -> String {
                 None => NOTHING.to_owned(),
             }
             .into(),
-            match client.disconnected_at {
-                Some(_) => format!("closed {}", format_age(client.disconnected_at)).into(),
+            match from_seconds(client.disconnected_at) {
+                at @ Some(_) => format!("closed {}", format_age(at)).into(),
                 None => format_count(client.connections.into()).into(),
             },
             client.replica_id.to_string().into(),
@@ -63,9 +68,9 @@ fn table(list: &ClientList) -> String {
 }
 
 fn role(client: &ConnectedClient) -> Cell {
-    match &client.role {
-        Some(role) => role.clone().into(),
-        None if client.is_plain_text => Cell::styled("all, without TLS", NOTICE),
-        None => NOTHING.into(),
+    match client.role.as_str() {
+        "" if client.is_plain_text => Cell::styled("all, without TLS", NOTICE),
+        "" => NOTHING.into(),
+        role => role.into(),
     }
 }

@@ -1,6 +1,6 @@
 //! The replicas on a terminal: roles, logs, data and alarms.
 
-use trimtab_admin::cluster_status::{ClusterStatus, ReplicaRole, ReplicaStatus};
+use trimtab_proto::v1::{ReplicaRole, ReplicaStatus, StatusResponse};
 
 use crate::output::format::{format_age, format_count, format_duration, format_size};
 use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, paragraph};
@@ -8,10 +8,11 @@ use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, parag
 /// A larger lag is coloured. A smaller lag is normal, because some entries are always on their way.
 const LAG_NOTICE: u64 = 100;
 
-pub(super) fn text(status: &ClusterStatus) -> String {
-    let leader = status
-        .leader_id
-        .map_or("no leader".to_owned(), |id| format!("replica {id} leads"));
+pub(super) fn text(status: &StatusResponse) -> String {
+    let leader = match status.leader_id {
+        0 => "no leader".to_owned(),
+        id => format!("replica {id} leads"),
+    };
     let quorum = if status.has_quorum {
         "quorum"
     } else {
@@ -51,7 +52,10 @@ fn standing(replicas: &[ReplicaStatus]) -> String {
                     lag if lag > LAG_NOTICE => Cell::styled(format_count(lag), NOTICE),
                     lag => format_count(lag).into(),
                 },
-                format_duration(replica.uptime).into(),
+                replica
+                    .uptime()
+                    .map_or(NOTHING.to_owned(), format_duration)
+                    .into(),
                 replica.version.clone().into(),
             ]);
         }
@@ -65,15 +69,16 @@ fn role(replica: &ReplicaStatus) -> Cell {
     let name = if replica.is_learner {
         "learner".to_owned()
     } else {
-        replica.role.to_string()
+        replica.role().to_string()
     };
-    match replica.role {
+    match replica.role() {
         _ if !replica.reachable => Cell::styled("unreachable", BAD),
         _ if !replica.halted.is_empty() => Cell::styled("halted", BAD),
         _ if !replica.error.is_empty() => Cell::styled("stopped", BAD),
         _ if !replica.caught_up => Cell::styled(format!("{name}, catching up"), NOTICE),
         ReplicaRole::Leader => Cell::styled(name, GOOD),
-        _ => Cell::styled(name, PLAIN),
+        ReplicaRole::Follower | ReplicaRole::Candidate => Cell::styled(name, PLAIN),
+        ReplicaRole::Unspecified => Cell::styled(name, NOTICE),
     }
 }
 
@@ -95,7 +100,7 @@ fn data(replicas: &[ReplicaStatus]) -> String {
             replica.commit_index.to_string().into(),
             replica.applied_index.to_string().into(),
             replica.snapshot_index.to_string().into(),
-            format_age(replica.snapshot_time).into(),
+            format_age(replica.snapshot_time()).into(),
             format_size(replica.data_bytes).into(),
             free.unwrap_or(NOTHING.to_owned()).into(),
         ]);

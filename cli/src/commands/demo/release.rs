@@ -48,7 +48,7 @@ fn canary(release: &str) -> ShiftTarget {
 }
 
 async fn take_back_broken_release(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
-    let before = scenario.admin()?.route(SERVICE).await?.route;
+    let before = scenario.admin()?.route(SERVICE).await?;
     scenario.processes.start_servers(BROKEN, 1).await?;
     scenario
         .shift("canary of v3, which is broken", canary(BROKEN))
@@ -63,7 +63,7 @@ async fn take_back_broken_release(scenario: &mut Scenario<'_>) -> Result<(), Cli
     let alarm = status.alarms.into_iter().find(is_noticed);
     let alarm = alarm.unwrap_or_default();
     let (cause, _command) = alarm.split_once(". ").unwrap_or((&alarm, ""));
-    let restored = scenario.roll_back(BROKEN).await? == before;
+    let restored = scenario.roll_back(BROKEN).await? == *before.route();
     scenario.checks.push(Check::new(
         "status names the broken release, and a rollback restores the route",
         restored,
@@ -78,7 +78,9 @@ async fn kill_leader(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
     scenario.screen.headline(what);
     let admin = scenario.admin()?;
     let leader = admin.cluster_status().await?.leader_id;
-    let leader = leader.ok_or_else(|| CliError::new(ExitCode::Failed, "no replica leads"))?;
+    if leader == 0 {
+        return Err(CliError::new(ExitCode::Failed, "no replica leads"));
+    }
     let weights = [
         (OLD.to_owned(), WHOLE / 10),
         (NEW.to_owned(), WHOLE / 10 * 9),

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
-use trimtab_admin::change::{
-    ChangeOptions, RollbackTarget, Route, ServiceShift, ShiftOutcome, ShiftTarget, Undo,
-};
-use trimtab_admin::service_status::ServiceStatus;
+use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
+use trimtab_proto::v1::{DescribeResponse, Route};
 
 use super::SERVICE;
 use super::calls::ClientCalls;
 use super::processes::Processes;
 use super::report::{ChangeRecord, Check, Phase, Report};
 use super::screen::Screen;
+use crate::change::RouteOutcome;
 use crate::error::{CliError, ExitCode};
 use crate::output::route::route_line;
 use crate::wait;
@@ -72,7 +71,7 @@ impl<'a> Scenario<'a> {
     /// Waits until all callers watch, and measures the first route.
     pub(super) async fn begin(&mut self) -> Result<(), CliError> {
         let callers = self.processes.callers();
-        let all_watch = |status: &ServiceStatus| {
+        let all_watch = |status: &DescribeResponse| {
             status.watchers == callers && status.watchers_confirmed == callers
         };
         self.until("every caller watches", all_watch).await?;
@@ -81,12 +80,12 @@ impl<'a> Scenario<'a> {
 
     /// Counts the calls of one phase under the current route.
     pub(super) async fn measure(&mut self, phase: &str) -> Result<(), CliError> {
-        let route = self.admin()?.route(SERVICE).await?.route;
+        let current = self.admin()?.route(SERVICE).await?;
         self.clients.iter().for_each(ClientCalls::begin_phase);
         sleep(self.phase).await;
         self.phases.push(Phase {
             phase: phase.to_owned(),
-            weights: route.weights,
+            weights: current.route().weights_by_group(),
             calls: self
                 .clients
                 .iter()
@@ -125,17 +124,17 @@ impl<'a> Scenario<'a> {
     pub(super) async fn confirm(
         &mut self,
         what: &str,
-        outcome: &ShiftOutcome,
+        outcome: &impl RouteOutcome,
         sent: Instant,
     ) -> Result<Route, CliError> {
-        let Some(change) = outcome.changes.first() else {
+        let Some(change) = outcome.changes().first() else {
             let message = format!("{what}: nothing was changed");
             return Err(CliError::new(ExitCode::Failed, message));
         };
         let services = [SERVICE.to_owned()];
-        let (revision, until) = (outcome.revision, sent + STEP_TIMEOUT);
+        let (revision, until) = (outcome.revision(), sent + STEP_TIMEOUT);
         let acks = wait::collect(&self.admin()?, &services, revision, sent, until, |_| ()).await?;
-        let route = route_line(&change.after);
+        let route = route_line(change.after());
         self.screen.say(&format!("{route}: {}", acks.sentence()));
         self.changes.push(ChangeRecord {
             change: what.to_owned(),
@@ -143,15 +142,15 @@ impl<'a> Scenario<'a> {
             confirmed: acks.progress.confirmed,
             followed_ms: acks.followed_ms,
         });
-        Ok(change.after.clone())
+        Ok(change.after().clone())
     }
 
     /// Requests the state of the service until `condition` is true.
     pub(super) async fn until(
         &self,
         what: &str,
-        condition: impl Fn(&ServiceStatus) -> bool,
-    ) -> Result<ServiceStatus, CliError> {
+        condition: impl Fn(&DescribeResponse) -> bool,
+    ) -> Result<DescribeResponse, CliError> {
         let (admin, deadline) = (self.admin()?, Instant::now() + STEP_TIMEOUT);
         loop {
             let status = admin.describe(SERVICE).await?;

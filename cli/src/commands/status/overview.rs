@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
-use trimtab_admin::service_status::{GroupStatus, Overview, ServiceStatus};
+use trimtab_proto::v1::{DescribeAllResponse, DescribeResponse, GroupStatus};
 
 use super::service::ready_cell;
 use super::{HIDDEN_AFTER, callers_cell, error_cell};
@@ -65,8 +65,8 @@ enum Urgency {
 }
 
 impl Listing {
-    pub(super) fn of(overview: Overview, all: bool) -> Self {
-        let is_hidden = |status: &ServiceStatus| {
+    pub(super) fn of(overview: DescribeAllResponse, all: bool) -> Self {
+        let is_hidden = |status: &DescribeResponse| {
             !all && status
                 .gone_for()
                 .is_some_and(|gone_for| gone_for >= HIDDEN_AFTER)
@@ -167,7 +167,7 @@ impl Listing {
 }
 
 impl Row {
-    fn of(status: &ServiceStatus) -> Self {
+    fn of(status: &DescribeResponse) -> Self {
         let sum = |of: fn(&GroupStatus) -> u64| status.groups.iter().map(of).sum::<u64>();
         let count = |of: fn(&GroupStatus) -> u32| status.groups.iter().map(of).sum::<u32>();
         let gone_for = status.gone_for();
@@ -181,7 +181,7 @@ impl Row {
             service: status.service.clone(),
             revision: status.revision,
             route_revision: status.route_revision,
-            weights: status.route.weights.clone(),
+            weights: status.route().weights_by_group(),
             instances: count(|group| group.instances),
             ready: count(|group| group.ready),
             calls: sum(|group| group.calls) + status.no_instance_calls,
@@ -191,7 +191,7 @@ impl Row {
             alarms: status.alarms.clone(),
             gone_for_ms: gone_for
                 .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
-            route: route_line(&status.route),
+            route: route_line(status.route()),
             urgency,
             has_lost_group: gone_for.is_none() && status.lost_groups().next().is_some(),
         }
@@ -203,29 +203,28 @@ mod tests {
     use super::*;
     use crate::testing::catalog;
 
-    fn plain(services: Vec<ServiceStatus>, all: bool) -> String {
-        let overview = Overview {
+    fn plain(services: Vec<DescribeResponse>, all: bool) -> String {
+        let overview = DescribeAllResponse {
             services,
             alarms: vec!["replica 3 does not answer".into()],
-            warnings: Vec::new(),
-            possibly_stale: false,
+            ..DescribeAllResponse::default()
         };
         let text = Listing::of(overview, all).text();
         anstream::adapter::strip_str(&text).to_string()
     }
 
-    fn named(name: &str, alarms: &[&str]) -> ServiceStatus {
-        ServiceStatus {
+    fn named(name: &str, alarms: &[&str]) -> DescribeResponse {
+        DescribeResponse {
             service: name.into(),
             alarms: alarms.iter().map(|alarm| (*alarm).to_owned()).collect(),
             ..catalog()
         }
     }
 
-    fn without_instances(mut status: ServiceStatus, gone_for: Duration) -> ServiceStatus {
+    fn without_instances(mut status: DescribeResponse, gone_for: Duration) -> DescribeResponse {
         for group in &mut status.groups {
             (group.ready, group.instances) = (0, 0);
-            group.gone_for = Some(gone_for);
+            group.gone_for = gone_for.try_into().ok();
         }
         status
     }

@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
-use trimtab_admin::service_status::{
-    DrainedInstance, GroupState, GroupStatus, InstanceDetail, ServiceStatus,
+use trimtab_proto::v1::{
+    DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
 
 use super::{HIDDEN_AFTER, error_cell};
@@ -21,15 +21,15 @@ const FAILING_SHOWN: usize = 5;
 
 /// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command
 /// does.
-pub(super) fn text(status: &ServiceStatus, all: bool, uses_tls: bool) -> String {
+pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> String {
     let route = format!(
         "{}, revision {}, route set by revision {}",
-        route_line(&status.route),
+        route_line(status.route()),
         status.revision,
         status.route_revision
     );
     let mut text = paragraph(&format!("{}:", status.service), PLAIN, &route);
-    if let Some(unusual) = route::unusual(&status.route.policy) {
+    if let Some(unusual) = route::unusual(status.route()) {
         text.push_str(&paragraph("policy:", PLAIN, &unusual));
     }
     text.push_str(&callers(status));
@@ -41,14 +41,14 @@ pub(super) fn text(status: &ServiceStatus, all: bool, uses_tls: bool) -> String 
     }
     let is_hidden = |group: &&GroupStatus| {
         let is_long_gone = group
-            .gone_for
+            .gone_for()
             .is_some_and(|gone_for| gone_for >= HIDDEN_AFTER);
         is_long_gone && group.intended_basis_points == 0 && !all
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
-    text.push_str(&group_table(&shown, status.settles_within));
+    text.push_str(&group_table(&shown, status.settles_within()));
     for group in shown {
-        if let Some(within) = group.streams_end_within {
+        if let Some(within) = group.streams_end_within() {
             let note = format!(
                 "{} is being torn down: its instances stop when its {} calls in flight have ended, in {} at the latest",
                 group.name,
@@ -66,7 +66,7 @@ pub(super) fn text(status: &ServiceStatus, all: bool, uses_tls: bool) -> String 
     text + &failing_instances(status) + &drained(status, uses_tls) + &stock_callers(status)
 }
 
-fn callers(status: &ServiceStatus) -> String {
+fn callers(status: &DescribeResponse) -> String {
     let callers = match status.watchers {
         0 => "no callers".to_owned(),
         watchers => format!(
@@ -77,7 +77,7 @@ fn callers(status: &ServiceStatus) -> String {
     };
     format!(
         "{callers}; observed over {}\n",
-        format_duration(status.window)
+        status.window().map_or(NOTHING.to_owned(), format_duration)
     )
 }
 
@@ -102,14 +102,14 @@ fn group_table(groups: &[&GroupStatus], settles_within: Option<Duration>) -> Str
         let observed = group.observed_basis_points.map(percent);
         table.row([
             group.name.clone().into(),
-            state_cell(group.state),
-            ready_cell(group.ready, group.instances, group.gone_for),
+            state_cell(group.state()),
+            ready_cell(group.ready, group.instances, group.gone_for()),
             percent(group.intended_basis_points).into(),
             observed.unwrap_or(unknown.to_owned()).into(),
             format_count(group.calls).into(),
             error_cell(group.calls, group.errors),
-            latency_cell(group.latency_p50),
-            latency_cell(group.latency_p99),
+            latency_cell(group.latency_p50()),
+            latency_cell(group.latency_p99()),
         ]);
     }
     table.fit(0, 10);
@@ -133,7 +133,7 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
 }
 
 /// Lists the instances with the most failed calls. The text is empty if no call failed.
-fn failing_instances(status: &ServiceStatus) -> String {
+fn failing_instances(status: &DescribeResponse) -> String {
     let instances = status.instances.iter();
     let mut failing: Vec<&InstanceDetail> = instances.filter(|detail| detail.errors > 0).collect();
     if failing.is_empty() {
@@ -143,11 +143,11 @@ fn failing_instances(status: &ServiceStatus) -> String {
     let mut table = Table::new(&["FAILING INSTANCE", "GROUP", "ADDRESS", ">ERRORS", "STATUS"]);
     for detail in failing.iter().take(FAILING_SHOWN) {
         table.row([
-            detail.instance.id.clone().into(),
-            detail.instance.group.clone().into(),
-            detail.instance.address.clone().into(),
+            detail.instance().id.clone().into(),
+            detail.instance().group.clone().into(),
+            detail.instance().address.clone().into(),
             Cell::styled(format_count(detail.errors), BAD),
-            status_cell(detail.instance.status),
+            status_cell(detail.instance().status()),
         ]);
     }
     table.fit(1, 8);
@@ -155,21 +155,16 @@ fn failing_instances(status: &ServiceStatus) -> String {
 }
 
 /// Lists the instances that operators drained, with the command that ends the drain.
-fn drained(status: &ServiceStatus, uses_tls: bool) -> String {
+fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
     let line = |drain: &DrainedInstance| {
-        let (id, when) = (&drain.instance_id, format_age(drain.at));
-        let author = author(
-            uses_tls,
-            drain.identity.as_deref(),
-            &drain.actor,
-            &drain.reason,
-        );
+        let (id, when) = (&drain.instance_id, format_age(drain.at()));
+        let author = author(uses_tls, &drain.identity, &drain.actor, &drain.reason);
         let absent = if drain.is_registered {
             ""
         } else {
             " It is not registered now."
         };
-        let until = drain.until.map_or_else(String::new, |until| {
+        let until = drain.until().map_or_else(String::new, |until| {
             let left = until.duration_since(SystemTime::now()).unwrap_or_default();
             format!(" Ends in {}.", format_duration(left))
         });
@@ -183,7 +178,7 @@ fn drained(status: &ServiceStatus, uses_tls: bool) -> String {
 }
 
 /// Lists the callers that do not use this client library. The text is empty if there are none.
-fn stock_callers(status: &ServiceStatus) -> String {
+fn stock_callers(status: &DescribeResponse) -> String {
     if status.stock_callers.is_empty() {
         return String::new();
     }
@@ -195,10 +190,12 @@ fn stock_callers(status: &ServiceStatus) -> String {
         "THIS ROUTE",
     ]);
     for caller in &status.stock_callers {
-        let follows = match &caller.refusal {
-            Some(_) => Cell::styled("refused", BAD),
-            None if caller.revision < status.route_revision => Cell::styled("not yet", NOTICE),
-            None => Cell::styled("yes", PLAIN),
+        let follows = if !caller.refusal.is_empty() {
+            Cell::styled("refused", BAD)
+        } else if caller.revision < status.route_revision {
+            Cell::styled("not yet", NOTICE)
+        } else {
+            Cell::styled("yes", PLAIN)
         };
         table.row([
             caller.kind.clone().into(),
@@ -227,9 +224,9 @@ fn stock_callers(status: &ServiceStatus) -> String {
 fn state_cell(state: GroupState) -> Cell {
     let style = match state {
         GroupState::Active => GOOD,
-        GroupState::RolledBack | GroupState::Retiring => NOTICE,
+        GroupState::RolledBack | GroupState::Retiring | GroupState::Unspecified => NOTICE,
         GroupState::Dark => FAINT,
-        GroupState::Standby | GroupState::Unknown => PLAIN,
+        GroupState::Standby => PLAIN,
     };
     Cell::styled(state.to_string(), style)
 }
@@ -244,13 +241,13 @@ fn latency_cell(latency: Option<Duration>) -> Cell {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_admin::service_status::StockCaller;
+    use trimtab_proto::v1::StockCaller;
 
     use super::*;
     use crate::output::table::WIDTH;
     use crate::testing::catalog;
 
-    fn plain(status: &ServiceStatus, all: bool) -> String {
+    fn plain(status: &DescribeResponse, all: bool) -> String {
         anstream::adapter::strip_str(&text(status, all, false)).to_string()
     }
 
@@ -276,9 +273,9 @@ v43    dark      4/4        0%         -      0       -      -      -
         let mut status = catalog();
         status.groups[0].name = "v41-2026-12-23-build-4711".into();
         status.groups[0].calls = 1_234_567;
-        status.groups[0].latency_p99 = Some(Duration::from_secs(12));
+        status.groups[0].latency_p99 = Duration::from_secs(12).try_into().ok();
         status.alarms = vec!["no instance of v41 is ready: all calls go to v42. ".repeat(3)];
-        status.settles_within = Some(Duration::from_secs(5));
+        status.settles_within = Duration::from_secs(5).try_into().ok();
         status.groups[0].observed_basis_points = None;
         let shown = plain(&status, false);
         let widest = shown.lines().map(|line| line.chars().count()).max();
@@ -291,10 +288,10 @@ v43    dark      4/4        0%         -      0       -      -      -
         let mut status = catalog();
         let group = &mut status.groups[2];
         (group.ready, group.instances) = (0, 0);
-        group.gone_for = Some(Duration::from_secs(3 * 3_600));
+        group.gone_for = Duration::from_secs(3 * 3_600).try_into().ok();
         let shown = plain(&status, false);
         assert!(shown.contains("v43    dark    gone 3 h"), "{shown}");
-        status.groups[2].gone_for = Some(HIDDEN_AFTER);
+        status.groups[2].gone_for = HIDDEN_AFTER.try_into().ok();
         let shown = plain(&status, false);
         let note = "note: groups without instances for more than a day: 1; see --all\n";
         assert!(shown.ends_with(note), "{shown}");
@@ -303,19 +300,19 @@ v43    dark      4/4        0%         -      0       -      -      -
 
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
-        let caller = |kind: &str, name: &str, revision, refusal: Option<&str>| StockCaller {
+        let caller = |kind: &str, name: &str, revision, refusal: &str| StockCaller {
             watcher_id: String::new(),
             kind: kind.into(),
             name: name.into(),
             replica_id: 2,
             revision,
-            refusal: refusal.map(Into::into),
+            refusal: refusal.into(),
         };
-        let status = ServiceStatus {
+        let status = DescribeResponse {
             stock_callers: vec![
-                caller("envoy 1.40", "edge", 8_700, Some("no such policy")),
-                caller("DNS", "answers are kept for 5 s", 8_800, None),
-                caller("gRPC Go 1.80", "web-1", 8_812, None),
+                caller("envoy 1.40", "edge", 8_700, "no such policy"),
+                caller("DNS", "answers are kept for 5 s", 8_800, ""),
+                caller("gRPC Go 1.80", "web-1", 8_812, ""),
             ],
             stock_callers_total: 1_003,
             ..catalog()

@@ -5,9 +5,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::{interval, sleep, timeout};
 use trimtab_admin::AdminClient;
-use trimtab_admin::service_status::ServiceView;
 use trimtab_admin::watch::WatchEvent;
 use trimtab_client::registry::Replicas;
+use trimtab_proto::view::ServiceView;
 
 use crate::clock;
 use crate::parts::{SERVICE, told_to_finish};
@@ -63,22 +63,22 @@ async fn watch(replica: u64, operator: AdminClient) {
     let mut watch = operator.watch(SERVICE, "reader");
     loop {
         match watch.next().await {
-            Ok(WatchEvent::View(view)) => Recorder.note(&Event::Shown(shown(replica, view))),
+            Ok(WatchEvent::View(view)) => Recorder.note(&Event::Shown(shown(replica, &view))),
             Ok(WatchEvent::Absent { .. } | WatchEvent::Staleness { .. }) => {}
             Err(_) => sleep(INTERVAL).await,
         }
     }
 }
 
-fn shown(replica: u64, view: ServiceView) -> Shown {
-    let instances = view.instances.into_iter();
+fn shown(replica: u64, view: &ServiceView) -> Shown {
+    let instances = view.instances.iter();
     Shown {
         at: clock::now(),
         replica,
         revision: view.revision,
-        weights: view.route.weights,
+        weights: view.route().weights_by_group(),
         instances: instances
-            .map(|instance| (instance.id, instance.status.to_string()))
+            .map(|instance| (instance.id.clone(), instance.status().to_string()))
             .collect(),
     }
 }

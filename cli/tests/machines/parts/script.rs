@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{
-    ChangeOptions, RollbackTarget, Route, ServiceShift, ShiftOutcome, ShiftTarget, Undo,
-    WHOLE_BASIS_POINTS,
+    ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo, WHOLE_BASIS_POINTS,
 };
 use trimtab_client::Error;
 use trimtab_client::registry::Replicas;
+use trimtab_proto::v1::{Route, RouteChange};
 use trimtab_tests::history::{Answered, Ask, Operation, Routes, Told};
 
 use crate::clock;
@@ -79,7 +79,7 @@ impl Work {
         let ask = Ask::Read(vec![SERVICE.to_owned()]);
         let answer = view.map(|view| {
             self.known = Some(view.route_revision);
-            Answered::Read(told(view.route_revision, &view.route))
+            Answered::Read(told(view.route_revision, view.route()))
         });
         self.note(called, ask, answer);
     }
@@ -91,6 +91,7 @@ impl Work {
         let ask = Ask::Shift(vec![(SERVICE.to_owned(), expected, text(&weights))]);
         let called = clock::now();
         let outcome = self.operator.shift(&[shift], &self.options()).await;
+        let outcome = outcome.map(|response| (response.revision, response.changes));
         self.note_change(called, ask, outcome).await;
     }
 
@@ -102,6 +103,7 @@ impl Work {
         let ask = Ask::Undo(SERVICE.to_owned(), expected);
         let called = clock::now();
         let outcome = self.operator.rollback(&[target], &self.options()).await;
+        let outcome = outcome.map(|response| (response.revision, response.changes));
         self.note_change(called, ask, outcome).await;
     }
 
@@ -127,12 +129,12 @@ impl Work {
         BTreeMap::from([(one, share), (other, WHOLE_BASIS_POINTS - share)])
     }
 
-    async fn note_change(&mut self, called: u64, ask: Ask, outcome: Result<ShiftOutcome, Error>) {
+    async fn note_change(&mut self, called: u64, ask: Ask, outcome: Result<Changes, Error>) {
         let changed = outcome
             .as_ref()
             .ok()
-            .filter(|outcome| !outcome.changes.is_empty());
-        let revision = changed.map(|outcome| outcome.revision);
+            .filter(|(_, changes)| !changes.is_empty());
+        let revision = changed.map(|(revision, _)| *revision);
         // If nothing changed, the expected revision can be outdated. The script then reads the
         // route again.
         self.known = revision;
@@ -190,18 +192,19 @@ impl Work {
 
 // === helpers ===
 
+/// The revision of a shift or a rollback, and the routes that it changed.
+type Changes = (u64, Vec<RouteChange>);
+
 fn share(chance: &mut impl Rng) -> u32 {
     chance.random_range(1..WHOLE_BASIS_POINTS)
 }
 
 /// Converts the outcome of a change. A refusal and a wrong expected revision are answers. Other
 /// errors stay errors.
-fn answered(outcome: Result<ShiftOutcome, Error>) -> Result<Answered, Error> {
+fn answered(outcome: Result<Changes, Error>) -> Result<Answered, Error> {
     match outcome {
-        Ok(outcome) => Ok(match outcome.changes.first() {
-            Some(change) => {
-                Answered::Changed(outcome.revision, told(outcome.revision, &change.after))
-            }
+        Ok((revision, changes)) => Ok(match changes.first() {
+            Some(change) => Answered::Changed(revision, told(revision, change.after())),
             None => Answered::Unchanged,
         }),
         Err(Error::Refused(_) | Error::NotReady(_)) => Ok(Answered::Refused),
@@ -222,7 +225,7 @@ fn mismatch(reason: &str) -> Option<Answered> {
 }
 
 fn told(revision: u64, route: &Route) -> Routes {
-    let route = text(&route.weights);
+    let route = text(&route.weights_by_group());
     Routes::from([(SERVICE.to_owned(), Told { revision, route })])
 }
 

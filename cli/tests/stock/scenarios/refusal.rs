@@ -23,8 +23,10 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     };
     let _envoy = edge::run(&ground, "edge", &address);
     let refusal = wait_until("the refusal in the status", || {
-        let mut callers = stage.console.status()?.stock_callers.into_iter();
-        callers.find_map(|caller| caller.refusal)
+        let callers = stage.console.status()?.stock_callers.into_iter();
+        callers
+            .map(|caller| caller.refusal)
+            .find(|refusal| !refusal.is_empty())
     });
     assert!(refusal.contains("in use"), "{refusal}");
     println!("  {refusal}");

@@ -26,7 +26,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     wait_until("an error rate of about 20 % in the status of v2", || {
         let status = stage.console.status()?;
         let group = status.group("v2")?;
-        let failed = group.error_rate()? * 100.0;
+        let failed = (group.calls > 0).then(|| group.errors as f64 * 100.0 / group.calls as f64)?;
         let share = f64::from(group.observed_basis_points?) / 100.0;
         let is_seen = group.calls >= CALLS_MIN && (15.0..25.0).contains(&failed);
         (is_seen && (40.0..60.0).contains(&share)).then(|| {

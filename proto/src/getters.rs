@@ -1,0 +1,63 @@
+//! Getters for the durations, times and inner messages that operators read.
+//!
+//! prost generates getters only for enums and optional numbers.
+
+use std::sync::LazyLock;
+use std::time::{Duration, SystemTime};
+
+use crate::{duration, timestamp, v1};
+
+/// Defines getters that convert a field with `$parse`.
+macro_rules! parsed {
+    ($parse:path => $type:ty; $($message:ident { $($field:ident),* })*) => {$(
+        impl v1::$message {$(
+            /// The field of this name. `None` if it is unset or invalid.
+            pub fn $field(&self) -> Option<$type> {
+                self.$field.as_ref().and_then($parse)
+            }
+        )*}
+    )*};
+}
+
+parsed! {
+    duration::parse => Duration;
+    CallerBehind { behind_for }
+    DescribeResponse { window, settles_within, registers_within }
+    GroupStatus { latency_p50, latency_p99, streams_end_within, gone_for }
+    MassExpiry { age, ends_in }
+    ReplicaStatus { uptime }
+}
+
+parsed! {
+    timestamp::parse => SystemTime;
+    ClusterChange { at }
+    DrainedInstance { at, until }
+    ReplicaStatus { snapshot_time }
+    RouteChange { at }
+}
+
+/// Defines getters for inner messages that a replica always sets.
+macro_rules! required {
+    ($($message:ident { $field:ident: $type:ident })*) => {$(
+        impl v1::$message {
+            /// The field of this name, or an empty message if it is unset. An empty route has no
+            /// weights, and an empty instance is not ready.
+            pub fn $field(&self) -> &v1::$type {
+                static EMPTY: LazyLock<v1::$type> = LazyLock::new(Default::default);
+                self.$field.as_ref().unwrap_or(&EMPTY)
+            }
+        }
+    )*};
+}
+
+required! {
+    AddReplicaResponse { members: Members }
+    DescribeResponse { route: Route }
+    GetRouteResponse { route: Route }
+    InstanceDetail { instance: Instance }
+    PromoteReplicaResponse { members: Members }
+    RemoveReplicaResponse { members: Members }
+    Revocation { change: ClusterChange }
+    RouteChange { after: Route }
+    View { route: Route }
+}

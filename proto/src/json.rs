@@ -1,0 +1,150 @@
+//! The JSON of the messages in [`v1`](crate::v1). `trimtab --output json` prints it.
+//!
+//! Each message implements `serde::Serialize`. A field has the name that it has in the `.proto`
+//! file, and is not left out if it is empty.
+//!
+//! | field | JSON |
+//! |---|---|
+//! | enum | the name, such as `"rolled_back"`; `"unknown"` if it is unset or from a newer release |
+//! | `Duration` | milliseconds; the name of the field gets the suffix `_ms` |
+//! | `Timestamp`, or seconds since 1970 in a field `*_at` or `*_ends` | RFC 3339 |
+//! | `fixed64`: an id or a hash | 16 hexadecimal digits, because JavaScript rounds large numbers |
+//! | `repeated GroupWeight` | an object, such as `{"v41": 10000}` |
+//! | `oneof` | an object with the one field that is set |
+//! | unset message, `oneof` or `optional`; invalid time; empty `identity` | `null` |
+//!
+//! This is not the canonical JSON of Protocol Buffers, which has strings for revisions and
+//! durations. Scripts could not compare those.
+//!
+//! The generated code calls the functions of this module. `tests/tidy/generated/json.rs` selects
+//! them, and lists the exceptions.
+
+use std::time::{Duration, SystemTime};
+
+use serde::{Serialize, Serializer};
+
+use crate::v1::GroupWeight;
+use crate::{duration, timestamp};
+
+/// A field of type `T` that is singular, optional or repeated.
+pub(crate) trait Field<T> {
+    /// Serializes the result of `convert` for each value.
+    fn serialize_as<U: Serialize, S: Serializer>(
+        &self,
+        serializer: S,
+        convert: impl Fn(&T) -> U,
+    ) -> Result<S::Ok, S::Error>;
+}
+
+impl<T> Field<T> for T {
+    fn serialize_as<U: Serialize, S: Serializer>(
+        &self,
+        serializer: S,
+        convert: impl Fn(&T) -> U,
+    ) -> Result<S::Ok, S::Error> {
+        convert(self).serialize(serializer)
+    }
+}
+
+impl<T> Field<T> for Option<T> {
+    fn serialize_as<U: Serialize, S: Serializer>(
+        &self,
+        serializer: S,
+        convert: impl Fn(&T) -> U,
+    ) -> Result<S::Ok, S::Error> {
+        self.as_ref().map(convert).serialize(serializer)
+    }
+}
+
+impl<T> Field<T> for Vec<T> {
+    fn serialize_as<U: Serialize, S: Serializer>(
+        &self,
+        serializer: S,
+        convert: impl Fn(&T) -> U,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.iter().map(convert))
+    }
+}
+
+/// Serializes a number as the name of a value of the enum `E`.
+pub(crate) fn name<E, F, S>(field: &F, serializer: S) -> Result<S::Ok, S::Error>
+where
+    E: TryFrom<i32> + Default + Serialize,
+    F: Field<i32>,
+    S: Serializer,
+{
+    field.serialize_as(serializer, |number| {
+        E::try_from(*number).unwrap_or_default()
+    })
+}
+
+pub(crate) fn milliseconds<S: Serializer>(
+    field: &impl Field<prost_types::Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    field.serialize_as(serializer, |wire| duration::parse(wire).map(as_millis))
+}
+
+pub(crate) fn milliseconds_or_zero<S: Serializer>(
+    field: &Option<prost_types::Duration>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    milliseconds(&field.unwrap_or_default(), serializer)
+}
+
+pub(crate) fn timestamp<S: Serializer>(
+    field: &impl Field<prost_types::Timestamp>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    field.serialize_as(serializer, |wire| timestamp::parse(wire).map(as_rfc3339))
+}
+
+pub(crate) fn unix_seconds<S: Serializer>(
+    field: &impl Field<u64>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    field.serialize_as(serializer, |seconds| {
+        timestamp::from_seconds(*seconds).map(as_rfc3339)
+    })
+}
+
+pub(crate) fn hexadecimal<S: Serializer>(
+    field: &impl Field<u64>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    field.serialize_as(serializer, |number| format!("{number:016x}"))
+}
+
+pub(crate) fn weights<S: Serializer>(
+    field: &[GroupWeight],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let weights = field.iter();
+    serializer.collect_map(weights.map(|weight| (&weight.group, weight.basis_points)))
+}
+
+pub(crate) fn bytes<S: Serializer>(field: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(field)
+}
+
+pub(crate) fn negated<S: Serializer>(field: &bool, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bool(!field)
+}
+
+pub(crate) fn null_if_empty<T, S>(field: &T, serializer: S) -> Result<S::Ok, S::Error>
+where
+    T: Default + PartialEq + Serialize,
+    S: Serializer,
+{
+    let is_set = *field != T::default();
+    is_set.then_some(field).serialize(serializer)
+}
+
+/// Rounds down to whole microseconds.
+fn as_millis(duration: Duration) -> f64 {
+    duration.as_micros() as f64 / 1_000.0
+}
+
+fn as_rfc3339(time: SystemTime) -> String {
+    humantime::format_rfc3339_millis(time).to_string()
+}

@@ -1,0 +1,41 @@
+//! Converts received times, including invalid ones.
+
+use std::time::{Duration, SystemTime};
+
+use crate::duration;
+
+/// The time from 1970 to the year 10000. RFC 3339 cannot represent later times.
+const RANGE: Duration = Duration::from_secs(253_402_300_800);
+
+/// Converts a received time. `None` if it is before 1970 or after the year 9999.
+pub fn parse(wire: &prost_types::Timestamp) -> Option<SystemTime> {
+    let (seconds, nanos) = (wire.seconds, wire.nanos);
+    after_epoch(duration::parse(&prost_types::Duration { seconds, nanos })?)
+}
+
+/// Converts seconds since 1970. `None` for 0, which means "no time", and after the year 9999.
+pub fn from_seconds(seconds: u64) -> Option<SystemTime> {
+    after_epoch(Duration::from_secs(seconds)).filter(|_| seconds != 0)
+}
+
+fn after_epoch(elapsed: Duration) -> Option<SystemTime> {
+    (elapsed < RANGE).then(|| SystemTime::UNIX_EPOCH + elapsed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_outside_of_rfc_3339_is_none() {
+        let at = |seconds, nanos| parse(&prost_types::Timestamp { seconds, nanos });
+        let end = RANGE.as_secs() as i64;
+        assert_eq!(at(0, 0), Some(SystemTime::UNIX_EPOCH));
+        assert!(at(end - 1, 0).is_some());
+        assert_eq!(at(end - 1, 1_000_000_000), None);
+        assert_eq!(at(-1, 0), None);
+        assert_eq!(at(i64::MAX, i32::MAX), None);
+        assert_eq!(from_seconds(0), None);
+        assert_eq!(from_seconds(u64::MAX), None);
+    }
+}

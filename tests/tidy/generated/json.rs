@@ -1,0 +1,170 @@
+//! Selects the serde attributes of the messages of `trimtab.v1`. `proto/src/json.rs` describes the
+//! resulting JSON.
+//!
+//! The attributes follow from the type and the name of a field. So a new field needs no entry
+//! here, unless it is an exception.
+
+use heck::{ToSnakeCase, ToUpperCamelCase};
+use prost_types::field_descriptor_proto::Type;
+use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use tonic_prost_build::Builder;
+
+const PACKAGE: &str = "trimtab.v1";
+
+const NULL_IF_EMPTY: &str = r#"serialize_with = "crate::json::null_if_empty""#;
+
+/// Fields that do not follow the rules, with their serde attributes.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    // 0 or the empty string means "none".
+    ("ConnectedClient.role", NULL_IF_EMPTY),
+    ("InstanceDetail.capacity_override", NULL_IF_EMPTY),
+    ("MassExpiry.via_replica", NULL_IF_EMPTY),
+    ("MassExpiry.zone", NULL_IF_EMPTY),
+    ("RouteChange.restored_revision", NULL_IF_EMPTY),
+    ("RouteChange.subject", NULL_IF_EMPTY),
+    ("RoutePolicy.subset_size", NULL_IF_EMPTY),
+    ("StatusResponse.leader_id", NULL_IF_EMPTY),
+    ("StockCaller.refusal", NULL_IF_EMPTY),
+    // The outer message only adds some fields to the inner one.
+    ("AddReplicaResponse.members", "flatten"),
+    ("GetRouteResponse.route", "flatten"),
+    ("InstanceDetail.instance", "flatten"),
+    ("PromoteReplicaResponse.members", "flatten"),
+    ("RemoveReplicaResponse.members", "flatten"),
+    // A policy has the same JSON as `trimtab_client::policy::Policy`.
+    (
+        "OutlierPolicy.disabled",
+        r#"rename = "enabled", serialize_with = "crate::json::negated""#,
+    ),
+    (
+        "RoutePolicy.warm_up",
+        r#"rename = "warm_up_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
+    ),
+    // It is a revision, so it stays a number.
+    ("Route.salt", ""),
+    // It is empty in a decoded view.
+    ("View.shared_metadata", "skip"),
+];
+
+/// Enums whose values are written with hyphens, as the flags of the command line take them.
+const KEBAB_CASE: &[&str] = &["Balancing"];
+
+/// Makes all types of the package derive `Serialize`.
+pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
+    let mut attributes = Attributes::default();
+    for file in &descriptors.file {
+        if file.package() == PACKAGE {
+            attributes.add_scope("", &file.message_type, &file.enum_type);
+        }
+    }
+    for (field, _) in EXCEPTIONS {
+        let exists = attributes.fields.iter().any(|(path, _)| path == field);
+        assert!(exists, "EXCEPTIONS has {field}, which is not in {PACKAGE}");
+    }
+
+    let path = |name: &str| format!(".{PACKAGE}.{name}");
+    let mut builder = builder.type_attribute(format!(".{PACKAGE}"), "#[derive(serde::Serialize)]");
+    for (name, attribute) in attributes.types {
+        builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
+    }
+    for (name, attribute) in attributes.fields {
+        if !attribute.is_empty() {
+            builder = builder.field_attribute(path(&name), format!("#[serde({attribute})]"));
+        }
+    }
+    builder
+}
+
+/// Names within the package, each with the content of its `#[serde()]`.
+#[derive(Default)]
+struct Attributes {
+    types: Vec<(String, String)>,
+    fields: Vec<(String, String)>,
+}
+
+impl Attributes {
+    /// Adds the types of a file or a message. `scope` is empty, or a message's name and a dot.
+    fn add_scope(
+        &mut self,
+        scope: &str,
+        messages: &[DescriptorProto],
+        enums: &[EnumDescriptorProto],
+    ) {
+        for message in messages {
+            self.add_message(&format!("{scope}{}", message.name()), message);
+        }
+        for enumeration in enums {
+            self.add_enum(&format!("{scope}{}", enumeration.name()), enumeration);
+        }
+    }
+
+    fn add_message(&mut self, name: &str, message: &DescriptorProto) {
+        for field in &message.field {
+            let path = match field.oneof_index.filter(|_| !field.proto3_optional()) {
+                Some(index) => {
+                    let oneof = message.oneof_decl[index as usize].name();
+                    let path = format!("{name}.{oneof}");
+                    let case = (path.clone(), r#"rename_all = "snake_case""#.to_owned());
+                    if !self.types.contains(&case) {
+                        self.types.push(case);
+                    }
+                    format!("{path}.{}", field.name())
+                }
+                None => format!("{name}.{}", field.name()),
+            };
+            let attribute = match EXCEPTIONS.iter().find(|(field, _)| *field == path) {
+                Some((_, attribute)) => (*attribute).to_owned(),
+                None => by_rule(field),
+            };
+            self.fields.push((path, attribute));
+        }
+        let scope = format!("{name}.");
+        self.add_scope(&scope, &message.nested_type, &message.enum_type);
+    }
+
+    fn add_enum(&mut self, name: &str, enumeration: &EnumDescriptorProto) {
+        let case = if KEBAB_CASE.contains(&name) {
+            r#"rename_all = "kebab-case""#
+        } else {
+            r#"rename_all = "snake_case""#
+        };
+        self.types.push((name.to_owned(), case.to_owned()));
+        // An unknown number becomes the first value. That value must not have a meaning.
+        let first = enumeration.value[0].name();
+        assert!(
+            first.ends_with("_UNSPECIFIED"),
+            "{name} starts with {first}, not with an _UNSPECIFIED value"
+        );
+        let unknown = r#"rename = "unknown""#.to_owned();
+        self.fields.push((format!("{name}.{first}"), unknown));
+    }
+}
+
+/// The attribute of a field that is no exception. Empty if it needs none.
+fn by_rule(field: &FieldDescriptorProto) -> String {
+    let with = |function: &str| format!(r#"serialize_with = "crate::json::{function}""#);
+    let name = field.name();
+    let last_word = name.rsplit('_').next().unwrap_or(name);
+    match (field.r#type(), field.type_name(), last_word) {
+        (Type::Enum, enumeration, _) => with(&format!("name::<{}, _, _>", rust_path(enumeration))),
+        (_, ".google.protobuf.Duration", _) => {
+            format!(r#"rename = "{name}_ms", {}"#, with("milliseconds"))
+        }
+        (_, ".google.protobuf.Timestamp", _) => with("timestamp"),
+        (_, ".trimtab.v1.GroupWeight", _) => with("weights"),
+        (Type::Uint64, _, "at" | "ends") => with("unix_seconds"),
+        (Type::String, _, "identity") => NULL_IF_EMPTY.to_owned(),
+        (Type::Fixed64, ..) => with("hexadecimal"),
+        (Type::Bytes, ..) => with("bytes"),
+        _ => String::new(),
+    }
+}
+
+/// Converts `.trimtab.v1.Outer.Inner` to `crate::v1::outer::Inner`.
+fn rust_path(type_name: &str) -> String {
+    let name = type_name.trim_start_matches(&format!(".{PACKAGE}."));
+    let mut parts: Vec<&str> = name.split('.').collect();
+    let name = parts.pop().unwrap_or_default().to_upper_camel_case();
+    let modules = parts.iter().map(|outer| outer.to_snake_case() + "::");
+    format!("crate::v1::{}{name}", modules.collect::<String>())
+}
