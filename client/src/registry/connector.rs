@@ -37,11 +37,11 @@ impl Connector {
         }
     }
 
-    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `turn` start at
-    /// consecutive addresses.
-    pub(super) async fn connect(&self, turn: usize) -> Result<ClientStream, ConnectError> {
+    /// Tries all addresses of the endpoint until one accepts. Consecutive values of `generation`
+    /// start at consecutive addresses.
+    pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
         let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
-        for address in in_turn(self.addresses().await?, turn) {
+        for address in rotated(self.addresses().await?, generation) {
             let error = match timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => error,
@@ -92,10 +92,10 @@ impl Connector {
 
 /// The addresses in the order in which they are tried. They are sorted, because DNS servers change
 /// their order.
-fn in_turn(mut addresses: Vec<SocketAddr>, turn: usize) -> Vec<SocketAddr> {
+fn rotated(mut addresses: Vec<SocketAddr>, generation: usize) -> Vec<SocketAddr> {
     addresses.sort_unstable();
     addresses.dedup();
-    let first = turn.checked_rem(addresses.len()).unwrap_or(0);
+    let first = generation.checked_rem(addresses.len()).unwrap_or(0);
     addresses.rotate_left(first);
     addresses
 }
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn consecutive_turns_start_at_each_address_whatever_order_dns_returns() {
         let address = |host| SocketAddr::from(([127, 0, 0, host], 7070));
-        let order = |hosts: [u8; 3], turn| in_turn(hosts.map(address).into(), turn);
+        let order = |hosts: [u8; 3], generation| rotated(hosts.map(address).into(), generation);
         assert_eq!(order([3, 1, 2], 0), [1, 2, 3].map(address));
         assert_eq!(order([2, 3, 1], 1), [2, 3, 1].map(address));
         assert_eq!(order([1, 3, 2], 2), [3, 1, 2].map(address));
-        assert_eq!(in_turn(Vec::new(), 7), []);
+        assert_eq!(rotated(Vec::new(), 7), []);
     }
 }

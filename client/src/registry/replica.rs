@@ -29,7 +29,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Replica {
     settings: Endpoint,
     connector: Arc<Connector>,
-    /// The channel for new requests, with its turn. The turn increases with each new channel.
+    /// The channel for new requests, with its generation. The generation increases with each new
+    /// channel.
     current: Mutex<(usize, ReplicaChannel)>,
 }
 
@@ -63,9 +64,9 @@ impl Replica {
     fn new(settings: Endpoint, connector: Connector) -> Self {
         let connector = Arc::new(connector);
         // Random, so that processes spread over the addresses of a name.
-        let turn = usize::from(rand::random::<u16>());
+        let generation = usize::from(rand::random::<u16>());
         Self {
-            current: Mutex::new((turn, lazy_channel(&settings, &connector, turn))),
+            current: Mutex::new((generation, lazy_channel(&settings, &connector, generation))),
             settings,
             connector,
         }
@@ -76,19 +77,19 @@ impl Replica {
         self.connector.authority.as_str()
     }
 
-    /// The channel for new requests, with its turn.
+    /// The channel for new requests, with its generation.
     pub(super) fn channel(&self) -> (usize, ReplicaChannel) {
         self.current().clone()
     }
 
-    /// Replaces the channel of `turn`, so that the next request opens a new connection. The old
-    /// connection closes when its requests have ended. Returns false if that channel was replaced
-    /// before.
-    pub(super) fn replace_channel(&self, turn: usize) -> bool {
+    /// Replaces the channel of `generation`, so that the next request opens a new connection. The
+    /// old connection closes when its requests have ended. Returns false if that channel was
+    /// replaced before.
+    pub(super) fn replace_channel(&self, generation: usize) -> bool {
         let mut current = self.current();
-        let is_current = current.0 == turn;
+        let is_current = current.0 == generation;
         if is_current {
-            let next = turn.wrapping_add(1);
+            let next = generation.wrapping_add(1);
             *current = (next, lazy_channel(&self.settings, &self.connector, next));
         }
         is_current
@@ -100,11 +101,15 @@ impl Replica {
 }
 
 /// Creates a channel that connects with its first request.
-fn lazy_channel(settings: &Endpoint, connector: &Arc<Connector>, turn: usize) -> ReplicaChannel {
+fn lazy_channel(
+    settings: &Endpoint,
+    connector: &Arc<Connector>,
+    generation: usize,
+) -> ReplicaChannel {
     let connector = Arc::clone(connector);
     let connect = tower::service_fn(move |_: Uri| {
         let connector = Arc::clone(&connector);
-        async move { connector.connect(turn).await.map(TokioIo::new) }
+        async move { connector.connect(generation).await.map(TokioIo::new) }
     });
     replica_channel(settings.connect_with_connector_lazy(connect))
 }

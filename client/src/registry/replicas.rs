@@ -83,7 +83,7 @@ struct Inner {
 pub struct ConnectionId {
     /// The position of its endpoint.
     pub(crate) position: usize,
-    turn: usize,
+    generation: usize,
 }
 
 /// One request, with all its attempts.
@@ -353,8 +353,14 @@ impl Replicas {
     /// The connection for new requests, and its channel.
     pub(crate) fn channel(&self) -> (ConnectionId, ReplicaChannel) {
         let position = self.current();
-        let (turn, channel) = self.inner.replicas[position].channel();
-        (ConnectionId { position, turn }, channel)
+        let (generation, channel) = self.inner.replicas[position].channel();
+        (
+            ConnectionId {
+                position,
+                generation,
+            },
+            channel,
+        )
     }
 
     /// Sends no more requests on a connection, and makes the next endpoint the current one. Does
@@ -366,7 +372,7 @@ impl Replicas {
             self.set_revoked(&wire::RevokedIdentities::default());
         }
         let replica = self.inner.replicas.get(from.position);
-        if replica.is_some_and(|replica| replica.replace_channel(from.turn)) {
+        if replica.is_some_and(|replica| replica.replace_channel(from.generation)) {
             self.advance(from.position);
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! It uses rendezvous hashing (Thaler, Ravishankar: "Using name-based mappings to increase hit
 //! rates", 1998). Each caller ranks the endpoints by a hash of both ids, and takes the first
-//! endpoints that are alive. An endpoint that is added or removed changes at most one place of each
-//! subset.
+//! endpoints that are alive. An endpoint that is added or removed changes at most one member of
+//! each subset.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ impl SubsetSelector {
     /// Selects endpoints in the order of their rank until `size` of them are alive. The others
     /// before them are selected too, so that they can return to the subset.
     ///
-    /// Those that need a connection take the places that no alive endpoint has. Then they use up
-    /// `spare` connections.
+    /// Those that need a connection fill the subset if too few endpoints are alive. Then they use
+    /// up `spare` connections.
     pub(crate) fn select(
         self,
         size: usize,

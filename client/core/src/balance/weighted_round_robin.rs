@@ -18,8 +18,8 @@ const RANDOM_TURNS_MIN: u64 = 2_048;
 pub(crate) enum Order {
     /// The turns of an item are evenly spaced.
     Even,
-    /// The turns of an item are at random places, one in each equal part of the round. Otherwise a
-    /// caller whose calls repeat in a fixed order could send all calls of one kind to the same
+    /// The turns of an item are at random positions, one in each equal part of the round. Otherwise
+    /// a caller whose calls repeat in a fixed order could send all calls of one kind to the same
     /// group.
     Random,
 }
@@ -108,12 +108,12 @@ fn greatest_common_divisor(a: u64, b: u64) -> u64 {
     }
 }
 
-/// Divides the round into equal parts for each item, one for each of its turns. `place` returns the
-/// place of a turn in its part, from 0 to 1.
-fn round_of(turns: &[u64], mut place: impl FnMut() -> f64) -> Box<[u32]> {
+/// Divides the round into equal parts for each item, one for each of its turns. `position` returns
+/// the position of a turn in its part, from 0 to 1.
+fn round_of(turns: &[u64], mut position: impl FnMut() -> f64) -> Box<[u32]> {
     let mut order: Vec<(f64, u32)> = Vec::new();
     for (item, turns) in (0..).zip(turns) {
-        order.extend((0..*turns).map(|turn| ((turn as f64 + place()) / *turns as f64, item)));
+        order.extend((0..*turns).map(|turn| ((turn as f64 + position()) / *turns as f64, item)));
     }
     order.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     order.into_iter().map(|(_, item)| item).collect()
