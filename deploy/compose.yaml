@@ -19,7 +19,7 @@ x-replica: &replica
     certificates:
       condition: service_completed_successfully
   restart: unless-stopped
-  # A stopping replica says goodbye to its watchers and instances first.
+  # A stopping replica says goodbye to its callers and instances first.
   stop_grace_period: 30s
 
 x-settings: &settings

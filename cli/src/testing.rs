@@ -49,8 +49,8 @@ pub(crate) fn catalog() -> DescribeResponse {
             group("v43", GroupState::Dark, 0, 0, 0),
         ],
 
-        watchers: 1_204,
-        watchers_confirmed: 1_203,
+        callers: 1_204,
+        callers_confirmed: 1_203,
 
         window: Duration::from_secs(10).try_into().ok(),
         alarms: vec!["v42 fails".into()],

@@ -147,7 +147,7 @@ impl AckReport {
         before: Option<&AckReport>,
     ) -> Self {
         let elapsed_ms = milliseconds(elapsed);
-        let all_follow = progress.confirmed == progress.watchers;
+        let all_follow = progress.confirmed == progress.callers;
         let followed_ms = before.and_then(|before| before.followed_ms);
         Self {
             revision,
@@ -188,7 +188,7 @@ impl AckReport {
     /// Describes how many callers use the revision, and what the command waits for: "revision 8812
     /// in effect on 3 of 4 callers after 14 ms".
     pub(crate) fn sentence(&self) -> String {
-        if self.progress.watchers == 0 && self.progress.complete {
+        if self.progress.callers == 0 && self.progress.complete {
             return format!("revision {} in effect; there are no callers", self.revision);
         }
         format!("revision {} {}", self.revision, self.state())
@@ -209,7 +209,7 @@ impl AckReport {
     }
 
     fn state(&self) -> String {
-        let callers = u64::from(self.progress.watchers) + u64::from(self.progress.absent);
+        let callers = u64::from(self.progress.callers) + u64::from(self.progress.absent);
         if callers == 0 {
             return "not confirmed; waiting for a replica that may have callers".to_owned();
         }
@@ -282,17 +282,17 @@ fn laggard_table(laggards: &[Laggard]) -> String {
 mod tests {
     use super::*;
 
-    fn report(confirmed: u32, watchers: u32, complete: bool) -> AckReport {
+    fn report(confirmed: u32, callers: u32, complete: bool) -> AckReport {
         AckReport {
             revision: 8_812,
             progress: AcksResponse {
-                watchers,
+                callers,
                 confirmed,
                 complete,
                 ..AcksResponse::default()
             },
             elapsed_ms: 14.2,
-            followed_ms: (confirmed == watchers).then_some(14.2),
+            followed_ms: (confirmed == callers).then_some(14.2),
             last_error: None,
         }
     }

@@ -36,7 +36,7 @@ pub struct Client {
 pub struct ClientBuilder {
     name: Option<String>,
     zone: String,
-    watcher_id: Option<String>,
+    caller_id: Option<String>,
     cache_dir: Option<PathBuf>,
     tls_dir: Option<PathBuf>,
     instance_metrics: bool,
@@ -121,15 +121,15 @@ impl Client {
     }
 
     /// The id of this process in the registry's list of callers.
-    pub fn watcher_id(&self) -> &str {
-        self.inner.watcher_id()
+    pub fn caller_id(&self) -> &str {
+        self.inner.caller_id()
     }
 }
 
 impl fmt::Debug for Client {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Client")
-            .field("watcher_id", &self.watcher_id())
+            .field("caller_id", &self.caller_id())
             .field("replicas", self.replicas())
             .finish_non_exhaustive()
     }
@@ -153,8 +153,8 @@ impl ClientBuilder {
 
     /// An id that is unique among all processes: 1 to 253 characters of `[A-Za-z0-9._-]`. Default:
     /// a random number.
-    pub fn watcher_id(mut self, id: impl Into<String>) -> Self {
-        self.watcher_id = Some(id.into());
+    pub fn caller_id(mut self, id: impl Into<String>) -> Self {
+        self.caller_id = Some(id.into());
         self
     }
 
@@ -200,7 +200,7 @@ impl ClientBuilder {
     pub fn build(self, endpoints: &str) -> Result<Client, Error> {
         let random_id = || format!("{:016x}", rand::random::<u64>());
         let caller = CallerInfo {
-            id: self.watcher_id.unwrap_or_else(random_id).into(),
+            id: self.caller_id.unwrap_or_else(random_id).into(),
             secret: rand::random(),
             name: self.name.unwrap_or_else(process_name),
             zone: self.zone.into(),

@@ -91,7 +91,7 @@ impl ClientInner {
         &self.replicas
     }
 
-    pub(crate) fn watcher_id(&self) -> &str {
+    pub(crate) fn caller_id(&self) -> &str {
         &self.caller.id
     }
 

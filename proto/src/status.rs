@@ -49,7 +49,7 @@ impl DescribeResponse {
     /// The time since the last instance left. `None` while there are instances or callers.
     pub fn gone_for(&self) -> Option<Duration> {
         let gone_for: Option<Vec<_>> = self.groups.iter().map(GroupStatus::gone_for).collect();
-        gone_for?.into_iter().min().filter(|_| self.watchers == 0)
+        gone_for?.into_iter().min().filter(|_| self.callers == 0)
     }
 
     fn weighted_groups(&self) -> impl Iterator<Item = &GroupStatus> {

@@ -38,8 +38,8 @@ use crate::bootstrap::marker_files::MarkerFiles;
 use crate::bootstrap::removed_member;
 use crate::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
 use crate::callers::ack_collector::AckCollector;
-use crate::callers::acks::Watchers;
 use crate::callers::callers_file::{self, KeptCallers};
+use crate::callers::connected::Callers;
 use crate::callers::lost_callers::LostCallers;
 use crate::config::Config;
 use crate::config::Listeners;
@@ -211,7 +211,7 @@ impl Node {
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(own, config.members.clone(), raft_runtime.handle().clone())?;
         let views = Views::new();
-        let watchers = Arc::new(Watchers::default());
+        let callers = Arc::new(Callers::default());
         let lessor = Arc::new(LessorTask::new(config.leases));
         let (sender, forwarder) = forward::forwarder();
         let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
@@ -228,7 +228,7 @@ impl Node {
         let dispatcher = EventDispatcher {
             audit,
             views: Arc::clone(&views),
-            watchers: Arc::clone(&watchers),
+            callers: Arc::clone(&callers),
             keepalives: Arc::clone(&keepalives),
             lessor: Arc::clone(&lessor),
             connection_limit: connection_limit.clone(),
@@ -241,7 +241,7 @@ impl Node {
             ..ReplicaConfig::new(storage.identity(), rand::random())
         };
         let handle = start::start(replica_config, storage, peers.clone(), dispatcher)?;
-        let (watched, others) = (Arc::clone(&watchers), peers.clone());
+        let (watched, others) = (Arc::clone(&callers), peers.clone());
         let lost = if was_down {
             LostCallers::after_restart(callers_file::read(&config.data_dir))
         } else {
@@ -259,7 +259,7 @@ impl Node {
             other_clusters: Arc::default(),
             quota: Arc::default(),
             views,
-            watchers,
+            callers,
             keepalives,
             lessor,
             ack_collector: Arc::new(ack_collector),

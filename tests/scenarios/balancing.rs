@@ -197,7 +197,7 @@ async fn traffic_goes_on_without_a_registry_and_follows_it_when_it_is_back() {
             .expect("described")
     };
     eventually("the caller to connect again", status, |status| {
-        status.watchers == 1
+        status.callers == 1
     })
     .await;
     let revision = cluster.shift("catalog", &[("v2", 10_000)]).await;
@@ -273,7 +273,7 @@ async fn call_in_flight_refuses_teardown_while_its_caller_moves_to_another_repli
     let call = picker.pick().await.expect("an available instance");
     cluster.shift("catalog", &[("v2", 10_000)]).await;
     let statuses = cluster.status(1).await;
-    let through = statuses.iter().find(|replica| replica.watchers > 0);
+    let through = statuses.iter().find(|replica| replica.callers > 0);
     cluster.stop(through.expect("it is connected").id).await;
 
     let teardown = Teardown {

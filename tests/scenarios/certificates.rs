@@ -60,14 +60,14 @@ async fn ack_counts_only_for_the_identity_that_sent_it() {
                 .await
                 .expect("it answers")
         },
-        |status| status.watchers_confirmed == 1,
+        |status| status.callers_confirmed == 1,
     )
     .await;
-    assert_eq!(status.watchers, 2);
+    assert_eq!(status.callers, 2);
     let behind = status
         .callers_behind
         .iter()
-        .map(|caller| &*caller.watcher_id);
+        .map(|caller| &*caller.caller_id);
     let expected = ["w1 of spiffe://trimtab/service/web"];
     assert_eq!(behind.collect::<Vec<_>>(), expected);
 

@@ -102,7 +102,7 @@ impl Stage {
         let replica = ReplicaInfo::default();
         let mut watching = WatchStream::new(replica, client, Arc::clone(&views), Arc::default());
         let hello = Hello {
-            watcher_id: "w1".to_owned(),
+            caller_id: "w1".to_owned(),
             ..Hello::default()
         };
         let subscribe = Subscribe {

@@ -106,7 +106,7 @@ async fn revoked_client_loses_its_streams_on_all_replicas_and_cannot_return() {
         let channel = cluster.channel_as(id, "service/cart");
         let hello = WatchRequest {
             kind: Some(Kind::Hello(Hello {
-                watcher_id: format!("cart-{id}"),
+                caller_id: format!("cart-{id}"),
                 secret: 1,
                 ..Hello::default()
             })),

@@ -85,7 +85,7 @@ async fn route_of(watch: &mut Watch, revision: u64) -> v1::Route {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policy_and_salt_reach_watchers_at_every_replica() {
+async fn policy_and_salt_reach_callers_at_every_replica() {
     let cluster = catalog().await;
     let mut watches = Vec::new();
     for id in cluster.running() {

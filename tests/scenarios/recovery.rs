@@ -53,7 +53,7 @@ async fn switch(operator: &AdminClient, group: &str) -> u64 {
 async fn confirmed(operator: &AdminClient, revision: u64) {
     let mut acks = operator.acks(&["catalog".to_owned()], revision);
     while let Some(progress) = acks.next().await.expect("no error") {
-        if progress.complete && progress.watchers > 0 {
+        if progress.complete && progress.callers > 0 {
             return;
         }
     }

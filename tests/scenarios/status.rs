@@ -28,13 +28,13 @@ async fn status_of_all_services_counts_callers_of_all_replicas() {
     let overview = eventually(
         "the callers of both replicas",
         async || operator.describe_all().await.expect("described"),
-        |overview| overview.services[7].watchers_confirmed == 1,
+        |overview| overview.services[7].callers_confirmed == 1,
     )
     .await;
     let named = overview.services.iter().map(|status| &status.service);
     assert!(named.eq(&services));
-    assert_eq!(overview.services[7].watchers, 2);
-    assert_eq!(overview.services[8].watchers, 0);
+    assert_eq!(overview.services[7].callers, 2);
+    assert_eq!(overview.services[8].callers, 0);
     assert_eq!(overview.alarms, [""; 0]);
 }
 

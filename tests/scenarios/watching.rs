@@ -10,7 +10,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{AcksRequest, GroupLoad, LoadReports, Subscribe, ViewUpdate, WatchRequest};
-use trimtab_server::callers::acks::BACK_WITHIN;
+use trimtab_server::callers::connected::BACK_WITHIN;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
@@ -25,7 +25,7 @@ async fn switch(cluster: &Cluster, service: &str, group: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shift_reaches_the_watchers_of_every_replica_whole() {
+async fn a_shift_reaches_the_callers_of_every_replica_whole() {
     let cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
@@ -57,13 +57,10 @@ async fn ack_of_a_revision_that_was_not_sent_is_ignored() {
     let revision = switch(&cluster, "catalog", "v2").await;
     let described = async || cluster.operator().describe("catalog").await.expect("known");
     let status = described().await;
-    assert_eq!((status.watchers, status.watchers_confirmed), (1, 0));
+    assert_eq!((status.callers, status.callers_confirmed), (1, 0));
     watch.next_view().await;
     watch.confirm("catalog", revision).await;
-    eventually("the ack", described, |status| {
-        status.watchers_confirmed == 1
-    })
-    .await;
+    eventually("the ack", described, |status| status.callers_confirmed == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,11 +148,11 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
             break answer;
         }
     };
-    assert_eq!(waiting.watchers, 2);
+    assert_eq!(waiting.callers, 2);
     let laggard = &waiting.laggards[0];
     assert_eq!(
         (
-            laggard.watcher_id.as_str(),
+            laggard.caller_id.as_str(),
             laggard.name.as_str(),
             laggard.replica_id
         ),
@@ -184,7 +181,7 @@ async fn acks_are_counted_over_all_replicas_and_the_laggard_is_named() {
             break answer;
         }
     };
-    assert_eq!((complete.watchers, complete.confirmed), (2, 2));
+    assert_eq!((complete.callers, complete.confirmed), (2, 2));
     assert!(answers.next().await.is_none());
 
     // A group is not torn down shortly after a call.
@@ -273,7 +270,7 @@ async fn invalid_watch_message_ends_the_stream_with_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_replica_announces_it_to_watchers() {
+async fn stopping_replica_announces_it_to_callers() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     let mut watch = Watch::open(&cluster, 2, "w").await;

@@ -18,7 +18,7 @@ use trimtab_registry::command::Command;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 use trimtab_server::api::grpc::watch_stream::WatchStream;
-use trimtab_server::callers::acks::Watchers;
+use trimtab_server::callers::connected::Callers;
 use trimtab_server::lease::LeaseSettings;
 use trimtab_server::raft::config::ReplicaConfig;
 use trimtab_server::raft::entry::encode_command;
@@ -148,7 +148,7 @@ pub(crate) struct Host {
     disk_id: u64,
     incarnation: u64,
     observer: Observer,
-    watchers: Arc<Watchers>,
+    callers: Arc<Callers>,
     streams: BTreeMap<u64, WatchStream>,
     news: Arc<News>,
     waker: Waker,
@@ -230,7 +230,7 @@ impl Host {
             disk_id,
             incarnation,
             observer,
-            watchers: Arc::default(),
+            callers: Arc::default(),
             streams: BTreeMap::new(),
             waker: Waker::from(Arc::clone(&news)),
             news,

@@ -144,7 +144,7 @@ pub(crate) struct RouteRead {
 #[derive(Debug, Clone)]
 pub(crate) struct Confirmed {
     pub(crate) service: ServiceName,
-    pub(crate) watcher_id: String,
+    pub(crate) caller_id: String,
     pub(crate) revision: u64,
 }
 

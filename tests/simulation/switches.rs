@@ -1,7 +1,7 @@
 //! Checks what must be true when a script learns that all callers use its change.
 
 use trimtab_registry::name::ServiceName;
-use trimtab_server::callers::acks::BACK_WITHIN;
+use trimtab_server::callers::connected::BACK_WITHIN;
 
 use crate::lost_registry::own;
 use crate::packet::{Answer, Reply, Tally};

@@ -27,30 +27,27 @@ impl Watch {
     ///
     /// # Panics
     /// When the replica does not answer with a welcome message.
-    pub async fn open(cluster: &Cluster, replica: u64, watcher: &str) -> Watch {
-        Watch::welcomed(cluster, replica, watcher).await.0
+    pub async fn open(cluster: &Cluster, replica: u64, caller: &str) -> Watch {
+        Watch::welcomed(cluster, replica, caller).await.0
     }
 
     /// Opens a stream, and also returns the welcome message of the replica.
     ///
     /// # Panics
     /// When the replica does not answer with a welcome message.
-    pub async fn welcomed(cluster: &Cluster, replica: u64, watcher: &str) -> (Watch, Welcome) {
-        Watch::open_with(cluster.discovery(replica), watcher).await
+    pub async fn welcomed(cluster: &Cluster, replica: u64, caller: &str) -> (Watch, Welcome) {
+        Watch::open_with(cluster.discovery(replica), caller).await
     }
 
     /// As [`Watch::welcomed`], with the given gRPC client.
     ///
     /// # Panics
     /// When the replica does not answer with a welcome message.
-    pub async fn open_with(
-        mut client: DiscoveryClient<Channel>,
-        watcher: &str,
-    ) -> (Watch, Welcome) {
+    pub async fn open_with(mut client: DiscoveryClient<Channel>, caller: &str) -> (Watch, Welcome) {
         let (requests, receiver) = mpsc::channel(16);
         let hello = Hello {
-            watcher_id: watcher.to_owned(),
-            name: format!("{watcher}-name"),
+            caller_id: caller.to_owned(),
+            name: format!("{caller}-name"),
             secret: 1,
             ..Hello::default()
         };

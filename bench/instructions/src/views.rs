@@ -56,7 +56,7 @@ fn encode(counter: &mut Counter, instances: usize) -> Result<(), Failure> {
     })
 }
 
-/// Publishes a shift, and encodes its delta. The replica encodes a delta once for all watchers.
+/// Publishes a shift, and encodes its delta. The replica encodes a delta once for all callers.
 fn encode_delta(counter: &mut Counter, instances: usize) -> Result<(), Failure> {
     let mut followed = Followed::new(instances)?;
     let (name, views) = (followed.name.clone(), Arc::clone(&followed.views));
@@ -111,7 +111,7 @@ fn encoded_delta(views: &Views, name: &ServiceName, known: u64) -> Result<Bytes,
     step.ok_or_else(|| Failure(format!("nothing is told of {name}")))
 }
 
-/// A registry with one service, and the published views of this service. The service has a watcher.
+/// A registry with one service, and the published views of this service. The service has a caller.
 struct Followed {
     world: World,
     name: ServiceName,

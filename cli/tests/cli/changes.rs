@@ -239,7 +239,7 @@ fn a_change_with_the_same_id_is_made_once() {
 fn caller_without_ack_is_named() {
     let (registry, _held) = registry();
     let _laggard = Laggard::watch(&registry.endpoint, "catalog");
-    let watched = |status: &Value| status["watchers"] == 1;
+    let watched = |status: &Value| status["callers"] == 1;
     registry.until(&["status", "catalog"], watched);
     let wait = ["--wait", "--timeout", "600ms"];
     let done = registry.run(&[&["canary", "catalog", "v42"], &wait[..]].concat());
@@ -257,7 +257,7 @@ fn caller_without_ack_is_named() {
     assert_eq!(error["error"]["code"], "wait_timeout");
     assert_eq!(error["acks"]["complete"], false);
     let laggard = &error["acks"]["laggards"][0];
-    assert_eq!(laggard["watcher_id"], "laggard");
+    assert_eq!(laggard["caller_id"], "laggard");
     assert_eq!(laggard["replica_id"], 1);
 
     // The command prints its result before the wait ends. Then another change replaces it.
@@ -291,7 +291,7 @@ impl Laggard {
         let runtime = Runtime::new().unwrap();
         let (requests, receiver) = mpsc::channel(2);
         let hello = Hello {
-            watcher_id: "laggard".into(),
+            caller_id: "laggard".into(),
             name: "web-12/4711".into(),
             ..Hello::default()
         };

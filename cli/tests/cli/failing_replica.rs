@@ -49,7 +49,7 @@ fn crashing_follower_delays_no_change() {
     // To answer this, a replica asks all replicas for their callers. So it knows that the crashing
     // replica has callers.
     let status = trio.run(&others, &["status", "catalog", "--output", "json"]);
-    assert_eq!(status.json()["watchers"], callers.len());
+    assert_eq!(status.json()["callers"], callers.len());
 
     for group in ["v42", "v41", "v42", "v41"] {
         trio.kill_and_restart(sick);

@@ -21,7 +21,7 @@ const NUMBERS: &[&str] = &[
     "window_ms",
     "elapsed_ms",
     "followed_ms",
-    "watchers",
+    "callers",
     "connections",
     "connections_max",
     "confirmed",

@@ -74,7 +74,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let hung = caller(&registry, "web-1");
     let _well = caller(&registry, "web-2");
     let hung_xds = hung_xds_client(&registry, "edge-9");
-    registry.until(&["status", "catalog"], |status| status["watchers"] == 3);
+    registry.until(&["status", "catalog"], |status| status["callers"] == 3);
 
     hung.signal(Signal::STOP);
     let switch = ["switch", "catalog", "v42", "--wait", "--timeout", HANGS_FOR];
@@ -108,7 +108,7 @@ fn replaced_change_is_reported_while_a_caller_hangs() {
     let registry = Registry::start();
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
-    registry.until(&["status", "catalog"], |status| status["watchers"] == 1);
+    registry.until(&["status", "catalog"], |status| status["callers"] == 1);
     hung.signal(Signal::STOP);
     let endpoint = registry.endpoint.clone();
     let waits = thread::spawn(move || {

@@ -33,7 +33,7 @@ fn names_keep_their_case_and_callers_may_use_any() {
     assert_eq!(parent.metadata.response_code, ResponseCode::NoError);
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let client = Client::builder().watcher_id(&id).zone("AZ1");
+        let client = Client::builder().caller_id(&id).zone("AZ1");
         let client = client.build(&registry.endpoint).unwrap();
         let _picker = client.service(by_name).build_picker().await.unwrap();
     });

@@ -90,7 +90,7 @@ fn clients_behind_a_load_balancer_leave_a_replica_that_is_cut_off() {
     assert!(watch.line().contains("v1 100%"));
     wait_until("the caller", || {
         let status = registry.run_at_follower(&["status", "catalog", "--output=json"]);
-        (status.json()["watchers"] == 1).then_some(())
+        (status.json()["callers"] == 1).then_some(())
     });
     let switched = registry.run_at_follower(&["switch", "catalog", "v2", "--wait"]);
     assert_eq!(switched.code, Some(0), "{}", switched.stderr);

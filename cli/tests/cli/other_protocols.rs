@@ -125,7 +125,7 @@ fn dns_follows_a_switch_and_is_waited_for() {
     let told = ask_over_tcp(dns, "catalog.trimtab.", RecordType::SRV);
     assert_eq!(ports(&told), [9042]);
     registry.until(&["status", "catalog"], |status| {
-        status["watchers_confirmed"] == status["watchers"]
+        status["callers_confirmed"] == status["callers"]
     });
 }
 

@@ -149,7 +149,7 @@ fn change_does_not_wait_for_a_watch() {
     let canary = ["canary", "catalog", "v42", "--wait", "--output", "json"];
     let done = registry.run(&canary);
     let ended: Value = serde_json::from_str(&done.stderr).unwrap();
-    assert_eq!(ended["acks"]["watchers"], 0);
+    assert_eq!(ended["acks"]["callers"], 0);
     // If the command waited for `watch`, it would reach its timeout of 30 seconds.
     assert!(ended["acks"]["elapsed_ms"].as_f64() < Some(5_000.0));
     drop(held);

@@ -28,7 +28,7 @@ pub(crate) enum Event {
     },
     /// The registry reported to a deploy script that all callers use this revision.
     Confirmed { at: u64, revision: u64 },
-    /// A replica sent a view of the service to a watcher.
+    /// A replica sent a view of the service to a caller.
     Shown(Shown),
     /// A read from one replica ended.
     Question(Question),

@@ -95,7 +95,7 @@ impl ServiceWatch {
             deadline,
             service,
             hello: wire::Hello {
-                watcher_id: format!("watch-{:032x}", rand::random::<u128>()),
+                caller_id: format!("watch-{:032x}", rand::random::<u128>()),
                 name,
                 zone: String::new(),
                 observer: true,

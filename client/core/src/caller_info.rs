@@ -38,7 +38,7 @@ impl CallerInfo {
         let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || b"._-".contains(byte);
         if id.is_empty() || id.len() > ID_LENGTH_MAX || !id.iter().all(is_allowed) {
             return Err(Error::Invalid(format!(
-                "watcher id {:?} must be 1 to {ID_LENGTH_MAX} of [A-Za-z0-9._-]",
+                "caller id {:?} must be 1 to {ID_LENGTH_MAX} of [A-Za-z0-9._-]",
                 self.id
             )));
         }

@@ -9,7 +9,7 @@ use trimtab_proto::v1::Instance;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Clients {
     /// The connected callers.
-    pub watchers: Vec<Watcher>,
+    pub callers: Vec<Caller>,
     /// The registered instances, sorted by service and id.
     pub registrations: Vec<RegisteredInstance>,
     pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
@@ -17,7 +17,7 @@ pub struct Clients {
 
 /// A connected caller.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Watcher {
+pub struct Caller {
     /// The id of the process.
     pub id: String,
     /// The name of the process.
@@ -54,11 +54,11 @@ pub struct ReportedLoad {
 }
 
 impl Clients {
-    /// The revision that all watchers of a service have acknowledged; `None` if there is no
-    /// watcher.
+    /// The revision that all callers of a service have acknowledged; `None` if there is no
+    /// caller.
     pub fn acknowledged(&self, service: &str) -> Option<u64> {
-        let of = |watcher: &Watcher| watcher.services.get(service).copied();
-        self.watchers.iter().filter_map(of).min()
+        let of = |caller: &Caller| caller.services.get(service).copied();
+        self.callers.iter().filter_map(of).min()
     }
 
     /// The reported load of a group.

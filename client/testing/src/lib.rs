@@ -27,7 +27,7 @@
 //!
 //! // The caller acknowledges the revision.
 //! let acked = registry.until("the ack", |clients| clients.acknowledged("catalog") == Some(revision));
-//! assert_eq!(acked.await?.watchers.len(), 1);
+//! assert_eq!(acked.await?.callers.len(), 1);
 //!
 //! // Calls continue without the registry.
 //! registry.stop().await;
@@ -75,7 +75,7 @@ mod registration;
 mod routing;
 mod state;
 
-pub use clients::{Clients, RegisteredInstance, ReportedLoad, Watcher};
+pub use clients::{Caller, Clients, RegisteredInstance, ReportedLoad};
 pub use fake_registry::FakeRegistry;
 pub use fake_service::{FakeInstance, FakeService};
 

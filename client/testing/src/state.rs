@@ -10,7 +10,7 @@ use trimtab_proto::duration::parse;
 use trimtab_proto::v1::{self as wire, InstanceStatus};
 use wire::watch_response::Kind as Answer;
 
-use crate::clients::{Clients, RegisteredInstance, ReportedLoad, Watcher};
+use crate::clients::{Caller, Clients, RegisteredInstance, ReportedLoad};
 use crate::fake_service::{FakeInstance, FakeService};
 
 use trimtab_client::Error;
@@ -40,7 +40,7 @@ pub(crate) struct State {
     pub(crate) cluster: u64,
     revision: u64,
     services: BTreeMap<String, FakeService>,
-    watchers: BTreeMap<u64, Watcher>,
+    callers: BTreeMap<u64, Caller>,
     streams: u64,
     leases: BTreeMap<(String, String), Lease>,
     loads: BTreeMap<(String, String), ReportedLoad>,
@@ -140,13 +140,13 @@ impl State {
 impl State {
     pub(crate) fn welcome(&mut self, hello: wire::Hello) -> (u64, wire::Welcome) {
         self.streams += 1;
-        let watcher = Watcher {
-            id: hello.watcher_id,
+        let caller = Caller {
+            id: hello.caller_id,
             name: hello.name,
             zone: hello.zone,
             services: BTreeMap::new(),
         };
-        self.watchers.insert(self.streams, watcher);
+        self.callers.insert(self.streams, caller);
         let welcome = wire::Welcome {
             replica_id: 1,
             report_interval: REPORT_INTERVAL.try_into().ok(),
@@ -157,21 +157,20 @@ impl State {
     }
 
     pub(crate) fn subscribed(&mut self, stream: u64, service: &str) {
-        if let Some(watcher) = self.watchers.get_mut(&stream) {
-            watcher.services.entry(service.to_owned()).or_default();
+        if let Some(caller) = self.callers.get_mut(&stream) {
+            caller.services.entry(service.to_owned()).or_default();
         }
     }
 
     pub(crate) fn unsubscribed(&mut self, stream: u64, service: &str) {
-        if let Some(watcher) = self.watchers.get_mut(&stream) {
-            watcher.services.remove(service);
+        if let Some(caller) = self.callers.get_mut(&stream) {
+            caller.services.remove(service);
         }
     }
 
     pub(crate) fn acknowledged(&mut self, stream: u64, ack: &wire::Ack) {
-        let watcher = self.watchers.get_mut(&stream);
-        if let Some(confirmed) = watcher.and_then(|watcher| watcher.services.get_mut(&ack.service))
-        {
+        let caller = self.callers.get_mut(&stream);
+        if let Some(confirmed) = caller.and_then(|caller| caller.services.get_mut(&ack.service)) {
             *confirmed = ack.revision.max(*confirmed);
         }
     }
@@ -192,24 +191,24 @@ impl State {
     }
 
     pub(crate) fn left(&mut self, stream: u64) {
-        self.watchers.remove(&stream);
+        self.callers.remove(&stream);
     }
 
     /// Returns how many callers have acknowledged a revision of these services.
     pub(crate) fn progress(&self, services: &[String], revision: u64) -> wire::AcksResponse {
         let mut progress = wire::AcksResponse::default();
-        for watcher in self.watchers.values() {
+        for caller in self.callers.values() {
             for service in services {
-                let Some(confirmed) = watcher.services.get(service) else {
+                let Some(confirmed) = caller.services.get(service) else {
                     continue;
                 };
-                progress.watchers += 1;
+                progress.callers += 1;
                 if *confirmed >= revision {
                     progress.confirmed += 1;
                 } else if progress.laggards.len() < LAGGARDS_MAX {
                     progress.laggards.push(wire::Laggard {
-                        watcher_id: watcher.id.clone(),
-                        name: watcher.name.clone(),
+                        caller_id: caller.id.clone(),
+                        name: caller.name.clone(),
                         replica_id: 1,
                         service: service.clone(),
                         revision: *confirmed,
@@ -218,7 +217,7 @@ impl State {
                 }
             }
         }
-        progress.complete = progress.confirmed == progress.watchers;
+        progress.complete = progress.confirmed == progress.callers;
         progress
     }
 }
@@ -385,7 +384,7 @@ impl State {
             })
         });
         Clients {
-            watchers: self.watchers.values().cloned().collect(),
+            callers: self.callers.values().cloned().collect(),
             registrations: registrations.collect(),
             loads: self.loads.clone(),
         }

@@ -60,7 +60,7 @@ async fn dropped_client_leaves_no_task_and_no_stream() {
         drop((absent, registration, client, picker, balancer));
         until("the end of all tasks", || tasks() == 0).await;
     }
-    let gone = registry.until("the end of streams", |told| told.watchers.is_empty());
+    let gone = registry.until("the end of streams", |told| told.callers.is_empty());
     gone.await.unwrap();
     runtime.shutdown_background();
 }
@@ -95,6 +95,6 @@ async fn dropped_client_closes_its_connections() {
     let ended = connection.read_to_end(&mut bytes);
     let ended = tokio::time::timeout(PATIENCE, ended).await;
     assert!(ended.is_ok(), "the connection is still open");
-    let gone = registry.until("no watch", |clients| clients.watchers.is_empty());
+    let gone = registry.until("no watch", |clients| clients.callers.is_empty());
     gone.await.unwrap();
 }

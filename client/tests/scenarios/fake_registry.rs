@@ -42,7 +42,7 @@ async fn callers_follow_and_acknowledge_published_views() {
     };
     let clients = registry.until("the loads", load).await.unwrap();
     assert_eq!(
-        (&*clients.watchers[0].name, &*clients.watchers[0].zone),
+        (&*clients.callers[0].name, &*clients.callers[0].zone),
         ("web-1", "a")
     );
     assert_eq!(clients.acknowledged("catalog"), Some(first));
@@ -107,7 +107,7 @@ async fn calls_go_on_while_the_fake_registry_is_silent_or_stopped() {
     for _ in 0..20 {
         call(&balancer).await;
     }
-    let gone = registry.until("no watch", |clients| clients.watchers.is_empty());
+    let gone = registry.until("no watch", |clients| clients.callers.is_empty());
     gone.await.unwrap();
     registry.restart().await.unwrap();
     let back =

@@ -37,7 +37,7 @@ async fn each_view_is_acknowledged_once_it_is_used() {
     let registry = Registry::start();
     let v1 = Instance::start_group("v1", 1);
     registry.state.publish(plain(10, &v1));
-    let client = Client::builder().name("web-1").watcher_id("w1").zone("z1");
+    let client = Client::builder().name("web-1").caller_id("w1").zone("z1");
     let client = client.build(&registry.endpoint()).unwrap();
     let balancer = client.service("catalog").await.unwrap();
     until("the first ack", || registry.state.acks("catalog") == [10]).await;
@@ -54,7 +54,7 @@ async fn each_view_is_acknowledged_once_it_is_used() {
         panic!("{asked:?}");
     };
     assert_eq!(
-        (&*hello.watcher_id, &*hello.name, &*hello.zone),
+        (&*hello.caller_id, &*hello.name, &*hello.zone),
         ("w1", "web-1", "z1")
     );
 }

@@ -142,7 +142,7 @@ pub struct CallersFile {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CollectAcksResponse {
     #[prost(message, repeated, tag = "1")]
-    pub watchers: ::prost::alloc::vec::Vec<WatcherState>,
+    pub acks: ::prost::alloc::vec::Vec<CallerAck>,
     #[prost(message, repeated, tag = "2")]
     pub loads: ::prost::alloc::vec::Vec<super::super::v1::GroupLoad>,
     #[prost(bool, tag = "4")]
@@ -189,7 +189,7 @@ pub struct CallerCount {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallsInFlight {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -200,9 +200,9 @@ pub struct CallsInFlight {
     pub calls: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatcherState {
+pub struct CallerAck {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]

@@ -406,7 +406,7 @@ pub mod watch_request {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Hello {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -2184,9 +2184,9 @@ pub struct DescribeResponse {
     #[prost(message, repeated, tag = "6")]
     pub instances: ::prost::alloc::vec::Vec<InstanceDetail>,
     #[prost(uint32, tag = "7")]
-    pub watchers: u32,
+    pub callers: u32,
     #[prost(uint32, tag = "8")]
-    pub watchers_confirmed: u32,
+    pub callers_confirmed: u32,
     #[prost(uint64, repeated, tag = "9")]
     pub unreachable_replicas: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, optional, tag = "10")]
@@ -2248,7 +2248,7 @@ pub struct DescribeAllResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerBehind {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -2286,7 +2286,7 @@ pub struct DrainedInstance {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StockCaller {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -2382,7 +2382,7 @@ pub struct AcksRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AcksResponse {
     #[prost(uint32, tag = "1")]
-    pub watchers: u32,
+    pub callers: u32,
     #[prost(uint32, tag = "2")]
     pub confirmed: u32,
     #[prost(message, repeated, tag = "3")]
@@ -2400,7 +2400,7 @@ pub struct AcksResponse {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Laggard {
     #[prost(string, tag = "1")]
-    pub watcher_id: ::prost::alloc::string::String,
+    pub caller_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -3722,7 +3722,7 @@ pub struct ReplicaStatus {
     #[prost(uint32, tag = "11")]
     pub instances: u32,
     #[prost(uint32, tag = "12")]
-    pub watchers: u32,
+    pub callers: u32,
     #[prost(uint32, tag = "13")]
     pub keepalive_streams: u32,
     #[prost(message, optional, tag = "14")]

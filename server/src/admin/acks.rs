@@ -153,16 +153,16 @@ impl Following {
 fn message(acks: Acks) -> AcksResponse {
     let laggards = acks.laggards.iter().take(LAGGARDS_MAX);
     AcksResponse {
-        watchers: acks.watchers as u32,
+        callers: acks.callers as u32,
         confirmed: acks.confirmed() as u32,
         laggards: laggards
-            .map(|watcher| Laggard {
-                watcher_id: watcher.watcher_id.clone(),
-                name: watcher.name.clone(),
-                replica_id: watcher.replica,
-                service: watcher.service.clone(),
-                revision: watcher.revision,
-                kind: watcher.kind.clone(),
+            .map(|caller| Laggard {
+                caller_id: caller.caller_id.clone(),
+                name: caller.name.clone(),
+                replica_id: caller.replica,
+                service: caller.service.clone(),
+                revision: caller.revision,
+                kind: caller.kind.clone(),
             })
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),

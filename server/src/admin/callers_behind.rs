@@ -3,14 +3,14 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::WatcherState;
+use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::CallerBehind;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
 
-use crate::callers::acks::DNS;
-use crate::callers::acks::min_acked_revision::CallerCount;
 use crate::callers::cluster_acks::Acks;
+use crate::callers::connected::DNS;
+use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
 
 const LISTED_MAX: usize = 100;
@@ -25,22 +25,21 @@ const DNS_ALARM_AFTER: Duration = Duration::from_secs(10);
 
 /// A caller, and the time since the first change that it has not confirmed; `None` if it has
 /// confirmed nothing yet.
-pub(crate) type Behind<'a> = (&'a WatcherState, Option<Duration>);
+pub(crate) type Behind<'a> = (&'a CallerAck, Option<Duration>);
 
 /// Callers that use an older route, the latest first. `changes` has the route revisions and their
 /// age.
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behind<'a>> {
-    let behind_for = |watcher: &WatcherState| {
-        let missed = changes.iter().filter(|(at, _)| *at > watcher.revision);
+    let behind_for = |caller: &CallerAck| {
+        let missed = changes.iter().filter(|(at, _)| *at > caller.revision);
         let first = missed.min_by_key(|(at, _)| *at);
-        first.filter(|_| watcher.revision > 0).map(|(_, age)| *age)
+        first.filter(|_| caller.revision > 0).map(|(_, age)| *age)
     };
     let laggards = acks.laggards.iter();
     let mut behind: Vec<Behind<'_>> = laggards
-        .map(|watcher| (watcher, behind_for(watcher)))
+        .map(|caller| (caller, behind_for(caller)))
         .collect();
-    behind
-        .sort_by_key(|(watcher, behind_for)| (watcher.watcher_id.is_empty(), Reverse(*behind_for)));
+    behind.sort_by_key(|(caller, behind_for)| (caller.caller_id.is_empty(), Reverse(*behind_for)));
     behind
 }
 
@@ -62,14 +61,14 @@ pub(crate) fn alarm_of_count(
 
 /// One alarm for all callers that are late.
 pub(crate) fn alarm(behind: &[Behind<'_>]) -> Option<String> {
-    let late = behind.iter().filter_map(|(watcher, behind_for)| {
-        let after = match watcher.kind.as_str() {
+    let late = behind.iter().filter_map(|(caller, behind_for)| {
+        let after = match caller.kind.as_str() {
             DNS => DNS_ALARM_AFTER,
             _ => ALARM_AFTER,
         };
         behind_for
             .filter(|behind_for| *behind_for >= after)
-            .map(|behind_for| format!("{} for {} s", quoted(&watcher.name), behind_for.as_secs()))
+            .map(|behind_for| format!("{} for {} s", quoted(&caller.name), behind_for.as_secs()))
     });
     let late: Vec<String> = late.collect();
     let more = match late.len().saturating_sub(NAMED_MAX) {
@@ -82,12 +81,12 @@ pub(crate) fn alarm(behind: &[Behind<'_>]) -> Option<String> {
 
 pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {
     let listed = behind.iter().take(LISTED_MAX);
-    let messages = listed.map(|(watcher, behind_for)| CallerBehind {
-        watcher_id: watcher.watcher_id.clone(),
-        name: watcher.name.clone(),
-        kind: watcher.kind.clone(),
-        replica_id: watcher.replica,
-        revision: watcher.revision,
+    let messages = listed.map(|(caller, behind_for)| CallerBehind {
+        caller_id: caller.caller_id.clone(),
+        name: caller.name.clone(),
+        kind: caller.kind.clone(),
+        replica_id: caller.replica,
+        revision: caller.revision,
         behind_for: behind_for.map(convert::duration),
     });
     messages.collect()
@@ -114,17 +113,13 @@ mod tests {
 
     #[test]
     fn caller_is_behind_since_the_first_change_that_it_missed() {
-        let watcher = |name: &str, revision| WatcherState {
+        let caller = |name: &str, revision| CallerAck {
             name: name.to_owned(),
             revision,
-            ..WatcherState::default()
+            ..CallerAck::default()
         };
         let acks = Acks {
-            laggards: vec![
-                watcher("new", 0),
-                watcher("web-1", 25),
-                watcher("web-3", 12),
-            ],
+            laggards: vec![caller("new", 0), caller("web-1", 25), caller("web-3", 12)],
             ..Acks::default()
         };
         let seconds = Duration::from_secs;
@@ -132,7 +127,7 @@ mod tests {
         let behind = list(&acks, &changes);
         let ages = behind
             .iter()
-            .map(|(watcher, age)| (watcher.name.as_str(), *age));
+            .map(|(caller, age)| (caller.name.as_str(), *age));
         let expected = [
             ("web-3", Some(seconds(240))),
             ("web-1", Some(seconds(1))),

@@ -108,7 +108,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         caught_up: status.caught_up,
         services: services as u32,
         instances: instances as u32,
-        watchers: context.watchers.count() as u32,
+        callers: context.callers.count() as u32,
         keepalive_streams: context.keepalives.stream_count() as u32,
         uptime: Some(convert::duration(context.started.elapsed())),
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
-use trimtab_proto::internal::v1::WatcherState;
+use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{
     DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, MassExpiry, StockCaller,
 };
@@ -20,8 +20,8 @@ use crate::admin::Admin;
 use crate::admin::alarms::{self, calls::Calls, mass_expiry};
 use crate::admin::callers_behind;
 use crate::admin::stored_state::StoredState;
-use crate::callers::acks::min_acked_revision::CallerCount;
 use crate::callers::cluster_acks::Observation;
+use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
 use crate::load::group_load::Load;
 use crate::replica::context::Context;
@@ -116,9 +116,9 @@ impl ServiceDetails {
         }));
         ServiceDetails {
             window: context.ack_collector.window(),
-            settles_within: context.watchers.settles_within(now, service),
+            settles_within: context.callers.settles_within(now, service),
             registers_within: context.registers_within(),
-            loss: (context.watchers.loss(now, service))
+            loss: (context.callers.loss(now, service))
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             is_cut_off: context.possibly_stale(),
             alarms,
@@ -137,7 +137,7 @@ fn describe(
     let service = std::slice::from_ref(&view.service);
     let acks = observation.acks(service, view.route_revision.0);
     let callers = CallerCount {
-        callers: acks.watchers,
+        callers: acks.callers,
         confirmed: acks.confirmed(),
     };
     let mut described = overview(view, observation, details, callers);
@@ -234,8 +234,8 @@ pub(crate) fn overview(
         route: Some(convert::route(&view.route)),
         fallback_route: view.fallback_route.as_deref().map(convert::route),
         groups,
-        watchers: callers.callers as u32,
-        watchers_confirmed: callers.confirmed as u32,
+        callers: callers.callers as u32,
+        callers_confirmed: callers.confirmed as u32,
         window: Some(convert::duration(details.window)),
         settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
         registers_within: details.registers_within.map(convert::duration),
@@ -246,10 +246,10 @@ pub(crate) fn overview(
 }
 
 /// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
-fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec<&'a WatcherState> {
-    let stock = |caller: &&WatcherState| !caller.kind.is_empty();
-    let mut callers: Vec<&WatcherState> = observation.watchers_of(service).filter(stock).collect();
-    let is_named = |caller: &WatcherState| !caller.watcher_id.is_empty();
+fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec<&'a CallerAck> {
+    let stock = |caller: &&CallerAck| !caller.kind.is_empty();
+    let mut callers: Vec<&CallerAck> = observation.callers_of(service).filter(stock).collect();
+    let is_named = |caller: &CallerAck| !caller.caller_id.is_empty();
     callers.sort_by_key(|caller| {
         (
             !is_named(caller),
@@ -260,9 +260,9 @@ fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec
     callers
 }
 
-fn stock_caller(caller: &WatcherState) -> StockCaller {
+fn stock_caller(caller: &CallerAck) -> StockCaller {
     StockCaller {
-        watcher_id: caller.watcher_id.clone(),
+        caller_id: caller.caller_id.clone(),
         kind: caller.kind.clone(),
         name: caller.name.clone(),
         replica_id: caller.replica,
@@ -272,7 +272,7 @@ fn stock_caller(caller: &WatcherState) -> StockCaller {
 }
 
 /// One alarm for all rejections: callers of one kind reject for the same reason.
-fn refusals(stock: &[&WatcherState]) -> Option<String> {
+fn refusals(stock: &[&CallerAck]) -> Option<String> {
     let refused = stock.iter().filter(|caller| !caller.refusal.is_empty());
     let first = stock.first().filter(|caller| !caller.refusal.is_empty())?;
     Some(format!(
@@ -346,9 +346,9 @@ mod tests {
     use super::*;
     use crate::views::fallback::testing::Catalog;
 
-    fn caller(id: &str, kind: &str, revision: u64, refusal: &str) -> WatcherState {
-        WatcherState {
-            watcher_id: id.to_owned(),
+    fn caller(id: &str, kind: &str, revision: u64, refusal: &str) -> CallerAck {
+        CallerAck {
+            caller_id: id.to_owned(),
             name: format!("web-{id}"),
             replica: 1,
             kind: kind.to_owned(),
@@ -376,9 +376,9 @@ mod tests {
         let ids = described
             .stock_callers
             .iter()
-            .map(|caller| caller.watcher_id.as_str());
+            .map(|caller| caller.caller_id.as_str());
         assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
-        assert_eq!((described.watchers, described.stock_callers_total), (4, 3));
+        assert_eq!((described.callers, described.stock_callers_total), (4, 3));
         let alarm = "1 of the callers by xDS reject updates and keep their last configuration; \
                      \"web-d (gRPC Go 1.80)\": \"no such policy\"";
         assert_eq!(described.alarms, [alarm]);

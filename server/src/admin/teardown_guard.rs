@@ -42,7 +42,7 @@ impl TeardownCheck<'_> {
             return Err(InUse::ForNow(format!(
                 "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them, or use --force",
                 acks.laggards.len(),
-                acks.watchers,
+                acks.callers,
                 self.route_revision,
                 quoted(&laggard.name),
                 laggard.replica,
@@ -56,9 +56,7 @@ impl TeardownCheck<'_> {
             )));
         }
         let by_name = service.of_group(group);
-        let by_name = by_name
-            .iter()
-            .flat_map(|name| observation.watchers_of(name));
+        let by_name = by_name.iter().flat_map(|name| observation.callers_of(name));
         let by_name: Vec<_> = by_name.collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
@@ -134,7 +132,7 @@ mod tests {
         let mut observation = Observation::default();
         for (name, calls) in callers {
             let in_flight = CallsInFlight {
-                watcher_id: format!("id-of-{name}"),
+                caller_id: format!("id-of-{name}"),
                 name: (*name).to_owned(),
                 service: service.to_string(),
                 group: group.to_string(),

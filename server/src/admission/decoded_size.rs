@@ -15,7 +15,7 @@ const FIELDS_BYTES_MAX: usize = 8 << 20;
 /// As in prost.
 const DEPTH_MAX: usize = 100;
 
-/// Initial size of the buffer for the requests of a stream, in bytes. Each watcher has a buffer,
+/// Initial size of the buffer for the requests of a stream, in bytes. Each caller has a buffer,
 /// and most requests are acks.
 const BUFFER_BYTES: usize = 128;
 

@@ -1,4 +1,4 @@
-//! Asks all replicas for the acks of their watchers.
+//! Asks all replicas for the acks of their callers.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -9,15 +9,15 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use trimtab_proto::internal::v1::{
-    CallerCount, CallerList, CallerListUpdate, CallerLoad, CallersVersion, CollectAcksRequest,
-    CollectAcksResponse, WatcherState,
+    CallerAck, CallerCount, CallerList, CallerListUpdate, CallerLoad, CallersVersion,
+    CollectAcksRequest, CollectAcksResponse,
 };
 use trimtab_proto::v1::InstanceErrors;
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::acks::Watchers;
-use crate::callers::acks::callers::Callers;
 use crate::callers::cluster_acks::{Observation, merge};
+use crate::callers::connected::Callers;
+use crate::callers::connected::callers::CallersByService;
 use crate::callers::lost_callers::{Loss, LostCallers};
 use crate::load::convert;
 use crate::load::group_load::LOAD_WINDOW;
@@ -26,7 +26,7 @@ use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 use crate::views::encoded_view::ack_after;
 
-/// Time that a replica with few watchers waits for their acks before it answers with the current
+/// Time that a replica with few callers waits for their acks before it answers with the current
 /// state.
 pub const WAIT_FOR_ACKS: Duration = Duration::from_millis(100);
 
@@ -54,7 +54,7 @@ pub struct AckCollector {
     /// Random id of this run of the process.
     run: u64,
     started: Instant,
-    watchers: Arc<Watchers>,
+    callers: Arc<Callers>,
     peers: Peers,
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
@@ -82,7 +82,7 @@ impl AckCollector {
         status: watch::Receiver<ConsensusStatus>,
         started: Instant,
         lost: LostCallers,
-        watchers: Arc<Watchers>,
+        callers: Arc<Callers>,
         peers: Peers,
     ) -> AckCollector {
         let id = status.borrow().id;
@@ -90,7 +90,7 @@ impl AckCollector {
             id,
             run: rand::random(),
             started,
-            watchers,
+            callers,
             peers,
             status,
             lost: Mutex::new(lost),
@@ -102,7 +102,7 @@ impl AckCollector {
 
     /// The callers of some services at this replica, their acks and their load.
     pub async fn local(&self, services: &[ServiceName]) -> CollectAcksResponse {
-        if services.len() * self.watchers.count() < LONG_LIST {
+        if services.len() * self.callers.count() < LONG_LIST {
             return self.list_local(services);
         }
         let _turn = self.long_list.lock().await;
@@ -112,18 +112,18 @@ impl AckCollector {
     fn list_local(&self, services: &[ServiceName]) -> CollectAcksResponse {
         let now = self.started.elapsed();
         let mut response = self.losses(now, services);
-        let mut stock_callers = Callers::new();
+        let mut stock_callers = CallersByService::new();
         for service in services {
-            let acks = self.watchers.confirmations(now, service).into_iter();
+            let acks = self.callers.confirmations(now, service).into_iter();
             let replica = self.id;
             response
-                .watchers
-                .extend(acks.map(|ack| WatcherState { replica, ..ack }));
+                .acks
+                .extend(acks.map(|ack| CallerAck { replica, ..ack }));
             response
                 .in_flight
-                .extend(self.watchers.in_flight(now, service));
+                .extend(self.callers.in_flight(now, service));
             let callers = stock_callers.entry(service.to_string()).or_default();
-            callers.stock = self.watchers.stock_callers_of(service);
+            callers.stock = self.callers.stock_callers_of(service);
             self.add_loads(&mut response, now, service);
         }
         let services = stock_callers;
@@ -137,7 +137,7 @@ impl AckCollector {
         let now = self.started.elapsed();
         let mut response = self.losses(now, &[]);
         for (service, revision) in routes {
-            let count = self.watchers.count_of(now, service, *revision);
+            let count = self.callers.count_of(now, service, *revision);
             response.callers.push(CallerCount {
                 service: service.to_string(),
                 callers: count.callers as u32,
@@ -160,17 +160,17 @@ impl AckCollector {
     }
 
     fn add_loads(&self, response: &mut CollectAcksResponse, now: Duration, service: &ServiceName) {
-        let loads = self.watchers.loads(now, service).into_iter();
+        let loads = self.callers.loads(now, service).into_iter();
         let loads = loads.map(|(called, load)| convert::load_message(service, &called, load));
         response.loads.extend(loads);
-        let errors = self.watchers.instance_errors(now, service).into_iter();
+        let errors = self.callers.instance_errors(now, service).into_iter();
         let errors = errors.map(|(instance, errors)| InstanceErrors {
             service: service.to_string(),
             instance_id: instance.to_string(),
             errors,
         });
         response.instance_errors.extend(errors);
-        let callers = self.watchers.caller_loads(now, service).into_iter();
+        let callers = self.callers.caller_loads(now, service).into_iter();
         let callers = callers.map(|(identity, called, load)| CallerLoad {
             identity,
             load: Some(convert::load_message(service, &called, load)),
@@ -243,7 +243,7 @@ impl AckCollector {
         self.collect_when(services, 0).await
     }
 
-    /// The state of all replicas. Each replica waits until its watchers have confirmed `revision`,
+    /// The state of all replicas. Each replica waits until its callers have confirmed `revision`,
     /// but not longer than [`AckCollector::confirmed`] does.
     pub async fn collect_when(&self, services: &[ServiceName], revision: u64) -> Observation {
         let others = self.peers.ids();
@@ -264,7 +264,7 @@ impl AckCollector {
         self.update_callers(&others, &mut answers);
         let own = self.local(services).await;
         let all = answers.iter().flatten().chain([&own]);
-        let is_long = all.map(|answer| answer.watchers.len()).sum::<usize>() >= LONG_LIST;
+        let is_long = all.map(|answer| answer.acks.len()).sum::<usize>() >= LONG_LIST;
         long_work::run(is_long, || {
             self.observe(own, others.into_iter().zip(answers))
         })
@@ -365,7 +365,7 @@ impl AckCollector {
                 ..CallerListUpdate::default()
             },
             Some(last) => last.clone(),
-            None => (self.watchers).caller_list(self.started.elapsed(), self.run, known),
+            None => (self.callers).caller_list(self.started.elapsed(), self.run, known),
         }
     }
 
@@ -374,7 +374,7 @@ impl AckCollector {
             Some(last) => last.version,
             None => Some(CallersVersion {
                 run: self.run,
-                number: self.watchers.caller_list_version(self.started.elapsed()),
+                number: self.callers.caller_list_version(self.started.elapsed()),
             }),
         }
     }
@@ -382,10 +382,10 @@ impl AckCollector {
     /// Waits until the list of callers has another version than `known`, at most
     /// [`CONTACT_INTERVAL`].
     pub async fn callers_change(&self, known: Option<CallersVersion>) {
-        let mut changes = self.watchers.changes();
+        let mut changes = self.callers.changes();
         let changed = async {
             while known == self.caller_list_version() {
-                // Fails only after `self.watchers` was dropped.
+                // Fails only after `self.callers` was dropped.
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -394,20 +394,20 @@ impl AckCollector {
         let _ = timeout(CONTACT_INTERVAL, changed).await;
     }
 
-    /// Waits until the watchers of this replica have confirmed `revision`, at most
+    /// Waits until the callers of this replica have confirmed `revision`, at most
     /// [`WAIT_FOR_ACKS`], and longer if there are many: they delay their acks. An answer names each
-    /// watcher, so an early answer would cost more than the update itself.
+    /// caller, so an early answer would cost more than the update itself.
     pub async fn confirmed(&self, services: &[ServiceName], revision: u64) {
-        let mut changes = self.watchers.changes();
+        let mut changes = self.callers.changes();
         let confirmed = async {
-            while !self.watchers.all_confirmed(services, revision) {
-                // Fails only after `self.watchers` was dropped.
+            while !self.callers.all_confirmed(services, revision) {
+                // Fails only after `self.callers` was dropped.
                 if changes.changed().await.is_err() {
                     return;
                 }
             }
         };
-        let acks_take = 2 * ack_after(self.watchers.count());
+        let acks_take = 2 * ack_after(self.callers.count());
         let _ = timeout(WAIT_FOR_ACKS + acks_take, confirmed).await;
     }
 

@@ -69,7 +69,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::callers::acks::callers::{Callers, ServiceCallers};
+    use crate::callers::connected::callers::{CallersByService, ServiceCallers};
 
     #[test]
     fn damaged_or_lost_file_differs_from_an_empty_list() {
@@ -84,7 +84,7 @@ mod tests {
             are_complete: true,
             losses: vec![Loss {
                 age: Duration::from_millis(1_500),
-                callers: Callers::from([("catalog".to_owned(), callers)]),
+                callers: CallersByService::from([("catalog".to_owned(), callers)]),
             }],
         };
         for kept in [&kept, &KeptCallers::default(), &kept] {

@@ -1,13 +1,13 @@
-//! The acks of all replicas' watchers, merged, and which callers are still missing (pure).
+//! The acks of all replicas' callers, merged, and which callers are still missing (pure).
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trimtab_proto::internal::v1::{CallerLoad, CallsInFlight, CollectAcksResponse, WatcherState};
+use trimtab_proto::internal::v1::{CallerAck, CallerLoad, CallsInFlight, CollectAcksResponse};
 use trimtab_proto::v1::{GroupLoad, MassExpiry};
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use crate::callers::acks::callers::{StockCallers, hash};
-use crate::callers::acks::min_acked_revision::CallerCount;
+use crate::callers::connected::acked_revisions::CallerCount;
+use crate::callers::connected::callers::{StockCallers, hash};
 use crate::callers::lost_callers::Loss;
 use crate::load::convert;
 use crate::load::group_load::Load;
@@ -20,10 +20,10 @@ pub use absent_callers::Absent;
 /// Callers and load of some services, over all replicas that answered.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    /// Watchers by service and the [`hash`] of id and secret, each counted once. Without an id
+    /// Callers by service and the [`hash`] of id and secret, each counted once. Without an id
     /// there is no name either.
-    pub watchers: BTreeMap<String, BTreeMap<u64, WatcherState>>,
-    /// Numbers of callers, only in a summary. A summary has no `watchers`.
+    pub callers: BTreeMap<String, BTreeMap<u64, CallerAck>>,
+    /// Numbers of callers, only in a summary. A summary has no `callers`.
     pub counts: BTreeMap<ServiceName, CallerCount>,
     /// Calls by service and group.
     pub loads: BTreeMap<ServiceName, BTreeMap<Called, Load>>,
@@ -56,14 +56,14 @@ pub struct Observation {
 }
 
 impl Observation {
-    /// Adds an ack. If two replicas report a watcher, the newest revision counts.
-    pub fn add_ack(&mut self, ack: WatcherState) {
-        let watchers = self.watchers.entry(ack.service.clone()).or_default();
-        let process = hash(&ack.watcher_id, ack.secret);
-        match watchers.get(&process) {
+    /// Adds an ack. If two replicas report a caller, the newest revision counts.
+    pub fn add_ack(&mut self, ack: CallerAck) {
+        let callers = self.callers.entry(ack.service.clone()).or_default();
+        let process = hash(&ack.caller_id, ack.secret);
+        match callers.get(&process) {
             Some(known) if known.revision >= ack.revision => {}
             _ => {
-                watchers.insert(process, ack);
+                callers.insert(process, ack);
             }
         }
     }
@@ -137,9 +137,9 @@ impl Observation {
     /// Adds calls in flight. If two replicas report a caller, the higher number counts.
     pub fn add_in_flight(&mut self, in_flight: CallsInFlight) {
         let callers = self.in_flight.entry(in_flight.service.clone()).or_default();
-        let key = (in_flight.group.clone(), in_flight.watcher_id.clone());
+        let key = (in_flight.group.clone(), in_flight.caller_id.clone());
         match callers.get_mut(&key) {
-            Some(others) if in_flight.watcher_id.is_empty() => {
+            Some(others) if in_flight.caller_id.is_empty() => {
                 others.calls = others.calls.saturating_add(in_flight.calls);
             }
             Some(known) if known.calls >= in_flight.calls => {}
@@ -169,8 +169,8 @@ impl Observation {
         reported.complete() && self.in_flight(service, group).is_empty()
     }
 
-    pub fn watchers_of(&self, service: &ServiceName) -> impl Iterator<Item = &WatcherState> {
-        self.watchers
+    pub fn callers_of(&self, service: &ServiceName) -> impl Iterator<Item = &CallerAck> {
+        self.callers
             .get(service.as_str())
             .into_iter()
             .flat_map(BTreeMap::values)
@@ -198,15 +198,14 @@ impl Observation {
         };
         for service in services {
             acks.absent.add(self.absent(service));
-            for watcher in self.watchers_of(service) {
-                acks.watchers += 1;
-                if watcher.revision < revision {
-                    acks.laggards.push(watcher.clone());
+            for caller in self.callers_of(service) {
+                acks.callers += 1;
+                if caller.revision < revision {
+                    acks.laggards.push(caller.clone());
                 }
             }
         }
-        let name =
-            |watcher: &WatcherState| (watcher.watcher_id.is_empty(), watcher.watcher_id.clone());
+        let name = |caller: &CallerAck| (caller.caller_id.is_empty(), caller.caller_id.clone());
         acks.laggards.sort_by_cached_key(name);
         acks
     }
@@ -214,10 +213,10 @@ impl Observation {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Acks {
-    /// Watchers, each counted once per service.
-    pub watchers: usize,
-    /// Watchers that have not confirmed the revision. Those with a name come first.
-    pub laggards: Vec<WatcherState>,
+    /// Callers, each counted once per service.
+    pub callers: usize,
+    /// Callers that have not confirmed the revision. Those with a name come first.
+    pub laggards: Vec<CallerAck>,
     /// Replicas that did not answer.
     pub unreachable: Vec<u64>,
     /// Those of them that take part in consensus.
@@ -247,7 +246,7 @@ impl Acks {
     }
 
     pub fn confirmed(&self) -> usize {
-        self.watchers - self.laggards.len()
+        self.callers - self.laggards.len()
     }
 
     /// Warnings for operators about callers that are not counted.
@@ -289,7 +288,7 @@ pub(crate) fn merge(observation: &mut Observation, replica: u64, answer: Collect
     if answer.has_unknown_callers {
         observation.uncertain.insert(replica);
     }
-    for ack in answer.watchers {
+    for ack in answer.acks {
         observation.add_ack(ack);
     }
     for in_flight in answer.in_flight {
@@ -344,48 +343,48 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::callers::acks::Watchers;
+    use crate::callers::connected::Callers;
 
     fn catalog() -> ServiceName {
         ServiceName::parse("catalog").expect("valid")
     }
 
-    fn ack(watcher: &str, replica: u64, revision: u64) -> WatcherState {
-        WatcherState {
-            watcher_id: watcher.to_owned(),
+    fn ack(caller: &str, replica: u64, revision: u64) -> CallerAck {
+        CallerAck {
+            caller_id: caller.to_owned(),
             service: catalog().to_string(),
             replica,
             revision,
-            ..WatcherState::default()
+            ..CallerAck::default()
         }
     }
 
     #[test]
-    fn moved_watcher_counts_once_with_its_newest_ack() {
+    fn moved_caller_stats_once_with_its_newest_ack() {
         let mut observation = Observation::default();
         observation.add_ack(ack("w1", 1, 9));
         observation.add_ack(ack("w1", 2, 4));
         observation.add_ack(ack("w2", 2, 4));
         let acks = observation.acks(&[catalog()], 9);
-        assert_eq!((acks.watchers, acks.confirmed()), (2, 1));
+        assert_eq!((acks.callers, acks.confirmed()), (2, 1));
         assert_eq!(acks.laggards, vec![ack("w2", 2, 4)]);
         assert!(!acks.complete());
         assert!(observation.acks(&[catalog()], 4).complete());
     }
 
     #[test]
-    fn process_without_the_secret_of_a_watcher_cannot_acknowledge_for_it() {
+    fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
         let mut observation = Observation::default();
         for (secret, revision) in [(1, 7), (2, 9)] {
-            let watchers = Watchers::default();
-            let stream = watchers.connect_client("w1".to_owned(), secret, "web".to_owned());
-            watchers.subscribe(stream, catalog());
-            watchers.confirm(stream, &catalog(), revision);
-            let acks = watchers.confirmations(Duration::ZERO, &catalog());
+            let callers = Callers::default();
+            let stream = callers.connect_client("w1".to_owned(), secret, "web".to_owned());
+            callers.subscribe(stream, catalog());
+            callers.confirm(stream, &catalog(), revision);
+            let acks = callers.confirmations(Duration::ZERO, &catalog());
             acks.into_iter().for_each(|ack| observation.add_ack(ack));
         }
         let acks = observation.acks(&[catalog()], 9);
-        assert_eq!((acks.watchers, acks.confirmed()), (2, 1));
+        assert_eq!((acks.callers, acks.confirmed()), (2, 1));
         assert_eq!(acks.laggards[0].revision, 7);
     }
 
@@ -410,11 +409,11 @@ mod tests {
         let group = GroupName::parse("v1").expect("valid");
         let mut observation = Observation::default();
         assert!(observation.is_idle(&catalog(), &group));
-        for (watcher_id, calls) in [("w1", 3), ("w2", 1), ("w1", 2)] {
+        for (caller_id, calls) in [("w1", 3), ("w2", 1), ("w1", 2)] {
             let answer = CollectAcksResponse {
                 in_flight: vec![CallsInFlight {
-                    watcher_id: watcher_id.to_owned(),
-                    name: watcher_id.to_owned(),
+                    caller_id: caller_id.to_owned(),
+                    name: caller_id.to_owned(),
                     service: catalog().to_string(),
                     group: group.to_string(),
                     calls,

@@ -10,10 +10,10 @@ use std::time::Duration;
 use trimtab_proto::internal::v1::{self, CallersVersion};
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::acks::callers::{
-    CallerList, CallerListUpdate, Callers, ServiceCallers, apply_changes,
-};
 use crate::callers::callers_file::KeptCallers;
+use crate::callers::connected::callers::{
+    CallerList, CallerListUpdate, CallersByService, ServiceCallers, apply_changes,
+};
 use crate::convert::duration;
 
 /// Maximum time for a caller by xDS to reconnect. gRPC waits up to 120 seconds between two
@@ -40,7 +40,7 @@ pub struct Loss {
     pub age: Duration,
     /// The callers. For callers by xDS this is the number in the whole cluster: they have no fixed
     /// id, so only their number can be compared.
-    pub callers: Callers,
+    pub callers: CallersByService,
 }
 
 impl From<Loss> for v1::LostCallers {
@@ -79,13 +79,13 @@ pub struct LostCallers {
     followed: CallerLists,
     /// Callers of the replicas that do not answer, as of their last answer. Until such a replica is
     /// lost, its callers by xDS may reconnect, and would count twice.
-    silent: BTreeMap<u64, Callers>,
+    silent: BTreeMap<u64, CallersByService>,
     /// When each member was last known to take part in consensus.
     in_quorum: BTreeMap<u64, Duration>,
     /// Callers that lost their replica, with the time until which changes wait for them.
-    losses: Vec<(Duration, Arc<Callers>)>,
+    losses: Vec<(Duration, Arc<CallersByService>)>,
     /// Callers of this replica that cannot connect to it yet.
-    disconnected: Vec<Arc<Callers>>,
+    disconnected: Vec<Arc<CallersByService>>,
     /// Time of the last loss.
     last_loss: Option<Duration>,
     /// Until this time, callers from before a restart may be missing.
@@ -225,7 +225,7 @@ impl LostCallers {
 
     /// The callers of these services that lost their replica.
     pub fn of(&self, now: Duration, services: &[ServiceName]) -> Vec<Loss> {
-        let asked = |callers: &Callers| -> Callers {
+        let asked = |callers: &CallersByService| -> CallersByService {
             let found = services
                 .iter()
                 .filter_map(|service| callers.get_key_value(service.as_str()));
@@ -248,7 +248,7 @@ impl LostCallers {
             age: Duration::ZERO,
             callers: callers.clone(),
         });
-        let losses = self.losses(now, Callers::clone);
+        let losses = self.losses(now, CallersByService::clone);
         let connected = std::iter::once(connected);
         connected.chain(silent).chain(losses).collect()
     }
@@ -256,7 +256,7 @@ impl LostCallers {
     fn losses(
         &self,
         now: Duration,
-        choose: impl Fn(&Callers) -> Callers,
+        choose: impl Fn(&CallersByService) -> CallersByService,
     ) -> impl Iterator<Item = Loss> {
         let disconnected = (self.disconnected.iter()).map(|callers| (RETURN_WITHIN, callers));
         let losses = (self.losses.iter())
@@ -275,8 +275,8 @@ impl LostCallers {
     }
 
     /// The callers of a replica. Those by xDS are counted over all replicas that answer.
-    fn callers_of(&self, replica: u64) -> Callers {
-        let mut all = Callers::new();
+    fn callers_of(&self, replica: u64) -> CallersByService {
+        let mut all = CallersByService::new();
         let known = self.replicas.get(&replica).into_iter();
         for (service, callers) in known.flat_map(|(_, callers)| callers) {
             let mut of_service = ServiceCallers {

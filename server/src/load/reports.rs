@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
-use crate::callers::acks::Watchers;
+use crate::callers::connected::Callers;
 use crate::load::group_load::{LOAD_WINDOW, Load, Window};
 
 /// The called group; `None` if the calls found no instance.
@@ -119,7 +119,7 @@ impl Reports {
     }
 }
 
-impl Watchers {
+impl Callers {
     /// Adds the loads of a report. Each group or service must exist, which limits the memory.
     /// `identity` is that of the caller.
     pub fn report(
@@ -296,54 +296,54 @@ mod tests {
 
     #[test]
     fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
-        let watchers = Watchers::default();
-        watchers.report(at(100), None, [(catalog(), v1(), calls(10, 1, 500))]);
-        watchers.report(at(105), None, [(catalog(), v1(), calls(5, 0, 100))]);
+        let callers = Callers::default();
+        callers.report(at(100), None, [(catalog(), v1(), calls(10, 1, 500))]);
+        callers.report(at(105), None, [(catalog(), v1(), calls(5, 0, 100))]);
 
-        let load = watchers.loads(at(106), &catalog())[0].1;
+        let load = callers.loads(at(106), &catalog())[0].1;
         assert_eq!((load.calls, load.errors), (15, 1));
         assert_eq!(load.latencies.to_counts(), [0, 15]);
         assert_eq!(load.last_call_age, Some(Duration::from_millis(1_100)));
 
-        let load = watchers.loads(at(112), &catalog())[0].1;
+        let load = callers.loads(at(112), &catalog())[0].1;
         assert_eq!((load.calls, load.errors), (5, 0));
         assert_eq!(load.latencies.to_counts(), [0, 5]);
 
-        let load = watchers.loads(at(300), &catalog())[0].1;
+        let load = callers.loads(at(300), &catalog())[0].1;
         assert_eq!(load.calls, 0);
         assert_eq!(load.last_call_age, Some(Duration::from_millis(195_100)));
 
-        watchers.retain_groups(&catalog(), |_| false);
-        assert!(watchers.loads(at(300), &catalog()).is_empty());
+        callers.retain_groups(&catalog(), |_| false);
+        assert!(callers.loads(at(300), &catalog()).is_empty());
     }
 
     #[test]
     fn callers_that_report_most_errors_are_remembered() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let report = |caller: usize, errors| {
             let identity = format!("spiffe://trimtab/service/{caller}");
             let load = calls(errors, errors, 0);
-            watchers.report(at(100), Some(&identity), [(catalog(), v1(), load)]);
+            callers.report(at(100), Some(&identity), [(catalog(), v1(), load)]);
         };
         report(0, 1_000);
         (1..=FAILING_MAX).for_each(|caller| report(caller, 1));
         report(0, 1_000);
-        let reported = watchers.caller_loads(at(101), &catalog());
+        let reported = callers.caller_loads(at(101), &catalog());
         assert_eq!(reported.len(), FAILING_MAX);
         let most = reported.iter().max_by_key(|(_, _, load)| load.errors);
         let most = most.map(|(identity, _, load)| (identity.as_str(), load.errors));
         assert_eq!(most, Some(("spiffe://trimtab/service/0", 2_000)));
-        assert_eq!(watchers.caller_loads(at(111), &catalog()), []);
+        assert_eq!(callers.caller_loads(at(111), &catalog()), []);
     }
 
     #[test]
     fn calls_of_an_identity_are_forgotten_with_the_group() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let loads = [v1(), None].map(|called| (catalog(), called, calls(5, 5, 0)));
-        watchers.report(at(100), Some("spiffe://trimtab/service/web"), loads);
-        assert_eq!(watchers.caller_loads(at(100), &catalog()).len(), 2);
-        watchers.retain_groups(&catalog(), Option::is_none);
-        assert_eq!(watchers.caller_loads(at(100), &catalog()).len(), 1);
+        callers.report(at(100), Some("spiffe://trimtab/service/web"), loads);
+        assert_eq!(callers.caller_loads(at(100), &catalog()).len(), 2);
+        callers.retain_groups(&catalog(), Option::is_none);
+        assert_eq!(callers.caller_loads(at(100), &catalog()).len(), 1);
     }
 
     #[test]
@@ -358,42 +358,42 @@ mod tests {
 
     #[test]
     fn report_without_calls_does_not_look_like_a_call() {
-        let watchers = Watchers::default();
-        watchers.report(at(1), None, [(catalog(), v1(), Load::default())]);
-        assert_eq!(watchers.loads(at(1), &catalog())[0].1.last_call_age, None);
+        let callers = Callers::default();
+        callers.report(at(1), None, [(catalog(), v1(), Load::default())]);
+        assert_eq!(callers.loads(at(1), &catalog())[0].1.last_call_age, None);
     }
 
     #[test]
     fn window_settles_anew_when_a_group_with_weight_is_ready_again() {
-        let watchers = Watchers::default();
-        watchers.served(at(5), &catalog(), true);
-        watchers.served(at(6), &catalog(), false);
-        assert_eq!(watchers.settles_within(at(6), &catalog()), at(0));
-        watchers.served(at(30), &catalog(), true);
-        assert_eq!(watchers.settles_within(at(31), &catalog()), at(10));
+        let callers = Callers::default();
+        callers.served(at(5), &catalog(), true);
+        callers.served(at(6), &catalog(), false);
+        assert_eq!(callers.settles_within(at(6), &catalog()), at(0));
+        callers.served(at(30), &catalog(), true);
+        assert_eq!(callers.settles_within(at(31), &catalog()), at(10));
     }
 
     #[test]
     fn loss_is_measured_by_the_capacity_before_the_first_instance_left() {
-        let watchers = Watchers::default();
-        watchers.lost(at(5), &catalog(), 1_000);
-        watchers.lost(at(15), &catalog(), 700);
-        let loss = watchers.loss(at(20), &catalog()).expect("remembered");
+        let callers = Callers::default();
+        callers.lost(at(5), &catalog(), 1_000);
+        callers.lost(at(15), &catalog(), 700);
+        let loss = callers.loss(at(20), &catalog()).expect("remembered");
         assert_eq!((loss.at, loss.capacity), (at(15), 1_000));
-        assert_eq!(watchers.loss(at(615), &catalog()), None);
-        watchers.lost(at(700), &catalog(), 1_000);
-        watchers.rerouted(at(701), &catalog());
-        assert_eq!(watchers.loss(at(702), &catalog()), None);
+        assert_eq!(callers.loss(at(615), &catalog()), None);
+        callers.lost(at(700), &catalog(), 1_000);
+        callers.rerouted(at(701), &catalog());
+        assert_eq!(callers.loss(at(702), &catalog()), None);
     }
 
     #[test]
     fn window_has_no_call_from_before_a_change_eleven_seconds_later() {
-        let watchers = Watchers::default();
-        assert_eq!(watchers.settles_within(at(5), &catalog()), at(0));
-        watchers.rerouted(at(5), &catalog());
-        watchers.rerouted(at(10), &catalog());
-        assert_eq!(watchers.settles_within(at(10), &catalog()), at(11));
-        assert_eq!(watchers.settles_within(at(20), &catalog()), at(1));
-        assert_eq!(watchers.settles_within(at(21), &catalog()), at(0));
+        let callers = Callers::default();
+        assert_eq!(callers.settles_within(at(5), &catalog()), at(0));
+        callers.rerouted(at(5), &catalog());
+        callers.rerouted(at(10), &catalog());
+        assert_eq!(callers.settles_within(at(10), &catalog()), at(11));
+        assert_eq!(callers.settles_within(at(20), &catalog()), at(1));
+        assert_eq!(callers.settles_within(at(21), &catalog()), at(0));
     }
 }

@@ -13,8 +13,8 @@ use trimtab_tls::credentials;
 use crate::admin::alarms::certificates;
 use crate::admin::cluster_status::own_status;
 use crate::callers::ack_collector::{AckCollector, CONTACT_INTERVAL};
-use crate::callers::acks::callers::Callers;
 use crate::callers::callers_file::{self, KeptCallers};
+use crate::callers::connected::callers::CallersByService;
 use crate::callers::lost_callers::Loss;
 use crate::raft::status::ConsensusStatus;
 use crate::replica::context::Context;
@@ -95,8 +95,8 @@ pub(super) async fn save_callers(context: Context, data_dir: PathBuf) {
 fn save_changes(
     data_dir: &Path,
     losses: Vec<Loss>,
-    written: Option<Vec<Callers>>,
-) -> Option<Vec<Callers>> {
+    written: Option<Vec<CallersByService>>,
+) -> Option<Vec<CallersByService>> {
     let callers = losses.iter().map(|loss| loss.callers.clone()).collect();
     if written.as_ref() != Some(&callers) {
         let kept = KeptCallers {

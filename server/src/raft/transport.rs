@@ -281,7 +281,7 @@ impl Peers {
         error::within(RENEW_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
-    /// The acks and load reports of a peer's watchers. The cluster id is filled in.
+    /// The acks and load reports of a peer's callers. The cluster id is filled in.
     pub async fn collect_acks(
         &self,
         id: u64,

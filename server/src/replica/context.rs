@@ -14,7 +14,7 @@ use trimtab_registry::view::ServiceView;
 
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::ack_collector::AckCollector;
-use crate::callers::acks::Watchers;
+use crate::callers::connected::Callers;
 use crate::config::Listeners;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
@@ -55,7 +55,7 @@ pub struct Context {
     pub quota: Arc<Quota>,
     pub views: Arc<Views>,
     /// Connected callers, their acks and their load.
-    pub watchers: Arc<Watchers>,
+    pub callers: Arc<Callers>,
     pub keepalives: Arc<KeepaliveStreams>,
     /// Expires leases while this replica leads.
     pub lessor: Arc<LessorTask>,

@@ -13,7 +13,7 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
 use crate::audit::Audit;
-use crate::callers::acks::Watchers;
+use crate::callers::connected::Callers;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::net::connection_limit::ConnectionLimit;
@@ -26,13 +26,13 @@ use crate::views::store::Views;
 pub struct EventDispatcher {
     pub audit: Audit,
     pub views: Arc<Views>,
-    /// The acks and load reports of watchers.
-    pub watchers: Arc<Watchers>,
+    /// The acks and load reports of callers.
+    pub callers: Arc<Callers>,
     pub keepalives: Arc<KeepaliveStreams>,
     pub lessor: Arc<LessorTask>,
     /// Refuses revoked identities.
     pub connection_limit: ConnectionLimit,
-    /// The start of this replica. `watchers` counts time from then.
+    /// The start of this replica. `callers` counts time from then.
     pub started: Instant,
     pub published: Revision,
 }
@@ -46,7 +46,7 @@ impl EventDispatcher {
     /// Removes load reports of groups that ended, and notes a change of the route.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
         let service = registry.service(name);
-        self.watchers.retain_groups(name, |called| {
+        self.callers.retain_groups(name, |called| {
             service.is_some_and(|service| match called {
                 Some(group) => service.group(group).is_some(),
                 None => true,
@@ -56,9 +56,9 @@ impl EventDispatcher {
         let is_rerouted =
             |service: &Service| service.history().len() > 1 && service.route_revision() > before;
         if service.is_some_and(is_rerouted) {
-            self.watchers.rerouted(now, name);
+            self.callers.rerouted(now, name);
         }
-        self.watchers
+        self.callers
             .served(now, name, service.is_none_or(is_served));
     }
 
@@ -88,7 +88,7 @@ impl EventDispatcher {
                 let capacity = capacity
                     .map(|instance| u64::from(instance.capacity()))
                     .sum();
-                self.watchers.lost(self.started.elapsed(), name, capacity);
+                self.callers.lost(self.started.elapsed(), name, capacity);
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Encodes views and deltas once for all watchers.
+//! Encodes views and deltas once for all callers.
 
 use std::time::Duration;
 

@@ -13,7 +13,7 @@ use crate::long_work;
 use crate::views::delta::Step;
 use crate::views::encode::{self, Encoded};
 
-/// Maximum number of steps. A watcher that is further behind gets the whole view.
+/// Maximum number of steps. A caller that is further behind gets the whole view.
 const STEPS_MAX: usize = 64;
 
 /// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta
@@ -23,23 +23,23 @@ const STEPS_PART_OF_VIEW: usize = 2;
 /// The steps may always name this number of instances, also in a small view.
 const STEP_INSTANCES_MIN: usize = 16;
 
-/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other watchers
+/// Size of the encoded deltas of a view, in bytes, from which no more are encoded. Other callers
 /// get the whole view.
 const DELTAS_BYTES_MAX: usize = 8 << 20;
 
 /// The number of instances from which a view takes milliseconds to encode.
 const LARGE_VIEW: usize = 1_000;
 
-/// Time that a server takes to send a delta to one watcher, roughly.
+/// Time that a server takes to send a delta to one caller, roughly.
 const SEND_TIME: Duration = Duration::from_micros(25);
 
-/// Maximum time that watchers wait before an ack.
+/// Maximum time that callers wait before an ack.
 const ACK_AFTER_MAX: Duration = Duration::from_millis(500);
 
-/// Time that each watcher waits before its ack if a service has this number of `watchers`. So acks
+/// Time that each caller waits before its ack if a service has this number of `callers`. So acks
 /// do not delay updates.
-pub fn ack_after(watchers: usize) -> Duration {
-    let sent_after = SEND_TIME * u32::try_from(watchers).unwrap_or(u32::MAX);
+pub fn ack_after(callers: usize) -> Duration {
+    let sent_after = SEND_TIME * u32::try_from(callers).unwrap_or(u32::MAX);
     sent_after.min(ACK_AFTER_MAX)
 }
 
@@ -55,7 +55,7 @@ pub enum Published {
 #[derive(Debug)]
 pub struct PublishedView {
     pub view: ServiceView,
-    watchers: usize,
+    callers: usize,
     encoded: OnceLock<Encoded>,
     encoder: Arc<Encoder>,
     digest: OnceLock<u64>,
@@ -80,12 +80,12 @@ impl PublishedView {
     pub(crate) fn after(
         before: Option<&PublishedView>,
         view: ServiceView,
-        watchers: usize,
+        callers: usize,
     ) -> PublishedView {
         let before = before.filter(|before| before.view.revision < view.revision);
         let mut published = PublishedView {
             view,
-            watchers,
+            callers,
             encoded: OnceLock::new(),
             encoder: Arc::default(),
             digest: OnceLock::new(),
@@ -108,7 +108,7 @@ impl PublishedView {
 
     fn follow(&mut self, before: &PublishedView) {
         let step = Step::between(&before.view, &self.view);
-        // If no watcher has needed the digest yet, it is not computed here either.
+        // If no caller has needed the digest yet, it is not computed here either.
         if let Some(digest) = before.digest.get() {
             let digest = digest
                 .wrapping_sub(before.part(&step))
@@ -147,7 +147,7 @@ impl PublishedView {
         self.view.instances.len() >= LARGE_VIEW
     }
 
-    /// The digest, by which a watcher checks the result of a delta.
+    /// The digest, by which a caller checks the result of a delta.
     pub fn digest(&self) -> u64 {
         *self.compute_once(&self.digest, || {
             let instances = self.view.instances.iter();
@@ -157,7 +157,7 @@ impl PublishedView {
         })
     }
 
-    /// Computes a value that all watchers share. For a large view this takes some 100 ms, and other
+    /// Computes a value that all callers share. For a large view this takes some 100 ms, and other
     /// threads wait for the result.
     fn compute_once<'a, T>(&self, value: &'a OnceLock<T>, compute: impl FnOnce() -> T) -> &'a T {
         let is_large = self.is_large();
@@ -178,7 +178,7 @@ impl PublishedView {
         let mut steps = self.steps.iter().skip(first);
         let mut step = Step::clone(steps.next()?);
         steps.for_each(|next| step.extend(next));
-        let ack_after = ack_after(self.watchers);
+        let ack_after = ack_after(self.callers);
         let bytes = encode::encode_delta(&step, &self.view, self.digest(), ack_after);
         deltas.insert(revision, bytes.clone());
         Some(bytes)
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn watcher_gets_the_whole_view_when_the_kept_deltas_are_large() {
+    fn caller_gets_the_whole_view_when_the_kept_deltas_are_large() {
         let mut view = Catalog::with(&[("v1", 1)]).view();
         let first = view.revision.0;
         let mut published = PublishedView::after(None, view.clone(), 0);

@@ -1,4 +1,4 @@
-//! The latest view of each service, encoded once and shared by all readers and watchers.
+//! The latest view of each service, encoded once and shared by all readers and callers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use trimtab_registry::view::ServiceView;
 use crate::views::encoded_view::{Published, PublishedView};
 use crate::views::notifier::Notifier;
 
-/// Maximum number of watchers that are woken before other tasks can run.
+/// Maximum number of callers that are woken before other tasks can run.
 const WAKE_BATCH: usize = 256;
 
-/// How often the views of groups are updated if no watcher reads them.
+/// How often the views of groups are updated if no caller reads them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The latest views of all services. One thread publishes them; reads do not wait for it.
@@ -28,14 +28,14 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Views {
     services: DashMap<ServiceName, Arc<WatchedService>>,
     revision: AtomicU64,
-    /// Services whose watchers are to be woken, each with the number of its next listener.
+    /// Services whose callers are to be woken, each with the number of its next listener.
     to_wake: Mutex<VecDeque<(Arc<WatchedService>, u64)>>,
     has_to_wake: Notify,
     /// Changes when a service begins or ends.
     service_list: watch::Sender<u64>,
 }
 
-/// One service, or one watched name of a group: its latest view and its watchers.
+/// One service, or one watched name of a group: its latest view and its callers.
 #[derive(Debug)]
 struct WatchedService {
     latest: RwLock<Arc<Published>>,
@@ -48,7 +48,7 @@ struct WatchedService {
     computing: Mutex<()>,
 }
 
-/// The watchers of a service in the order of their arrival. Watchers of one connection usually
+/// The callers of a service in the order of their arrival. Callers of one connection usually
 /// arrive together, so their updates are sent together.
 #[derive(Debug, Default)]
 struct Listeners {
@@ -83,8 +83,8 @@ impl Views {
         })
     }
 
-    /// Wakes the watchers of services that changed, in batches. So the answer to a
-    /// change, and all other requests, do not wait for thousands of watchers.
+    /// Wakes the callers of services that changed, in batches. So the answer to a
+    /// change, and all other requests, do not wait for thousands of callers.
     pub async fn run(&self) {
         let wake = async {
             loop {
@@ -97,7 +97,7 @@ impl Views {
         tokio::join!(wake, self.refresh_groups());
     }
 
-    /// Updates the views of groups whose watchers read nothing. Otherwise each name would keep
+    /// Updates the views of groups whose callers read nothing. Otherwise each name would keep
     /// another old view in memory.
     async fn refresh_groups(&self) {
         loop {
@@ -111,7 +111,7 @@ impl Views {
         }
     }
 
-    /// Wakes the next batch of watchers. Returns false if there was none.
+    /// Wakes the next batch of callers. Returns false if there was none.
     pub fn wake_batch(&self) -> bool {
         let Some((watched, next)) = self.to_wake().pop_front() else {
             return false;
@@ -153,20 +153,20 @@ impl Views {
             let changes = watched.group_changes.load(Ordering::Acquire);
             let before = watched.latest();
             if watched.is_outdated() && !before.is_service() {
-                let watchers = watched.listeners().all.len();
-                watched.advance(self.group_or_absent(name, before.present(), watchers));
+                let callers = watched.listeners().all.len();
+                watched.advance(self.group_or_absent(name, before.present(), callers));
             }
             watched.computed_changes.store(changes, Ordering::Release);
         }
         watched.latest()
     }
 
-    /// The view of a group for its watchers, with the difference from the one before, or `Absent`.
+    /// The view of a group for its callers, with the difference from the one before, or `Absent`.
     fn group_or_absent(
         &self,
         name: &ServiceName,
         before: Option<&PublishedView>,
-        watchers: usize,
+        callers: usize,
     ) -> Published {
         let revision = self.revision();
         match self
@@ -175,7 +175,7 @@ impl Views {
             .and_then(|published| published.present())
         {
             Some(group) => {
-                let mut view = PublishedView::after(before, group.view.clone(), watchers);
+                let mut view = PublishedView::after(before, group.view.clone(), callers);
                 view.share_encoder(Some(group));
                 Published::Present(Box::new(view))
             }
@@ -203,7 +203,7 @@ impl Views {
     }
 
     /// Subscribes to a service, which need not exist. `notifier` is notified now and after each
-    /// change. A slow watcher skips to the latest view: nothing is queued.
+    /// change. A slow caller skips to the latest view: nothing is queued.
     pub fn subscribe(
         self: &Arc<Views>,
         service: &ServiceName,
@@ -297,12 +297,12 @@ impl Views {
     fn put(&self, service: &ServiceName, view: ServiceView) {
         // Only this thread publishes, so what is read here is still the latest
         // when the entry is locked.
-        let (latest, watchers) = match self.services.get(service) {
+        let (latest, callers) = match self.services.get(service) {
             Some(watched) => (Some(watched.latest()), watched.listeners().all.len()),
             None => (None, 0),
         };
         let before = latest.as_ref().and_then(|published| published.present());
-        let mut published = PublishedView::after(before.filter(|_| watchers > 0), view, watchers);
+        let mut published = PublishedView::after(before.filter(|_| callers > 0), view, callers);
         published.share_encoder(before);
         self.set(service, Published::Present(Box::new(published)));
     }
@@ -339,7 +339,7 @@ impl Views {
         }
     }
 
-    /// Removes a name without a service and without watchers.
+    /// Removes a name without a service and without callers.
     fn forget(&self, service: &ServiceName) {
         self.services.remove_if(service, |_, watched| {
             watched.listeners().all.is_empty() && !watched.latest().is_service()
@@ -414,7 +414,7 @@ impl Listeners {
 // === impl Listener ===
 
 impl Listener {
-    /// Notifies the watcher once until it reads the view.
+    /// Notifies the caller once until it reads the view.
     fn notify(&self) {
         if !self.is_notified.swap(true, Ordering::AcqRel) {
             self.notifier.notify(&self.service);
@@ -432,7 +432,7 @@ impl Subscription {
         self.views.read(&self.listener.service, &self.watched)
     }
 
-    /// Notifies the watcher although nothing changed.
+    /// Notifies the caller although nothing changed.
     pub fn notify(&self) {
         self.listener.notify();
     }

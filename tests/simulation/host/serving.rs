@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{Receiver, channel};
-use trimtab_proto::internal::v1::WatcherState;
+use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
@@ -299,7 +299,7 @@ impl Host {
             ..ReplicaInfo::default()
         };
         let client = Arc::new(ClientConnection::plain_text(([127, 0, 0, 1], 1).into()));
-        let watching = WatchStream::new(origin, client, views, Arc::clone(&self.watchers));
+        let watching = WatchStream::new(origin, client, views, Arc::clone(&self.callers));
         self.streams.insert(stream, watching);
         // Otherwise the new stream would not be polled.
         self.news.0.store(true, Ordering::Relaxed);
@@ -413,10 +413,10 @@ impl Host {
     fn confirmations(&self, services: &[ServiceName]) -> Vec<Confirmed> {
         let mut all = Vec::new();
         for service in services {
-            for confirmation in self.watchers.confirmations(self.uptime(), service) {
+            for confirmation in self.callers.confirmations(self.uptime(), service) {
                 all.push(Confirmed {
                     service: service.clone(),
-                    watcher_id: confirmation.watcher_id,
+                    caller_id: confirmation.caller_id,
                     revision: confirmation.revision,
                 });
             }
@@ -468,12 +468,12 @@ impl Host {
         let from = observed.from;
         gathering.observation.members.extend(observed.members);
         for confirmed in observed.confirmed {
-            gathering.observation.add_ack(WatcherState {
-                watcher_id: confirmed.watcher_id,
+            gathering.observation.add_ack(CallerAck {
+                caller_id: confirmed.caller_id,
                 service: confirmed.service.to_string(),
                 replica: from,
                 revision: confirmed.revision,
-                ..WatcherState::default()
+                ..CallerAck::default()
             });
         }
         gathering.waits_for.remove(&from);

@@ -35,7 +35,7 @@ pub(super) async fn open(
 ) -> Result<Box<dyn Watcher>> {
     let (requests, receiver) = mpsc::channel(REQUESTS_MAX);
     let hello = Hello {
-        watcher_id: name.clone(),
+        caller_id: name.clone(),
         name,
         secret: 1,
         ..Hello::default()

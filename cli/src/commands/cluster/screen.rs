@@ -118,7 +118,7 @@ fn holdings(replicas: &[ReplicaStatus]) -> String {
         ">SUSPECT",
         ">DELAYED",
         ">RENEWING",
-        ">WATCHERS",
+        ">CALLERS",
     ]);
     for replica in replicas.iter().filter(|replica| replica.reachable) {
         let delayed: u64 = replica
@@ -138,7 +138,7 @@ fn holdings(replicas: &[ReplicaStatus]) -> String {
             unless_none(replica.suspect),
             unless_none(delayed),
             format_count(replica.keepalive_streams.into()).into(),
-            format_count(replica.watchers.into()).into(),
+            format_count(replica.callers.into()).into(),
         ]);
     }
     table.render()

@@ -72,7 +72,7 @@ impl<'a> Scenario<'a> {
     pub(super) async fn begin(&mut self) -> Result<(), CliError> {
         let callers = self.processes.callers();
         let all_watch = |status: &DescribeResponse| {
-            status.watchers == callers && status.watchers_confirmed == callers
+            status.callers == callers && status.callers_confirmed == callers
         };
         self.until("every caller watches", all_watch).await?;
         self.measure("steady").await

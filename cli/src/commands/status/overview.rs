@@ -186,8 +186,8 @@ impl Row {
             ready: count(|group| group.ready),
             calls: sum(|group| group.calls) + status.no_instance_calls,
             errors: sum(|group| group.errors) + status.no_instance_calls,
-            callers: status.watchers,
-            callers_confirmed: status.watchers_confirmed,
+            callers: status.callers,
+            callers_confirmed: status.callers_confirmed,
             alarms: status.alarms.clone(),
             gone_for_ms: gone_for
                 .map(|duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)),
@@ -233,7 +233,7 @@ mod tests {
     fn services_with_alarms_come_first() {
         let down = without_instances(named("zebra", &["all calls fail"]), Duration::ZERO);
         let mut gone = without_instances(named("cart", &[]), Duration::from_secs(10_800));
-        (gone.watchers, gone.watchers_confirmed) = (0, 0);
+        (gone.callers, gone.callers_confirmed) = (0, 0);
         let services = vec![gone, named("pay", &["v44 fails"]), named("web", &[]), down];
         assert_eq!(
             plain(services, false),
@@ -255,7 +255,7 @@ note: services whose route names a group without a ready instance: zebra. To see
     #[test]
     fn services_that_are_gone_for_a_day_are_hidden() {
         let mut gone = without_instances(named("cart", &[]), HIDDEN_AFTER);
-        (gone.watchers, gone.watchers_confirmed) = (0, 0);
+        (gone.callers, gone.callers_confirmed) = (0, 0);
         let shown = plain(vec![gone.clone()], false);
         assert!(!shown.contains("cart"), "{shown}");
         assert!(shown.contains("more than a day: 1; see --all"), "{shown}");

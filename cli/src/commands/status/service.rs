@@ -67,12 +67,12 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
 }
 
 fn callers(status: &DescribeResponse) -> String {
-    let callers = match status.watchers {
+    let callers = match status.callers {
         0 => "no callers".to_owned(),
-        watchers => format!(
+        callers => format!(
             "{} of {} callers use this route",
-            format_count(status.watchers_confirmed.into()),
-            format_count(watchers.into())
+            format_count(status.callers_confirmed.into()),
+            format_count(callers.into())
         ),
     };
     format!(
@@ -301,7 +301,7 @@ v43    dark      4/4        0%         -      0       -      -      -
     #[test]
     fn callers_without_our_client_are_listed_with_how_far_they_are() {
         let caller = |kind: &str, name: &str, revision, refusal: &str| StockCaller {
-            watcher_id: String::new(),
+            caller_id: String::new(),
             kind: kind.into(),
             name: name.into(),
             replica_id: 2,

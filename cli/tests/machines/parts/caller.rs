@@ -38,7 +38,7 @@ pub(crate) struct Caller {
 
 impl Caller {
     pub(super) async fn play(self) {
-        let client = Client::builder().name(&self.name).watcher_id(&self.name);
+        let client = Client::builder().name(&self.name).caller_id(&self.name);
         let client = client.build(&self.endpoints).expect("valid endpoints");
         let balancer = client.service(SERVICE).idempotent(true);
         let balancer = balancer

@@ -132,7 +132,7 @@ impl WatchProtocol {
         accepted: AcceptedReplicas,
     ) -> Self {
         let hello = Request::Hello(wire::Hello {
-            watcher_id: caller.id.to_string(),
+            caller_id: caller.id.to_string(),
             name: caller.name.clone(),
             zone: caller.zone.to_string(),
             observer: false,

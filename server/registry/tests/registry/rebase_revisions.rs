@@ -1,4 +1,4 @@
-//! A restored registry continues at a later position. Its views are newer for every watcher, and
+//! A restored registry continues at a later position. Its views are newer for every caller, and
 //! otherwise equal.
 
 use proptest::collection::vec;

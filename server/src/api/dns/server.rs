@@ -21,7 +21,7 @@ use crate::api::dns::records::ServiceRecords;
 use crate::api::dns::response::{Response, Zone};
 use crate::api::dns::srv::Recipient;
 use crate::api::dns::{tcp, udp};
-use crate::callers::acks::{ConnectionId, DNS};
+use crate::callers::connected::{ConnectionId, DNS};
 use crate::replica::context::Context;
 
 /// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
@@ -124,20 +124,20 @@ impl Handler {
         if !resolvers.cached.responded(self.now(), service, &latest) {
             return Some(latest);
         }
-        let watchers = &self.context.watchers;
+        let callers = &self.context.callers;
         let connection = *resolvers.connection.get_or_insert_with(|| {
             let id = self.context.id;
             let name = format!("answers are kept for {} s", TTL.as_secs());
-            watchers.connect(format!("dns-{id}"), name, DNS.to_owned())
+            callers.connect(format!("dns-{id}"), name, DNS.to_owned())
         });
-        watchers.subscribe(connection, service.clone());
+        callers.subscribe(connection, service.clone());
         drop(resolvers);
         // A change made before the subscription did not wait for this response, so the response
         // must contain it.
         let latest = self.latest(service)?;
         let mut resolvers = self.resolvers();
         resolvers.cached.responded(self.now(), service, &latest);
-        watchers.confirm(connection, service, latest.revision);
+        callers.confirm(connection, service, latest.revision);
         Some(latest)
     }
 
@@ -169,7 +169,7 @@ impl Handler {
 
     /// Sends the acks of resolvers whose older responses have expired.
     fn confirm_expired(&self) {
-        let (views, watchers) = (&self.context.views, &self.context.watchers);
+        let (views, callers) = (&self.context.views, &self.context.callers);
         let mut resolvers = self.resolvers();
         let Some(connection) = resolvers.connection else {
             return;
@@ -180,12 +180,12 @@ impl Handler {
         };
         for (service, confirmed) in resolvers.cached.expire(self.now(), newest) {
             match confirmed {
-                Some(revision) => watchers.confirm(connection, &service, revision),
-                None => watchers.unsubscribe(connection, &service),
+                Some(revision) => callers.confirm(connection, &service, revision),
+                None => callers.unsubscribe(connection, &service),
             }
         }
         if resolvers.cached.is_empty() {
-            watchers.disconnect(connection);
+            callers.disconnect(connection);
             resolvers.connection = None;
         }
     }

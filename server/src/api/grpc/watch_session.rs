@@ -72,7 +72,7 @@ impl Session {
     ) -> Session {
         let leaving = Box::pin(client.leaving.clone().cancelled_owned());
         let views = Arc::clone(&context.views);
-        let watchers = Arc::clone(&context.watchers);
+        let callers = Arc::clone(&context.callers);
         let replica = ReplicaInfo {
             replica: context.id,
             cluster: context.handle.cluster_id(),
@@ -80,7 +80,7 @@ impl Session {
             restored_from: context.restored_from(),
             is_current,
         };
-        let stream = WatchStream::new(replica, client, views, watchers);
+        let stream = WatchStream::new(replica, client, views, callers);
         Session {
             _place: context.server_state.subscribe(stream.notifier()),
             stream,
@@ -168,7 +168,7 @@ impl HttpBody for Session {
         // The waker is set before anything is read, so that a later change wakes this task.
         me.stream.notifier().set_waker(wakes);
         let leaving = if me.context.server_state.is_stopping() {
-            Some(me.context.watchers.count())
+            Some(me.context.callers.count())
         } else {
             me.leaving.as_mut().poll(wakes).is_ready().then_some(1)
         };
@@ -211,8 +211,8 @@ impl HttpBody for Session {
 }
 
 /// Spreads the reconnects of this number of callers over time.
-fn goodbye(watchers: usize) -> GoingAway {
-    let millis = watchers as u64 * 1_000 / WELCOMES_PER_SECOND;
+fn goodbye(callers: usize) -> GoingAway {
+    let millis = callers as u64 * 1_000 / WELCOMES_PER_SECOND;
     let within = Duration::from_millis(millis).clamp(LEAVE_WITHIN_MIN, LEAVE_WITHIN_MAX);
     GoingAway {
         reconnect_within: Some(convert::duration(within)),
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     fn reconnects_are_spread_over_at_most_three_seconds() {
-        let within = |watchers| goodbye(watchers).reconnect_within;
+        let within = |callers| goodbye(callers).reconnect_within;
         let millis = |millis| Some(convert::duration(Duration::from_millis(millis)));
         assert_eq!(within(0), millis(100));
         assert_eq!(within(5_000), millis(1_000));

@@ -20,8 +20,8 @@ use trimtab_tls::Identity;
 
 use crate::admission::client_memory::HeldMemory;
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
-use crate::callers::acks::in_flight::GROUP_BYTES;
-use crate::callers::acks::{ConnectionId, Watchers};
+use crate::callers::connected::in_flight::GROUP_BYTES;
+use crate::callers::connected::{Callers, ConnectionId};
 use crate::load::reports::{REPORT_INTERVAL, ReportLimit};
 use crate::replica::errors::from_invalid;
 use crate::views::encoded_view::PublishedView;
@@ -35,7 +35,7 @@ pub const LOADS_PER_REPORT_MAX: usize = 1_024;
 /// Maximum number of failing instances that are read from one report.
 const INSTANCE_ERRORS_MAX: usize = 64;
 
-const WATCHER_NAME_BYTES_MAX: usize = 128;
+const CALLER_NAME_BYTES_MAX: usize = 128;
 
 /// The encoded field `possibly_stale = true` of a `WatchResponse`.
 const STALE_FIELD: [u8; 2] = [5 << 3, 1];
@@ -58,7 +58,7 @@ pub struct WatchStream {
     replica: ReplicaInfo,
     client: Arc<ClientConnection>,
     views: Arc<Views>,
-    watchers: Arc<Watchers>,
+    callers: Arc<Callers>,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
@@ -89,7 +89,7 @@ pub enum Update {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.take() {
-            self.watchers.disconnect(connection);
+            self.callers.disconnect(connection);
         }
     }
 }
@@ -99,14 +99,14 @@ impl WatchStream {
         replica: ReplicaInfo,
         client: Arc<ClientConnection>,
         views: Arc<Views>,
-        watchers: Arc<Watchers>,
+        callers: Arc<Callers>,
     ) -> WatchStream {
         WatchStream {
             in_flight_memory: client.memory.hold(0),
             replica,
             client,
             views,
-            watchers,
+            callers,
             notifier: Arc::default(),
             services: HashMap::new(),
             connection: None,
@@ -126,7 +126,7 @@ impl WatchStream {
 
     pub fn stream_broke(&mut self, now: Duration) {
         if let Some(connection) = self.connection.take() {
-            self.watchers.broke(now, connection, self.client.identity());
+            self.callers.broke(now, connection, self.client.identity());
         }
     }
 
@@ -169,7 +169,7 @@ impl WatchStream {
                 self.services.remove(&service);
                 sparse_map::shrink(&mut self.services);
                 self.notifier.forget(&service);
-                self.watchers.unsubscribe(connection, &service);
+                self.callers.unsubscribe(connection, &service);
             }
             Some(watch_request::Kind::Ack(ack)) => {
                 let service = ServiceName::parse(&ack.service).map_err(from_invalid)?;
@@ -178,7 +178,7 @@ impl WatchStream {
                     .get(&service)
                     .map(|watched| watched.newest_revision);
                 if newest.is_some_and(|newest| ack.revision <= newest) {
-                    self.watchers.confirm(connection, &service, ack.revision);
+                    self.callers.confirm(connection, &service, ack.revision);
                 }
             }
             Some(watch_request::Kind::LoadReports(reports)) => {
@@ -199,9 +199,9 @@ impl WatchStream {
 
     fn handle_hello(&mut self, hello: Hello) -> Result<watch_response::Kind, Status> {
         // The id has the same rules as that of an instance.
-        InstanceId::parse(&hello.watcher_id)
-            .map_err(|invalid| from_invalid(invalid.at("hello.watcher_id")))?;
-        if hello.name.len() > WATCHER_NAME_BYTES_MAX {
+        InstanceId::parse(&hello.caller_id)
+            .map_err(|invalid| from_invalid(invalid.at("hello.caller_id")))?;
+        if hello.name.len() > CALLER_NAME_BYTES_MAX {
             return Err(from_invalid(Invalid::new(
                 "hello.name",
                 hello.name,
@@ -215,13 +215,13 @@ impl WatchStream {
         }
         self.client
             .add_use(|| format!("caller {}", chosen_name(&hello.name)));
-        let watcher_id = self.client.with_owner(hello.watcher_id);
+        let caller_id = self.client.with_owner(hello.caller_id);
         let name = self.client.own_id(&hello.name);
-        let watchers = &self.watchers;
+        let callers = &self.callers;
         self.connection = Some(if hello.observer {
-            watchers.connect_observer()
+            callers.connect_observer()
         } else {
-            watchers.connect_client(watcher_id, hello.secret, name)
+            callers.connect_client(caller_id, hello.secret, name)
         });
         Ok(watch_response::Kind::Welcome(Welcome {
             replica_id: self.replica.replica,
@@ -249,7 +249,7 @@ impl WatchStream {
             Some(watched) => watched.begin(request),
             None => {
                 let counted = self.client.subscribe(1)?;
-                self.watchers.subscribe(connection, service.clone());
+                self.callers.subscribe(connection, service.clone());
                 let subscription = self.views.subscribe(&service, &self.notifier);
                 let watched = WatchedService {
                     subscription,
@@ -323,9 +323,9 @@ impl WatchStream {
             }
         }
         let identity = self.client.identity().map(Identity::as_str);
-        self.watchers.report(now, identity, loads);
-        self.watchers.report_errors(now, errors);
-        let groups = self.watchers.set_in_flight(connection, in_flight);
+        self.callers.report(now, identity, loads);
+        self.callers.report_errors(now, errors);
+        let groups = self.callers.set_in_flight(connection, in_flight);
         self.in_flight_memory.set(groups * GROUP_BYTES);
         Ok(())
     }
@@ -370,7 +370,7 @@ impl WatchedService {
             // delta.
             self.sent_revision = Some(known_view.known_revision).filter(|known| *known > 0);
         } else if self.sent_revision == Some(revision) {
-            // The watcher was woken for a view that it has read already.
+            // The caller was woken for a view that it has read already.
             return None;
         }
         self.newest_revision = revision;
@@ -435,7 +435,7 @@ mod tests {
     fn streams_of_a_connection_share_a_limit_of_subscriptions() {
         let address = ([127, 0, 0, 1], 1).into();
         let client = Arc::new(ClientConnection::plain_text(address));
-        let (views, watchers) = (Views::new(), Arc::new(Watchers::default()));
+        let (views, callers) = (Views::new(), Arc::new(Callers::default()));
         let subscribe = |stream: &mut WatchStream, number: usize| {
             let service = format!("s{number}");
             let subscribe = Subscribe {
@@ -447,10 +447,10 @@ mod tests {
         };
         let open = |subscriptions: usize| {
             let (client, views) = (Arc::clone(&client), Arc::clone(&views));
-            let watchers = Arc::clone(&watchers);
-            let mut stream = WatchStream::new(ReplicaInfo::default(), client, views, watchers);
+            let callers = Arc::clone(&callers);
+            let mut stream = WatchStream::new(ReplicaInfo::default(), client, views, callers);
             let hello = Hello {
-                watcher_id: "w".to_owned(),
+                caller_id: "w".to_owned(),
                 ..Hello::default()
             };
             let kind = Some(watch_request::Kind::Hello(hello));

@@ -27,7 +27,7 @@ use trimtab_proto::v1::{ReplicaRole, ReplicaStatus};
 use crate::admin::cluster_status::own_status;
 use crate::auth::access::Access;
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::acks::WatcherCounts;
+use crate::callers::connected::CallerStats;
 use crate::net::connection_limit::{LimitedListener, Port};
 use crate::replica::context::{Context, ResponseCounts};
 
@@ -94,14 +94,14 @@ async fn respond(
     dropped_log_lines: u64,
 ) -> ([(HeaderName, &'static str); 1], String) {
     let status = own_status(&context).await;
-    let watcher_counts = context.watchers.watcher_counts();
+    let caller_stats = context.callers.caller_stats();
     let dropped_lines = [
         ("log", dropped_log_lines),
         ("audit", context.connection_limit.audit().dropped_lines()),
     ];
     let encoded = exposition(
         &status,
-        &watcher_counts,
+        &caller_stats,
         &context.dns_responses,
         &dropped_lines,
     );
@@ -111,7 +111,7 @@ async fn respond(
 /// Encodes the state of a replica as OpenMetrics text.
 fn exposition(
     status: &ReplicaStatus,
-    watcher_counts: &WatcherCounts,
+    caller_stats: &CallerStats,
     dns_responses: &ResponseCounts,
     dropped_lines: &[(&'static str, u64)],
 ) -> String {
@@ -189,7 +189,7 @@ fn exposition(
         (
             "refusing_callers",
             "xDS callers that rejected the last response and use an older one",
-            watcher_counts.refusing,
+            caller_stats.refusing,
         ),
     ] {
         registry.register(name, help, gauge(value));
@@ -212,9 +212,9 @@ fn exposition(
     }
     let callers = Family::<Label, Gauge>::default();
     for (protocol, count) in [
-        ("trimtab", watcher_counts.clients),
-        ("xds", watcher_counts.xds),
-        ("dns", watcher_counts.dns),
+        ("trimtab", caller_stats.clients),
+        ("xds", caller_stats.xds),
+        ("dns", caller_stats.dns),
     ] {
         let gauge = callers.get_or_create(&[("protocol", protocol)]);
         gauge.set(signed(count));
@@ -222,7 +222,7 @@ fn exposition(
     let help = "Connected callers by protocol; all DNS resolvers count as one";
     registry.register("callers", help, callers);
     let help = "Responses that xDS callers rejected";
-    registry.register("refusals", help, ConstCounter::new(watcher_counts.refusals));
+    registry.register("refusals", help, ConstCounter::new(caller_stats.refusals));
     registry.register("dns_answers", "Answers by DNS", dns_responses.clone());
     let dropped = Family::<Label, Counter>::default();
     for &(output, count) in dropped_lines {
@@ -264,7 +264,7 @@ mod tests {
             applied_index: 8_812,
             ..ReplicaStatus::default()
         };
-        let watcher_counts = WatcherCounts {
+        let caller_stats = CallerStats {
             clients: 3,
             xds: 2,
             dns: 1,
@@ -273,7 +273,7 @@ mod tests {
         };
         let answers = ResponseCounts::default();
         answers.get_or_create(&[("outcome", "answered")]).inc();
-        let encoded = exposition(&status, &watcher_counts, &answers, &[("log", 7)]);
+        let encoded = exposition(&status, &caller_stats, &answers, &[("log", 7)]);
         for line in [
             "trimtab_leads 1",
             "trimtab_caught_up 0",

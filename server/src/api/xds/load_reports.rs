@@ -18,8 +18,8 @@ use super::names;
 use super::session::SharedState;
 use crate::api::xds::node_info::ClientInfo;
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::acks::ConnectionId;
-use crate::callers::acks::in_flight::CallsByGroup;
+use crate::callers::connected::ConnectionId;
+use crate::callers::connected::in_flight::CallsByGroup;
 use crate::convert;
 use crate::load::group_load::Load;
 use crate::load::reports::ReportLimit;
@@ -45,7 +45,7 @@ impl Drop for LoadReports {
         if let Some(connection) = self.connection {
             let now = self.shared.started.elapsed();
             self.shared
-                .watchers
+                .callers
                 .broke(now, connection, self.client.identity());
         }
     }
@@ -111,9 +111,9 @@ fn connect(
     let client = client.map_err(|error| Status::invalid_argument(error.to_string()))?;
     // Several processes can have the same node id.
     let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
-    let watchers = &shared.watchers;
+    let callers = &shared.callers;
     let name = connection.own_id(&client.name);
-    Ok(watchers.connect_reporter(id, name, client.kind))
+    Ok(callers.connect_reporter(id, name, client.kind))
 }
 
 /// Adds a report to the load. Clients omit clusters without calls.
@@ -155,8 +155,8 @@ fn take(
     let now = shared.started.elapsed();
     let loads = loads.into_iter().filter(|(_, load)| load.calls > 0);
     let loads = loads.map(|((service, group), load)| (service, Some(group), load));
-    shared.watchers.report(now, identity, loads);
-    shared.watchers.replace_in_flight(connection, in_flight);
+    shared.callers.report(now, identity, loads);
+    shared.callers.replace_in_flight(connection, in_flight);
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use trimtab_registry::printable::chosen_name;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::stream::SERVICES_MAX;
 use crate::api::xds::upstream_tls::CertificateSource;
-use crate::callers::acks::DNS;
+use crate::callers::connected::DNS;
 
 /// Maximum length of the name and version of a program.
 const KIND_LENGTH_MAX: usize = 64;

@@ -151,7 +151,7 @@ async fn open(listener: TcpListener, context: &Context) {
             started: context.started,
             new_until: context.new_until,
             views: Arc::clone(&context.views),
-            watchers: Arc::clone(&context.watchers),
+            callers: Arc::clone(&context.callers),
             snapshots: Arc::clone(&snapshots),
         },
     };

@@ -20,7 +20,7 @@ use super::stream::{Action, Stream};
 use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
 use crate::auth::client_connection::{ClientConnection, Subscriptions};
-use crate::callers::acks::{ConnectionId, Watchers};
+use crate::callers::connected::{Callers, ConnectionId};
 use crate::sparse_map;
 use crate::views::notifier::Notifier;
 use crate::views::store::{Subscription, Views};
@@ -42,7 +42,7 @@ pub(super) struct SharedState {
     /// Until when the registry counts as new.
     pub(super) new_until: Option<Instant>,
     pub(super) views: Arc<Views>,
-    pub(super) watchers: Arc<Watchers>,
+    pub(super) callers: Arc<Callers>,
     pub(super) snapshots: Arc<SnapshotCache>,
 }
 
@@ -77,7 +77,7 @@ impl Drop for Session {
             // The client keeps its last routes and reconnects.
             let now = self.shared.started.elapsed();
             self.shared
-                .watchers
+                .callers
                 .broke(now, connection, self.client.identity());
         }
         self.release();
@@ -199,8 +199,8 @@ impl Session {
             (self.client).add_use(|| format!("xDS client {} ({kind})", client.name));
             let name = self.client.own_id(&client.name);
             let host = self.client.address.ip().to_canonical();
-            let watchers = &self.shared.watchers;
-            self.connection = Some(watchers.connect_stock(id, name, kind, host));
+            let callers = &self.shared.callers;
+            self.connection = Some(callers.connect_stock(id, name, kind, host));
         }
         if self.service_list.is_none() && self.stream.wants_registered() {
             self.service_list = Some(WatchStream::new(self.shared.views.service_list()));
@@ -212,7 +212,7 @@ impl Session {
         let Some(connection) = self.connection else {
             return;
         };
-        let watchers = &self.shared.watchers;
+        let callers = &self.shared.callers;
         for action in self.stream.actions() {
             match action {
                 Action::Watch(service) => {
@@ -224,17 +224,17 @@ impl Session {
                     sparse_map::shrink(&mut self.services);
                     self.with_host_names.remove(&service);
                     self.notifier.forget(&service);
-                    watchers.unsubscribe(connection, &service);
+                    callers.unsubscribe(connection, &service);
                 }
-                Action::AddCaller(service) => watchers.subscribe(connection, service),
+                Action::AddCaller(service) => callers.subscribe(connection, service),
                 Action::Ack(service, revision) => {
-                    watchers.confirm(connection, &service, revision);
+                    callers.confirm(connection, &service, revision);
                 }
                 Action::Nack(service, reason) => {
                     let client = self.stream.client().map(|client| client.name.as_str());
                     // `trimtab status` tells it. Clients could fill the log.
                     debug!(%service, client, reason, "an xDS client rejected a response");
-                    watchers.refuse(connection, &service, reason);
+                    callers.refuse(connection, &service, reason);
                 }
             }
         }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
 
-use crate::callers::acks::callers::StockCallers;
 use crate::callers::cluster_acks::Observation;
+use crate::callers::connected::callers::StockCallers;
 use crate::callers::lost_callers::{CLIENTS_RETURN_WITHIN, RETURN_WITHIN};
 
 /// Maximum number of kinds of callers that one message names.
@@ -44,7 +44,7 @@ impl Observation {
         let losses = self.losses.iter();
         let losses =
             losses.filter_map(|loss| Some((loss.age, loss.callers.get(service.as_str())?)));
-        let connected = self.watchers.get(service.as_str()).into_iter();
+        let connected = self.callers.get(service.as_str()).into_iter();
         let connected: HashSet<u64> = connected.flat_map(BTreeMap::keys).copied().collect();
         let nothing = StockCallers::new();
         let connected_stock = self.stock.get(service.as_str()).unwrap_or(&nothing);
@@ -114,11 +114,13 @@ impl Absent {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::internal::v1::{CallersVersion, WatcherState};
+    use trimtab_proto::internal::v1::{CallerAck, CallersVersion};
 
     use super::*;
-    use crate::callers::acks::callers::{CallerListUpdate, Callers, ServiceCallers, hash};
     use crate::callers::callers_file::KeptCallers;
+    use crate::callers::connected::callers::{
+        CallerListUpdate, CallersByService, ServiceCallers, hash,
+    };
     use crate::callers::lost_callers::{Loss, LostCallers};
 
     fn catalog() -> ServiceName {
@@ -145,7 +147,7 @@ mod tests {
         };
         Some(CallerListUpdate {
             version: Some(CallersVersion { run, number: 1 }),
-            added: Callers::from([(catalog().to_string(), callers)]),
+            added: CallersByService::from([(catalog().to_string(), callers)]),
             ..CallerListUpdate::default()
         })
     }
@@ -166,11 +168,11 @@ mod tests {
             ..Observation::default()
         };
         for id in clients {
-            observation.add_ack(WatcherState {
-                watcher_id: (*id).to_owned(),
+            observation.add_ack(CallerAck {
+                caller_id: (*id).to_owned(),
                 service: catalog().to_string(),
                 revision: 9,
-                ..WatcherState::default()
+                ..CallerAck::default()
             });
         }
         observation.add_stock(catalog().to_string(), shops(stock));

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::acks::ConnectionId;
+use crate::callers::connected::ConnectionId;
 
 /// The callers of one service.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -13,22 +13,22 @@ pub struct CallerCount {
     pub confirmed: usize,
 }
 
-/// The watchers of each service by their acknowledged revision, the lowest first.
+/// The callers of each service by their acknowledged revision, the lowest first.
 #[derive(Debug, Default)]
 pub(crate) struct AckedRevisions(HashMap<ServiceName, BTreeSet<(u64, ConnectionId)>>);
 
 impl AckedRevisions {
-    /// The lowest acknowledged revision of a service; `None` without watchers.
+    /// The lowest acknowledged revision of a service; `None` without callers.
     pub(crate) fn lowest(&self, service: &ServiceName) -> Option<u64> {
         lowest(self.0.get(service)?)
     }
 
-    /// The watchers of a service with their revisions, the lowest first.
+    /// The callers of a service with their revisions, the lowest first.
     pub(crate) fn of(&self, service: &ServiceName) -> impl Iterator<Item = (u64, ConnectionId)> {
         self.0.get(service).into_iter().flatten().copied()
     }
 
-    /// Number of watchers, and of those that confirmed `revision`.
+    /// Number of callers, and of those that confirmed `revision`.
     pub(crate) fn count(&self, service: &ServiceName, revision: u64) -> CallerCount {
         let callers = self.0.get(service).map_or(0, BTreeSet::len);
         let behind = self.of(service).take_while(|(acked, _)| *acked < revision);
@@ -38,28 +38,28 @@ impl AckedRevisions {
         }
     }
 
-    pub(crate) fn add(&mut self, service: &ServiceName, watcher: ConnectionId, revision: u64) {
+    pub(crate) fn add(&mut self, service: &ServiceName, caller: ConnectionId, revision: u64) {
         let acks = match self.0.get_mut(service) {
             Some(acks) => acks,
             None => self.0.entry(service.clone()).or_default(),
         };
-        acks.insert((revision, watcher));
+        acks.insert((revision, caller));
     }
 
-    pub(crate) fn remove(&mut self, service: &ServiceName, watcher: ConnectionId, revision: u64) {
+    pub(crate) fn remove(&mut self, service: &ServiceName, caller: ConnectionId, revision: u64) {
         if let Some(acks) = self.0.get_mut(service) {
-            acks.remove(&(revision, watcher));
+            acks.remove(&(revision, caller));
             if acks.is_empty() {
                 self.0.remove(service);
             }
         }
     }
 
-    /// Moves a watcher to a higher revision. Returns whether the lowest one changed.
+    /// Moves a caller to a higher revision. Returns whether the lowest one changed.
     pub(crate) fn advance(
         &mut self,
         service: &ServiceName,
-        watcher: ConnectionId,
+        caller: ConnectionId,
         from: u64,
         to: u64,
     ) -> bool {
@@ -67,8 +67,8 @@ impl AckedRevisions {
             return false;
         };
         let before = lowest(acks);
-        acks.remove(&(from, watcher));
-        acks.insert((to, watcher));
+        acks.remove(&(from, caller));
+        acks.insert((to, caller));
         lowest(acks) != before
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lowest_revision_follows_the_slowest_watcher() {
+    fn lowest_revision_follows_the_slowest_caller() {
         let catalog = ServiceName::parse("catalog").expect("valid");
         let [one, two] = [1, 2].map(ConnectionId);
         let mut acked = AckedRevisions::default();

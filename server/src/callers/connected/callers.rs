@@ -10,12 +10,12 @@ use trimtab_proto::internal::v1::CallersVersion;
 pub use trimtab_proto::internal::v1::{CallerListUpdate, ServiceCallers};
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::acks::Watchers;
+use crate::callers::connected::Callers;
 
 /// Callers by service name.
-pub type Callers = BTreeMap<String, ServiceCallers>;
+pub type CallersByService = BTreeMap<String, ServiceCallers>;
 
-/// As [`Callers`]. A clone shares its memory, so that it can be saved in the background.
+/// As [`CallersByService`]. A clone shares its memory, so that it can be saved in the background.
 pub type CallerList = OrdMap<String, Arc<ServiceCallers>>;
 
 /// Numbers of xDS callers, as in [`ServiceCallers::stock`].
@@ -26,7 +26,7 @@ const CHANGES_KEPT_MIN: usize = 1_024;
 
 /// A caller, as other replicas see it.
 #[derive(Clone, Debug)]
-pub(crate) enum Caller {
+pub(crate) enum Listed {
     /// The hash of an id, as in [`ServiceCallers::ids`].
     Id(u64),
     /// An xDS client: its node id, its program and its host. Otherwise another client could take
@@ -49,7 +49,7 @@ pub(crate) struct CallerLog {
 #[derive(Debug)]
 struct CallerChange {
     service: ServiceName,
-    caller: Caller,
+    caller: Listed,
     is_added: bool,
 }
 
@@ -59,9 +59,9 @@ struct CallerChange {
 /// DNS and xDS callers have no secret, so their hash can be computed. It is always odd, and that of
 /// other callers is even. Otherwise a client could choose its own secret so that it has the hash of
 /// such a caller, and acknowledge for it.
-pub fn hash(watcher_id: &str, secret: u64) -> u64 {
-    let id = trimtab_proto::checksum(watcher_id.as_bytes());
-    match (watcher_id, secret) {
+pub fn hash(caller_id: &str, secret: u64) -> u64 {
+    let id = trimtab_proto::checksum(caller_id.as_bytes());
+    match (caller_id, secret) {
         ("", hash) => hash,
         (_, 0) => id | 1,
         _ => (id ^ secret) & !1,
@@ -107,28 +107,28 @@ pub fn apply_changes(list: &mut CallerList, update: CallerListUpdate) {
     }
 }
 
-// === impl Caller ===
+// === impl Listed ===
 
-impl Caller {
+impl Listed {
     /// An xDS client.
-    pub(crate) fn stock(name: &str, kind: &str, host: IpAddr) -> Caller {
-        Caller::Stock(format!("{name} ({kind}) at {host}").into())
+    pub(crate) fn stock(name: &str, kind: &str, host: IpAddr) -> Listed {
+        Listed::Stock(format!("{name} ({kind}) at {host}").into())
     }
 
     /// Whether it counts after its stream broke. An xDS client has no fixed id, so it would count
     /// twice when it is back.
     pub(crate) fn is_listed_when_broken(&self) -> bool {
-        matches!(self, Caller::Id(_))
+        matches!(self, Listed::Id(_))
     }
 
-    fn add_to(&self, list: &mut Callers, service: &ServiceName) {
+    fn add_to(&self, list: &mut CallersByService, service: &ServiceName) {
         let callers = match list.get_mut(service.as_str()) {
             Some(callers) => callers,
             None => list.entry(service.to_string()).or_default(),
         };
         match self {
-            Caller::Id(id) => callers.ids.push(*id),
-            Caller::Stock(name) => *callers.stock.entry(name.to_string()).or_default() += 1,
+            Listed::Id(id) => callers.ids.push(*id),
+            Listed::Stock(name) => *callers.stock.entry(name.to_string()).or_default() += 1,
         }
     }
 }
@@ -136,17 +136,17 @@ impl Caller {
 // === impl CallerLog ===
 
 impl CallerLog {
-    pub(crate) fn add(&mut self, service: &ServiceName, caller: &Caller) {
+    pub(crate) fn add(&mut self, service: &ServiceName, caller: &Listed) {
         self.callers += 1;
         self.push(service, caller, true);
     }
 
-    pub(crate) fn remove(&mut self, service: &ServiceName, caller: &Caller) {
+    pub(crate) fn remove(&mut self, service: &ServiceName, caller: &Listed) {
         self.callers = self.callers.saturating_sub(1);
         self.push(service, caller, false);
     }
 
-    fn push(&mut self, service: &ServiceName, caller: &Caller, is_added: bool) {
+    fn push(&mut self, service: &ServiceName, caller: &Listed, is_added: bool) {
         self.changes += 1;
         self.last.push_back(CallerChange {
             service: service.clone(),
@@ -174,9 +174,9 @@ impl CallerLog {
     }
 }
 
-// === impl Watchers ===
+// === impl Callers ===
 
-impl Watchers {
+impl Callers {
     /// The number of the version of the list of callers.
     pub fn caller_list_version(&self, now: Duration) -> u64 {
         let mut table = self.lock();
@@ -214,10 +214,10 @@ impl Watchers {
             return update;
         }
         let broken = table.broken.values();
-        let broken = broken.filter(|watcher| watcher.caller.is_listed_when_broken());
-        for watcher in table.watchers.values().chain(broken) {
-            for service in watcher.confirmed.keys() {
-                watcher.caller.add_to(&mut update.added, service);
+        let broken = broken.filter(|caller| caller.listed.is_listed_when_broken());
+        for caller in table.callers.values().chain(broken) {
+            for service in caller.confirmed.keys() {
+                caller.listed.add_to(&mut update.added, service);
             }
         }
         update
@@ -228,8 +228,8 @@ impl Watchers {
         let mut callers = StockCallers::new();
         let table = self.lock();
         for (_, connection) in table.acked.of(service) {
-            let watcher = table.watchers.get(&connection);
-            if let Some(Caller::Stock(name)) = watcher.map(|watcher| &watcher.caller) {
+            let caller = table.callers.get(&connection);
+            if let Some(Listed::Stock(name)) = caller.map(|caller| &caller.listed) {
                 *callers.entry(name.to_string()).or_default() += 1;
             }
         }
@@ -240,7 +240,7 @@ impl Watchers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::callers::acks::BACK_WITHIN;
+    use crate::callers::connected::BACK_WITHIN;
 
     /// A copy of the list on another replica.
     #[derive(Default)]
@@ -252,8 +252,8 @@ mod tests {
     impl Copy {
         /// Updates the copy, and checks that it is equal to the whole list. Returns the number of
         /// services in the update; `None` if it was the whole list.
-        fn update(&mut self, now: Duration, watchers: &Watchers) -> Option<usize> {
-            let update = watchers.caller_list(now, 7, self.version);
+        fn update(&mut self, now: Duration, callers: &Callers) -> Option<usize> {
+            let update = callers.caller_list(now, 7, self.version);
             let is_whole = update.since == 0;
             if is_whole {
                 self.list.clear();
@@ -266,55 +266,55 @@ mod tests {
                 callers.ids.sort_unstable();
                 (service.clone(), callers)
             };
-            let whole = watchers.caller_list(now, 7, None).added;
-            let whole: Callers = whole.iter().map(sorted).collect();
+            let whole = callers.caller_list(now, 7, None).added;
+            let whole: CallersByService = whole.iter().map(sorted).collect();
             let list = self
                 .list
                 .iter()
                 .map(|(service, callers)| (service, &**callers));
-            assert_eq!(list.map(sorted).collect::<Callers>(), whole);
+            assert_eq!(list.map(sorted).collect::<CallersByService>(), whole);
             (!is_whole).then_some(services)
         }
     }
 
     #[test]
     fn other_replicas_get_only_the_changes_of_the_list() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let service = |number| ServiceName::parse(&format!("s{number}")).expect("valid");
         let connect = |id: &str, kind: &str| {
             let (id, name, kind) = (id.to_owned(), "web".to_owned(), kind.to_owned());
             let connection = if kind.is_empty() {
-                watchers.connect(id, name, kind)
+                callers.connect(id, name, kind)
             } else {
-                watchers.connect_stock(id, name, kind, [127, 0, 0, 1].into())
+                callers.connect_stock(id, name, kind, [127, 0, 0, 1].into())
             };
-            (0..100).for_each(|number| watchers.subscribe(connection, service(number)));
+            (0..100).for_each(|number| callers.subscribe(connection, service(number)));
             connection
         };
         let (now, mut copy) = (Duration::ZERO, Copy::default());
         let _two_streams = [connect("w1", ""), connect("w1", "")];
         let (client, stock) = (connect("w2", ""), connect("w3", "gRPC Go 1.80"));
-        assert_eq!(copy.update(now, &watchers), None);
-        assert_eq!(copy.update(now, &watchers), Some(0));
+        assert_eq!(copy.update(now, &callers), None);
+        assert_eq!(copy.update(now, &callers), Some(0));
 
-        watchers.unsubscribe(client, &service(1));
-        watchers.subscribe(client, service(200));
-        assert_eq!(copy.update(now, &watchers), Some(2));
+        callers.unsubscribe(client, &service(1));
+        callers.subscribe(client, service(200));
+        assert_eq!(copy.update(now, &callers), Some(2));
 
         // A caller with the client crate stays in the list until it must be back.
-        watchers.broke(now, client, None);
-        assert_eq!(copy.update(now, &watchers), Some(0));
-        watchers.broke(now, stock, None);
-        assert_eq!(copy.update(now, &watchers), Some(100));
-        assert_eq!(copy.update(now + BACK_WITHIN, &watchers), Some(100));
+        callers.broke(now, client, None);
+        assert_eq!(copy.update(now, &callers), Some(0));
+        callers.broke(now, stock, None);
+        assert_eq!(copy.update(now, &callers), Some(100));
+        assert_eq!(copy.update(now + BACK_WITHIN, &callers), Some(100));
         assert!(!copy.list.contains_key("s200"));
 
         // The changes are more than the callers.
         for _ in 0..CHANGES_KEPT_MIN {
-            let connection = watchers.connect("w4".to_owned(), "web".to_owned(), String::new());
-            watchers.subscribe(connection, service(1));
-            watchers.disconnect(connection);
+            let connection = callers.connect("w4".to_owned(), "web".to_owned(), String::new());
+            callers.subscribe(connection, service(1));
+            callers.disconnect(connection);
         }
-        assert_eq!(copy.update(now + BACK_WITHIN, &watchers), None);
+        assert_eq!(copy.update(now + BACK_WITHIN, &callers), None);
     }
 }

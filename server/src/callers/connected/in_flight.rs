@@ -6,7 +6,7 @@ use std::time::Duration;
 use trimtab_proto::internal::v1::CallsInFlight;
 use trimtab_registry::name::{GroupName, ServiceName};
 
-use crate::callers::acks::{ConnectionId, NAMED_MAX, Watcher, Watchers};
+use crate::callers::connected::{Caller, Callers, ConnectionId, NAMED_MAX};
 use crate::sparse_map;
 
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
@@ -15,13 +15,13 @@ pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
 /// Memory of an entry of [`CallsByGroup`], in bytes.
 pub const GROUP_BYTES: usize = 256;
 
-impl Watchers {
-    /// An xDS client opened a stream of load reports. It does not count as a watcher: its other
+impl Callers {
+    /// An xDS client opened a stream of load reports. It does not count as a caller: its other
     /// stream does.
-    pub fn connect_reporter(&self, watcher_id: String, name: String, kind: String) -> ConnectionId {
+    pub fn connect_reporter(&self, caller_id: String, name: String, kind: String) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.next_connection();
-        let reporter = Watcher::new(watcher_id, 0, name, kind);
+        let reporter = Caller::new(caller_id, 0, name, kind);
         table.reporters.insert(connection, reporter);
         connection
     }
@@ -34,22 +34,22 @@ impl Watchers {
         calls: Vec<((ServiceName, GroupName), u64)>,
     ) -> usize {
         let table = &mut *self.lock();
-        let Some(watcher) = table.watchers.get_mut(&connection) else {
+        let Some(caller) = table.callers.get_mut(&connection) else {
             return 0;
         };
         for (group, calls) in calls {
-            let caller = (group.0.clone(), connection);
+            let key = (group.0.clone(), connection);
             if calls > 0 {
-                watcher.in_flight.insert(group, calls);
-                table.calling.insert(caller);
-            } else if watcher.in_flight.remove(&group).is_some()
-                && !watcher.in_flight.keys().any(|(of, _)| *of == caller.0)
+                caller.in_flight.insert(group, calls);
+                table.calling.insert(key);
+            } else if caller.in_flight.remove(&group).is_some()
+                && !caller.in_flight.keys().any(|(of, _)| *of == key.0)
             {
-                table.calling.remove(&caller);
+                table.calling.remove(&key);
             }
         }
-        sparse_map::shrink(&mut watcher.in_flight);
-        watcher.in_flight.len()
+        sparse_map::shrink(&mut caller.in_flight);
+        caller.in_flight.len()
     }
 
     /// Replaces the calls in flight of an xDS client.
@@ -77,17 +77,17 @@ impl Watchers {
         let mut named = Vec::new();
         let mut others: BTreeMap<&GroupName, u64> = BTreeMap::new();
         let entry = |id: &str, name: &str, group: &GroupName, calls| CallsInFlight {
-            watcher_id: id.to_owned(),
+            caller_id: id.to_owned(),
             name: name.to_owned(),
             service: service.to_string(),
             group: group.to_string(),
             calls,
         };
-        for watcher in callers.filter_map(|(_, connection)| table.watcher(*connection)) {
-            let groups = watcher.in_flight.iter();
+        for caller in callers.filter_map(|(_, connection)| table.caller(*connection)) {
+            let groups = caller.in_flight.iter();
             for ((_, group), calls) in groups.filter(|((of, _), _)| of == service) {
                 if named.len() < NAMED_MAX {
-                    named.push(entry(&watcher.id, &watcher.name, group, *calls));
+                    named.push(entry(&caller.id, &caller.name, group, *calls));
                 } else {
                     let sum = others.entry(group).or_default();
                     *sum = sum.saturating_add(*calls);
@@ -103,63 +103,63 @@ impl Watchers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::callers::acks::BACK_WITHIN;
+    use crate::callers::connected::BACK_WITHIN;
 
     #[test]
     fn calls_in_flight_of_broken_stream_count_until_caller_must_be_back() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let v1 = GroupName::parse("v1").expect("valid");
         let calls = |now| -> Vec<(String, u64)> {
-            let in_flight = watchers.in_flight(now, &catalog).into_iter();
+            let in_flight = callers.in_flight(now, &catalog).into_iter();
             in_flight
-                .map(|caller| (caller.watcher_id, caller.calls))
+                .map(|caller| (caller.caller_id, caller.calls))
                 .collect()
         };
         let text = |text: &str| text.to_owned();
-        let client = watchers.connect(text("w1"), text("web"), String::new());
+        let client = callers.connect(text("w1"), text("web"), String::new());
         let group = (catalog.clone(), v1.clone());
-        watchers.set_in_flight(client, vec![(group.clone(), 3)]);
-        let stock = watchers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
+        callers.set_in_flight(client, vec![(group.clone(), 3)]);
+        let stock = callers.connect_reporter(text("edge#1"), text("edge"), text("envoy 1.40"));
         let by_group = CallsByGroup::from([(group, 2)]);
-        watchers.replace_in_flight(stock, by_group);
-        assert_eq!(watchers.count(), 1, "the reports are no watch of their own");
+        callers.replace_in_flight(stock, by_group);
+        assert_eq!(callers.count(), 1, "the reports are no watch of their own");
         let both = [(text("w1"), 3), (text("edge#1"), 2)];
         assert_eq!(calls(Duration::ZERO), both);
-        watchers.replace_in_flight(stock, CallsByGroup::new());
+        callers.replace_in_flight(stock, CallsByGroup::new());
         assert_eq!(calls(Duration::ZERO), [(text("w1"), 3)]);
 
         let broke = Duration::from_secs(10);
-        watchers.broke(broke, client, None);
+        callers.broke(broke, client, None);
         assert_eq!(calls(broke), [(text("w1"), 3)]);
         assert_eq!(calls(broke + BACK_WITHIN), []);
     }
 
     #[test]
     fn group_without_calls_in_flight_is_not_listed() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = |name| (catalog.clone(), GroupName::parse(name).expect("valid"));
-        let client = watchers.connect("w1".to_owned(), "web".to_owned(), String::new());
-        watchers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
-        watchers.set_in_flight(client, vec![(group("v1"), 0)]);
-        let in_flight = watchers.in_flight(Duration::ZERO, &catalog).into_iter();
+        let client = callers.connect("w1".to_owned(), "web".to_owned(), String::new());
+        callers.set_in_flight(client, vec![(group("v1"), 3), (group("v2"), 2)]);
+        callers.set_in_flight(client, vec![(group("v1"), 0)]);
+        let in_flight = callers.in_flight(Duration::ZERO, &catalog).into_iter();
         let in_flight: Vec<_> = in_flight.map(|load| (load.group, load.calls)).collect();
         assert_eq!(in_flight, [("v2".to_owned(), 2)]);
-        watchers.set_in_flight(client, vec![(group("v2"), 0)]);
-        assert_eq!(watchers.in_flight(Duration::ZERO, &catalog), []);
+        callers.set_in_flight(client, vec![(group("v2"), 0)]);
+        assert_eq!(callers.in_flight(Duration::ZERO, &catalog), []);
     }
 
     #[test]
     fn calls_of_very_many_callers_are_added_up() {
-        let watchers = Watchers::default();
+        let callers = Callers::default();
         let catalog = ServiceName::parse("catalog").expect("valid");
         let group = (catalog.clone(), GroupName::parse("v1").expect("valid"));
         for number in 0..3 * NAMED_MAX {
-            let client = watchers.connect(format!("w{number}"), String::new(), String::new());
-            watchers.set_in_flight(client, vec![(group.clone(), 1)]);
+            let client = callers.connect(format!("w{number}"), String::new(), String::new());
+            callers.set_in_flight(client, vec![(group.clone(), 1)]);
         }
-        let in_flight = watchers.in_flight(Duration::ZERO, &catalog);
+        let in_flight = callers.in_flight(Duration::ZERO, &catalog);
         let calls: u64 = in_flight.iter().map(|load| load.calls).sum();
         assert_eq!((in_flight.len(), calls), (NAMED_MAX + 1, 3_000));
     }

@@ -1,33 +1,34 @@
-//! The watchers of this replica, the revisions that they acknowledged, and their load reports.
+//! The callers of this replica, the revisions that they acknowledged, and their load reports.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use trimtab_proto::internal::v1::WatcherState;
+use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::ServiceName;
 use trimtab_tls::Identity;
 
-use self::callers::{Caller, CallerLog, hash};
+use self::callers::{CallerLog, Listed, hash};
 use self::in_flight::CallsByGroup;
-use crate::callers::acks::min_acked_revision::{AckedRevisions, CallerCount};
+use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::load::reports::Reports;
 use crate::sparse_map;
 
+pub mod acked_revisions;
 pub mod callers;
 pub mod in_flight;
-pub mod min_acked_revision;
 
-/// A watcher whose stream ended counts for this time. Its process may still run and use its last
+/// A caller whose stream ended counts for this time. Its process may still run and use its last
 /// view. Clients are connected to another replica within 2 seconds.
 pub const BACK_WITHIN: Duration = Duration::from_secs(3);
 
-/// The kind of the watcher that stands for all DNS clients.
+/// The kind of the caller that stands for all DNS clients.
 pub const DNS: &str = "DNS";
 
-/// Maximum number of watchers of a service that are listed with id and name: those with the lowest
+/// Maximum number of callers of a service that are listed with id and name: those with the lowest
 /// revisions. A service can have 100,000.
 const NAMED_MAX: usize = 1_000;
 
@@ -40,43 +41,52 @@ const BROKEN_MAX: usize = 100_000;
 pub struct ConnectionId(u64);
 
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub struct WatcherCounts {
-    /// Watchers with the client crate.
+pub struct CallerStats {
+    /// Callers with the client crate.
     pub clients: u64,
     /// Stock gRPC clients and Envoys.
     pub xds: u64,
     /// 1 while DNS clients may use an answer.
     pub dns: u64,
-    /// Watchers that refused the last update.
+    /// Callers that refused the last update.
     pub refusing: u64,
     /// Number of refused updates since the start.
     pub refusals: u64,
 }
 
+/// How a caller follows routes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Protocol {
+    Watch,
+    Xds,
+}
+
 #[derive(Debug)]
-pub struct Watchers {
+pub struct Callers {
     table: Mutex<Table>,
     /// Not in `table`, because the Raft thread must not wait until a long list of callers is built.
     reports: Mutex<Reports>,
     changed: watch::Sender<u64>,
+    /// For each [`Protocol`], whether a caller was refused since [`Callers::take_shed`].
+    shed: [AtomicBool; 2],
 }
 
 #[derive(Debug, Default)]
 struct Table {
     next_connection: u64,
     caller_log: CallerLog,
-    watchers: HashMap<ConnectionId, Watcher>,
+    callers: HashMap<ConnectionId, Caller>,
     /// xDS clients on their streams of load reports.
-    reporters: HashMap<ConnectionId, Watcher>,
-    /// Watchers whose streams broke.
-    broken: HashMap<ConnectionId, Watcher>,
+    reporters: HashMap<ConnectionId, Caller>,
+    /// Callers whose streams broke.
+    broken: HashMap<ConnectionId, Caller>,
     /// When they broke, the earliest first, with the identity of their client.
     broke_at: VecDeque<(Duration, ConnectionId, Option<Identity>)>,
-    /// The sum of [`Watcher::entries`] in `broken`, by identity.
+    /// The sum of [`Caller::entries`] in `broken`, by identity.
     broken_entries: HashMap<Option<Identity>, usize>,
-    /// The acknowledged revisions of `watchers` and `broken`.
+    /// The acknowledged revisions of `callers` and `broken`.
     acked: AckedRevisions,
-    /// The watchers with calls in flight to each service.
+    /// The callers with calls in flight to each service.
     calling: BTreeSet<(ServiceName, ConnectionId)>,
     /// Number of refused updates since the start.
     refusals: u64,
@@ -89,9 +99,9 @@ impl Table {
         connection
     }
 
-    /// A watcher whose stream is open, or broke a moment ago.
-    fn watcher(&self, connection: ConnectionId) -> Option<&Watcher> {
-        let all = [&self.watchers, &self.reporters, &self.broken];
+    /// A caller whose stream is open, or broke a moment ago.
+    fn caller(&self, connection: ConnectionId) -> Option<&Caller> {
+        let all = [&self.callers, &self.reporters, &self.broken];
         all.into_iter().find_map(|some| some.get(&connection))
     }
 
@@ -100,54 +110,54 @@ impl Table {
             && now.saturating_sub(*since) >= BACK_WITHIN
             && let Some((_, connection, identity)) = self.broke_at.pop_front()
         {
-            if let Some(watcher) = self.broken.remove(&connection) {
+            if let Some(caller) = self.broken.remove(&connection) {
                 let entries = self.broken_entries.remove(&identity).unwrap_or_default();
-                if entries > watcher.entries() {
+                if entries > caller.entries() {
                     self.broken_entries
-                        .insert(identity, entries - watcher.entries());
+                        .insert(identity, entries - caller.entries());
                 }
-                self.uncount(connection, &watcher);
-                if watcher.caller.is_listed_when_broken() {
-                    self.unlist(&watcher);
+                self.uncount(connection, &caller);
+                if caller.listed.is_listed_when_broken() {
+                    self.unlist(&caller);
                 }
             }
         }
     }
 
-    fn uncount(&mut self, connection: ConnectionId, watcher: &Watcher) {
-        for (service, revision) in &watcher.confirmed {
+    fn uncount(&mut self, connection: ConnectionId, caller: &Caller) {
+        for (service, revision) in &caller.confirmed {
             self.acked.remove(service, connection, *revision);
         }
-        for (service, _) in watcher.in_flight.keys() {
+        for (service, _) in caller.in_flight.keys() {
             self.calling.remove(&(service.clone(), connection));
         }
     }
 
-    /// Removes a watcher from the list of callers.
-    fn unlist(&mut self, watcher: &Watcher) {
-        for service in watcher.confirmed.keys() {
-            self.caller_log.remove(service, &watcher.caller);
+    /// Removes a caller from the list of callers.
+    fn unlist(&mut self, caller: &Caller) {
+        for service in caller.confirmed.keys() {
+            self.caller_log.remove(service, &caller.listed);
         }
     }
 }
 
 #[derive(Debug)]
-struct Watcher {
+struct Caller {
     id: String,
     /// As in `trimtab.v1.Hello`. Only streams with the same id and secret belong to one process.
     secret: u64,
     name: String,
     kind: String,
-    caller: Caller,
+    listed: Listed,
     confirmed: HashMap<ServiceName, u64>,
     refusals: HashMap<ServiceName, String>,
     in_flight: CallsByGroup,
 }
 
-impl Watcher {
-    fn new(id: String, secret: u64, name: String, kind: String) -> Watcher {
-        Watcher {
-            caller: Caller::Id(hash(&id, secret)),
+impl Caller {
+    fn new(id: String, secret: u64, name: String, kind: String) -> Caller {
+        Caller {
+            listed: Listed::Id(hash(&id, secret)),
             id,
             secret,
             name,
@@ -163,53 +173,54 @@ impl Watcher {
     }
 }
 
-impl Default for Watchers {
-    fn default() -> Watchers {
-        Watchers {
+impl Default for Callers {
+    fn default() -> Callers {
+        Callers {
             table: Mutex::default(),
             reports: Mutex::default(),
             changed: watch::Sender::new(0),
+            shed: Default::default(),
         }
     }
 }
 
-impl Watchers {
-    /// Changes when a watcher comes or goes, and when the lowest acknowledged revision of a service
+impl Callers {
+    /// Changes when a caller comes or goes, and when the lowest acknowledged revision of a service
     /// changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// A DNS client asked for the first time.
-    pub fn connect(&self, watcher_id: String, name: String, kind: String) -> ConnectionId {
-        self.open(Watcher::new(watcher_id, 0, name, kind))
+    pub fn connect(&self, caller_id: String, name: String, kind: String) -> ConnectionId {
+        self.open(Caller::new(caller_id, 0, name, kind))
     }
 
     /// A client opened an xDS stream.
     pub fn connect_stock(
         &self,
-        watcher_id: String,
+        caller_id: String,
         name: String,
         kind: String,
         host: IpAddr,
     ) -> ConnectionId {
-        let caller = Caller::stock(&name, &kind, host);
-        self.open(Watcher {
-            caller,
-            ..Watcher::new(watcher_id, 0, name, kind)
+        let listed = Listed::stock(&name, &kind, host);
+        self.open(Caller {
+            listed,
+            ..Caller::new(caller_id, 0, name, kind)
         })
     }
 
     /// A client with the client crate opened a watch stream.
-    pub fn connect_client(&self, watcher_id: String, secret: u64, name: String) -> ConnectionId {
+    pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
         // 0 is for DNS and xDS callers.
-        self.open(Watcher::new(watcher_id, secret.max(1), name, String::new()))
+        self.open(Caller::new(caller_id, secret.max(1), name, String::new()))
     }
 
-    fn open(&self, watcher: Watcher) -> ConnectionId {
+    fn open(&self, caller: Caller) -> ConnectionId {
         let mut table = self.lock();
         let connection = table.next_connection();
-        table.watchers.insert(connection, watcher);
+        table.callers.insert(connection, caller);
         connection
     }
 
@@ -218,7 +229,7 @@ impl Watchers {
         self.lock().next_connection()
     }
 
-    /// Number of watchers of a service, and of those that confirmed `revision`. A watcher whose
+    /// Number of callers of a service, and of those that confirmed `revision`. A caller whose
     /// stream broke counts for [`BACK_WITHIN`].
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
@@ -228,34 +239,34 @@ impl Watchers {
 
     pub fn disconnect(&self, connection: ConnectionId) {
         let mut table = self.lock();
-        if let Some(watcher) = table.watchers.remove(&connection) {
-            table.uncount(connection, &watcher);
-            table.unlist(&watcher);
+        if let Some(caller) = table.callers.remove(&connection) {
+            table.uncount(connection, &caller);
+            table.unlist(&caller);
         }
         drop(table);
         self.notify();
     }
 
-    /// A stream broke. Its watcher counts for [`BACK_WITHIN`] longer.
+    /// A stream broke. Its caller counts for [`BACK_WITHIN`] longer.
     pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
         let mut table = self.lock();
         table.forget_broken(now);
-        let watcher = table.watchers.remove(&connection);
-        let watcher = watcher.or_else(|| table.reporters.remove(&connection));
+        let caller = table.callers.remove(&connection);
+        let caller = caller.or_else(|| table.reporters.remove(&connection));
         let identity = identity.cloned();
         let entries = table
             .broken_entries
             .get(&identity)
             .copied()
             .unwrap_or_default();
-        match watcher.filter(|watcher| watcher.entries() > 0) {
-            Some(watcher) if entries < BROKEN_MAX => {
-                let entries = entries + watcher.entries();
+        match caller.filter(|caller| caller.entries() > 0) {
+            Some(caller) if entries < BROKEN_MAX => {
+                let entries = entries + caller.entries();
                 table.broken_entries.insert(identity.clone(), entries);
-                if !watcher.caller.is_listed_when_broken() {
-                    table.unlist(&watcher);
+                if !caller.listed.is_listed_when_broken() {
+                    table.unlist(&caller);
                 }
-                table.broken.insert(connection, watcher);
+                table.broken.insert(connection, caller);
                 table.broke_at.push_back((now, connection, identity));
             }
             Some(forgotten) => {
@@ -268,14 +279,25 @@ impl Watchers {
         self.notify();
     }
 
+    /// The replica refused or closed a stream of a caller, because it is overloaded. Commands then
+    /// wait for callers as after the loss of a replica. Call it for each retry too.
+    pub fn record_shed(&self, protocol: Protocol) {
+        self.shed[protocol as usize].store(true, Ordering::Release);
+    }
+
+    /// Whether [`Callers::record_shed`] was called since the last call of this.
+    pub fn take_shed(&self, protocol: Protocol) -> bool {
+        self.shed[protocol as usize].swap(false, Ordering::AcqRel)
+    }
+
     pub fn subscribe(&self, connection: ConnectionId, service: ServiceName) {
         let table = &mut *self.lock();
-        if let Some(watcher) = table.watchers.get_mut(&connection) {
-            watcher
+        if let Some(caller) = table.callers.get_mut(&connection) {
+            caller
                 .confirmed
                 .entry(service)
                 .or_insert_with_key(|service| {
-                    table.caller_log.add(service, &watcher.caller);
+                    table.caller_log.add(service, &caller.listed);
                     table.acked.add(service, connection, 0);
                     0
                 });
@@ -285,29 +307,29 @@ impl Watchers {
 
     pub fn unsubscribe(&self, connection: ConnectionId, service: &ServiceName) {
         let table = &mut *self.lock();
-        if let Some(watcher) = table.watchers.get_mut(&connection)
-            && let Some(revision) = watcher.confirmed.remove(service)
+        if let Some(caller) = table.callers.get_mut(&connection)
+            && let Some(revision) = caller.confirmed.remove(service)
         {
-            watcher.refusals.remove(service);
-            sparse_map::shrink(&mut watcher.refusals);
-            sparse_map::shrink(&mut watcher.confirmed);
-            table.caller_log.remove(service, &watcher.caller);
+            caller.refusals.remove(service);
+            sparse_map::shrink(&mut caller.refusals);
+            sparse_map::shrink(&mut caller.confirmed);
+            table.caller_log.remove(service, &caller.listed);
             table.acked.remove(service, connection, revision);
         }
         self.notify();
     }
 
-    /// The watcher uses `revision` of a service. Older revisions, and services without a
+    /// The caller uses `revision` of a service. Older revisions, and services without a
     /// subscription, are ignored.
     pub fn confirm(&self, connection: ConnectionId, service: &ServiceName, revision: u64) {
         let table = &mut *self.lock();
-        if let Some(watcher) = table.watchers.get_mut(&connection)
-            && let Some(confirmed) = watcher.confirmed.get_mut(service)
+        if let Some(caller) = table.callers.get_mut(&connection)
+            && let Some(confirmed) = caller.confirmed.get_mut(service)
             && *confirmed < revision
         {
             let before = std::mem::replace(confirmed, revision);
-            if !watcher.refusals.is_empty() {
-                watcher.refusals.remove(service);
+            if !caller.refusals.is_empty() {
+                caller.refusals.remove(service);
             }
             // Notify only when the lowest acknowledged revision of the service changed.
             if table.acked.advance(service, connection, before, revision) {
@@ -316,20 +338,20 @@ impl Watchers {
         }
     }
 
-    /// The watcher refused an update of a service and keeps its last view. Ignored without a
+    /// The caller refused an update of a service and keeps its last view. Ignored without a
     /// subscription.
     pub fn refuse(&self, connection: ConnectionId, service: &ServiceName, reason: String) {
         let table = &mut *self.lock();
-        if let Some(watcher) = table.watchers.get_mut(&connection)
-            && watcher.confirmed.contains_key(service)
+        if let Some(caller) = table.callers.get_mut(&connection)
+            && caller.confirmed.contains_key(service)
         {
             table.refusals += 1;
-            watcher.refusals.insert(service.clone(), reason);
+            caller.refusals.insert(service.clone(), reason);
         }
     }
 
-    /// Whether all watchers of these services have confirmed `revision`, on each of their streams.
-    /// [`Watchers::confirmations`] counts a watcher with two streams once.
+    /// Whether all callers of these services have confirmed `revision`, on each of their streams.
+    /// [`Callers::confirmations`] counts a caller with two streams once.
     pub fn all_confirmed(&self, services: &[ServiceName], revision: u64) -> bool {
         let table = self.lock();
         let mut lowest = services
@@ -338,64 +360,64 @@ impl Watchers {
         lowest.all(|lowest| lowest >= revision)
     }
 
-    /// The ack of each watcher of a service. A watcher with two streams counts once.
-    pub fn confirmations(&self, now: Duration, service: &ServiceName) -> Vec<WatcherState> {
+    /// The ack of each caller of a service. A caller with two streams counts once.
+    pub fn confirmations(&self, now: Duration, service: &ServiceName) -> Vec<CallerAck> {
         let mut table = self.lock();
         table.forget_broken(now);
-        let mut newest: HashMap<u64, (u64, &Watcher)> = HashMap::new();
+        let mut newest: HashMap<u64, (u64, &Caller)> = HashMap::new();
         // A later one has a higher revision.
         for (revision, connection) in table.acked.of(service) {
-            if let Some(watcher) = table.watcher(connection) {
-                newest.insert(hash(&watcher.id, watcher.secret), (revision, watcher));
+            if let Some(caller) = table.caller(connection) {
+                newest.insert(hash(&caller.id, caller.secret), (revision, caller));
             }
         }
-        let mut newest: Vec<(u64, (u64, &Watcher))> = newest.into_iter().collect();
+        let mut newest: Vec<(u64, (u64, &Caller))> = newest.into_iter().collect();
         if newest.len() > NAMED_MAX {
             newest.select_nth_unstable_by_key(NAMED_MAX, |(_, (revision, _))| *revision);
         }
         let acks = newest.into_iter().enumerate();
-        let acks = acks.map(|(place, (key, (revision, watcher)))| {
-            let ack = WatcherState {
-                kind: watcher.kind.clone(),
+        let acks = acks.map(|(place, (key, (revision, caller)))| {
+            let ack = CallerAck {
+                kind: caller.kind.clone(),
                 service: service.to_string(),
                 revision,
-                ..WatcherState::default()
+                ..CallerAck::default()
             };
             if place < NAMED_MAX {
-                WatcherState {
-                    watcher_id: watcher.id.clone(),
-                    secret: watcher.secret,
-                    name: watcher.name.clone(),
-                    refusal: watcher.refusals.get(service).cloned().unwrap_or_default(),
+                CallerAck {
+                    caller_id: caller.id.clone(),
+                    secret: caller.secret,
+                    name: caller.name.clone(),
+                    refusal: caller.refusals.get(service).cloned().unwrap_or_default(),
                     ..ack
                 }
             } else {
-                WatcherState { secret: key, ..ack }
+                CallerAck { secret: key, ..ack }
             }
         });
         acks.collect()
     }
 
-    /// Numbers of watchers by kind.
-    pub fn watcher_counts(&self) -> WatcherCounts {
+    /// Numbers of callers by kind.
+    pub fn caller_stats(&self) -> CallerStats {
         let table = self.lock();
-        let mut watcher_counts = WatcherCounts {
+        let mut caller_stats = CallerStats {
             refusals: table.refusals,
-            ..WatcherCounts::default()
+            ..CallerStats::default()
         };
-        for watcher in table.watchers.values() {
-            match watcher.kind.as_str() {
-                "" => watcher_counts.clients += 1,
-                DNS => watcher_counts.dns += 1,
-                _ => watcher_counts.xds += 1,
+        for caller in table.callers.values() {
+            match caller.kind.as_str() {
+                "" => caller_stats.clients += 1,
+                DNS => caller_stats.dns += 1,
+                _ => caller_stats.xds += 1,
             }
-            watcher_counts.refusing += u64::from(!watcher.refusals.is_empty());
+            caller_stats.refusing += u64::from(!caller.refusals.is_empty());
         }
-        watcher_counts
+        caller_stats
     }
 
     pub fn count(&self) -> usize {
-        self.lock().watchers.len()
+        self.lock().callers.len()
     }
 
     fn notify(&self) {
