@@ -15,7 +15,7 @@ Examples:
   trimtab resolve catalog
   trimtab resolve v42.catalog                 one release only, whatever its weight
   trimtab resolve catalog --linearizable      includes every change made before
-  trimtab resolve catalog --output json | jq -r '.instances[] | select(.status()==\"ready\").address'";
+  trimtab resolve catalog --output json | jq -r '.instances[] | select(.status==\"ready\").address'";
 
 #[derive(Debug, Args)]
 pub(crate) struct ResolveArgs {
