@@ -143,7 +143,8 @@ fn versions_are_named_once() {
     let mut manifests = Vec::new();
     files(&root(), "Cargo.toml", &mut manifests);
     for path in manifests {
-        if path == root().join("Cargo.toml") {
+        let workspaces = [root().join("Cargo.toml"), root().join("fuzz/Cargo.toml")];
+        if workspaces.contains(&path) {
             continue;
         }
         let manifest = fs::read_to_string(&path).expect("readable");

@@ -1,0 +1,23 @@
+//! A certificate. Any client can send one, before its signature is verified.
+
+use trimtab_tls::Certificate;
+use trimtab_tls::credentials::GRACE_MAX;
+
+use crate::Target;
+
+/// Parses a certificate, and calculates with its dates.
+pub const TARGET: Target = Target {
+    name: "certificate",
+    run,
+    seeds: || vec![include_bytes!("certificate.der").to_vec()],
+};
+
+fn run(input: &[u8]) -> Option<()> {
+    let certificate = Certificate::parse(&input.into()).ok()?;
+    let validity = certificate.not_before..=certificate.not_after;
+    assert!(validity.contains(&certificate.renewal_due()));
+    assert!(certificate.grace_ends(GRACE_MAX) >= certificate.not_after);
+    // Logs and terminals show the identity.
+    assert!(!certificate.identity.as_str().contains(char::is_control));
+    Some(())
+}

@@ -1,0 +1,32 @@
+//! A snapshot of the registry, from a disk, a leader or a backup.
+
+use bytes::Bytes;
+use trimtab_registry::snapshot::Snapshot;
+use trimtab_registry::state::Registry;
+
+use crate::{Target, golden};
+
+/// Restores a registry, and builds its views.
+pub const TARGET: Target = Target {
+    name: "snapshot",
+    run,
+    seeds: golden::snapshots,
+};
+
+fn run(input: &[u8]) -> Option<()> {
+    let snapshot = Snapshot::decode(Bytes::copy_from_slice(input)).ok()?;
+    let registry = Registry::restore(snapshot).ok()?;
+    for service in registry.services() {
+        let _view = service.view();
+    }
+    assert_restorable(&registry);
+    Some(())
+}
+
+/// A replica must be able to start from each snapshot that it writes.
+pub(crate) fn assert_restorable(registry: &Registry) {
+    let mut bytes = Vec::new();
+    registry.snapshot().encode(&mut bytes);
+    let snapshot = Snapshot::decode(bytes.into()).expect("its own snapshot is valid");
+    Registry::restore(snapshot).expect("its own snapshot is consistent");
+}
