@@ -5,15 +5,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::pki_types::{CertificateDer, UnixTime};
-use webpki::{EndEntityCert, KeyUsage};
+use rustls::pki_types::CertificateDer;
+use webpki::EndEntityCert;
+use x509_cert::certificate::{CertificateInner, Raw};
+use x509_cert::der::Decode as _;
 
 /// `trimtab cert` issues certificates that are valid a little earlier, because clocks differ: by
 /// this time, and at most their lifetime.
 pub const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
-
-/// A time after the end of every certificate, in seconds since 1970.
-const END_OF_TIME: u64 = 1 << 40;
 
 /// What a certificate says about its owner.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -52,9 +51,10 @@ pub enum CertificateError {
 impl Certificate {
     /// Reads a certificate. Does not verify its signature.
     pub fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, CertificateError> {
+        // The names come from the parser that also checks their constraints.
         let parsed =
             EndEntityCert::try_from(certificate).map_err(|_| CertificateError::Encoding)?;
-        let validity = Validity::of(&parsed).ok_or(CertificateError::Encoding)?;
+        let validity = Validity::of_der(certificate).ok_or(CertificateError::Encoding)?;
         let mut uris = parsed.valid_uri_names();
         let identity = match (uris.next(), uris.next()) {
             (Some(uri), None) if is_identity(uri) => uri.into(),
@@ -119,36 +119,22 @@ pub(crate) struct Validity {
 }
 
 impl Validity {
-    /// That of a CA whose dates cannot be read, such as one of X.509 version 1.
+    /// That of a CA whose dates cannot be read, such as dates before 1970.
     pub(crate) const UNLIMITED: Validity = Validity {
         not_before: 0,
         not_after: u64::MAX,
     };
 
+    /// `None`: the certificate cannot be decoded, or ends before it begins.
     pub(crate) fn of_der(certificate: &CertificateDer<'_>) -> Option<Validity> {
-        Validity::of(&EndEntityCert::try_from(certificate).ok()?)
-    }
-
-    /// Verifies the certificate before and after its validity, because webpki returns the limits
-    /// only in errors. It checks them before the issuer.
-    fn of(certificate: &EndEntityCert<'_>) -> Option<Validity> {
-        let verify_at = |seconds| {
-            let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let usage = KeyUsage::client_auth();
-            let verified = certificate.verify_for_usage(&[], &[], &[], time, usage, None, None);
-            verified.err()
-        };
-        let not_before = match verify_at(0) {
-            Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
-            _ => 0,
-        };
-        match verify_at(END_OF_TIME) {
-            Some(webpki::Error::CertExpired { not_after, .. }) => Some(Validity {
-                not_before,
-                not_after: not_after.as_secs(),
-            }),
-            _ => None,
-        }
+        let parsed = CertificateInner::<Raw>::from_der(certificate).ok()?;
+        let validity = parsed.tbs_certificate().validity();
+        let not_before = validity.not_before.to_unix_duration().as_secs();
+        let not_after = validity.not_after.to_unix_duration().as_secs();
+        (not_before <= not_after).then_some(Validity {
+            not_before,
+            not_after,
+        })
     }
 }
 

@@ -1,8 +1,8 @@
-//! The identity that a certificate proves.
+//! The identity and the dates of a certificate.
 
 #![allow(clippy::expect_used, reason = "a panic is a failed test")]
 
-use rcgen::{CertificateParams, KeyPair, SanType};
+use rcgen::{CertificateParams, KeyPair, SanType, date_time_ymd};
 use trimtab_tls::Certificate;
 
 /// The identity in a certificate with these names, or the error.
@@ -55,4 +55,19 @@ fn uri_cannot_look_like_a_dns_name() {
         let refused = identity(&[uri], &["cart.corp"]).expect_err(uri);
         assert!(refused.contains("its URI"), "{refused}");
     }
+}
+
+/// X.509 has one format for dates before 2050, and another for later ones. Some CAs exceed the 20
+/// bytes that RFC 5280 allows for a serial number.
+#[test]
+fn dates_of_both_formats_are_read() {
+    let mut parameters = CertificateParams::new(["cart.corp".to_owned()]).expect("a name");
+    parameters.not_before = date_time_ymd(2000, 1, 1);
+    parameters.not_after = date_time_ymd(2100, 1, 1);
+    parameters.serial_number = Some(vec![1; 32].into());
+    let key = KeyPair::generate().expect("a key");
+    let certificate = parameters.self_signed(&key).expect("a certificate");
+    let parsed = Certificate::parse(certificate.der()).expect("valid");
+    assert_eq!(parsed.not_before, 946_684_800);
+    assert_eq!(parsed.not_after, 4_102_444_800);
 }
