@@ -95,18 +95,50 @@ fn fields_of_a_later_release_are_ignored_and_its_commands_are_refused() {
     );
 }
 
-/// Compares encoded values with the golden file. Writes the file first if `UPDATE_GOLDEN` is set.
+/// The examples above leave some fields out. This list has all of them.
+#[test]
+fn fields_keep_their_numbers_and_types() {
+    let tables = [
+        include_str!("../../src/encoding/commands.rs"),
+        include_str!("../../src/encoding/state.rs"),
+    ];
+    let mut fields = Vec::new();
+    let mut message = "";
+    let mut lines = tables.into_iter().flat_map(str::lines).map(str::trim);
+    while let Some(line) = lines.next() {
+        if let Some(head) = line.strip_suffix(" {") {
+            // `message!(Shift {` or `pub(crate) struct TargetFields {`.
+            message = head.rsplit(['(', ' ']).next().unwrap();
+        } else if line.starts_with("#[prost(") {
+            let (name, _) = lines.next().unwrap().split_once(':').unwrap();
+            fields.push(format!("{message} {name} {line}\n"));
+        } else if line.starts_with(char::is_numeric) && !line.contains("=>") {
+            // Without the Rust type, which is not in the bytes.
+            let field = line.split([':', ',']).next().unwrap();
+            let kind = line.split_once(" =").map_or("", |(_, kind)| kind);
+            fields.push(format!("{message} {field}{}\n", kind.trim_end_matches(',')));
+        }
+    }
+    assert!(fields.len() > 200, "only {} fields found", fields.len());
+    pinned_text("fields.txt", &fields.concat());
+}
+
+/// Compares encoded values with a golden file.
 fn pinned(name: &str, values: &[Vec<u8>]) {
+    let hex: Vec<String> = values.iter().map(|bytes| to_hex(bytes)).collect();
+    pinned_text(&format!("{name}.hex"), &hex.join("\n"));
+}
+
+/// Compares a text with a golden file. Writes the file first if `UPDATE_GOLDEN` is set.
+fn pinned_text(file: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
-        .join(format!("{name}.hex"));
-    let hex: Vec<String> = values.iter().map(|bytes| to_hex(bytes)).collect();
-    let hex = hex.join("\n");
+        .join(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        std::fs::write(&path, &hex).unwrap();
+        std::fs::write(&path, text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert!(hex == golden, "the encoding of {name} has changed");
+    assert!(text == golden, "the encoding differs from {file}");
 }
 
 fn to_hex(bytes: &[u8]) -> String {
