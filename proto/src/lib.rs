@@ -19,6 +19,9 @@ pub mod view;
 pub mod v1 {
     #![allow(missing_docs, unreachable_pub, clippy::all, rustdoc::all)]
     include!("generated/trimtab.v1.rs");
+
+    /// The files of this package and their imports, as an encoded `FileDescriptorSet`.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("trimtab.v1.binpb");
 }
 
 /// The protocol between replicas. Not for clients.

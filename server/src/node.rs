@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
 use tracing::{info, warn};
 use trimtab_proto::internal::v1::peer_server::PeerServer;
 use trimtab_proto::v1::cluster_server::ClusterServer;
@@ -25,7 +26,9 @@ use crate::admission::overload;
 use crate::api::dns::server::DnsServer;
 use crate::api::grpc::cluster::ClusterService;
 use crate::api::grpc::discovery::DiscoveryService;
+use crate::api::grpc::health::HealthService;
 use crate::api::grpc::peer::PeerService;
+use crate::api::grpc::reflection;
 use crate::api::grpc::registration::RegistrationService;
 use crate::api::grpc::routing::RoutingService;
 use crate::api::http::metrics;
@@ -438,9 +441,11 @@ async fn serve(listener: TcpListener, context: Context, closing: CancellationTok
     let admin = Admin::new(context.clone());
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
+    let health = HealthServer::new(HealthService::Member(Box::new(context.clone())));
     let raft_runtime = context.peers.raft_runtime().clone();
     let peer = PeerServer::new(PeerService::new(context, closing.clone()));
-    let routes = Routes::new(discovery)
+    let routes = reflection::add_to(Routes::new(discovery))
+        .add_service(health)
         .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))

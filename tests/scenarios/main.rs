@@ -29,6 +29,7 @@ mod read_load;
 mod recovery;
 mod register_batch;
 mod roles;
+mod standard_services;
 mod status;
 mod watching;
 mod xds;

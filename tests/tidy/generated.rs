@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
 mod json;
@@ -55,6 +56,25 @@ fn generated_code_is_that_of_the_proto_files() {
         wrong.is_empty(),
         "these files differ from the .proto files: {wrong:#?}\nto update them: \
          TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code"
+    );
+}
+
+/// Replicas serve these descriptors by gRPC reflection.
+#[test]
+fn generated_code_has_the_descriptors_of_the_public_api() {
+    let proto = super::root().join("proto");
+    let mut public = PROTO.to_vec();
+    public.retain(|file| file.starts_with("trimtab/v1/"));
+    let encoded = compile(&proto, &public).encode_to_vec();
+    let path = proto.join("src/trimtab.v1.binpb");
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
+        fs::write(&path, &encoded).expect("writable");
+    }
+    assert!(
+        fs::read(&path).expect("readable") == encoded,
+        "{} differs from the .proto files. To update it: \
+         TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code",
+        path.display()
     );
 }
 

@@ -3,9 +3,11 @@
 pub(crate) mod cluster;
 pub mod discovery;
 pub(super) mod encoded_messages;
+pub(crate) mod health;
 mod keepalive_stream;
 mod lease_cache;
 pub mod peer;
+pub(crate) mod reflection;
 pub mod registration;
 pub(crate) mod routing;
 mod watch_session;

@@ -68,6 +68,11 @@ pub fn needed_access(path: &str) -> Option<Access> {
             Access::Read
         }
         ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats") => Access::Report,
+        ("grpc.health.v1.Health", "Check" | "Watch")
+        | (
+            "grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection",
+            "ServerReflectionInfo",
+        ) => Access::Read,
         _ => return None,
     })
 }
@@ -77,6 +82,7 @@ pub fn needed_access(path: &str) -> Option<Access> {
 pub fn unary_bytes_max(path: &str) -> Option<usize> {
     match (path.rsplit('/').next(), needed_access(path)?) {
         (Some("Watch" | "Keepalive" | "StreamAggregatedResources" | "StreamLoadStats"), _) => None,
+        (Some("ServerReflectionInfo"), _) => None,
         // Also without TLS, where the client is not known as a replica.
         (_, Access::Replicate) => None,
         (_, Access::Read | Access::Report) => Some(READ_REQUEST_BYTES_MAX),

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
+use tonic_health::pb::health_server::HealthServer;
 use trimtab_proto::internal::v1::peer_server::{Peer, PeerServer};
 use trimtab_proto::internal::v1::{
     CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
@@ -20,6 +21,7 @@ use trimtab_proto::internal::v1::{
     ReplicaStatusResponse,
 };
 
+use crate::api::grpc::health::HealthService;
 use crate::net::connection_limit::{ConnectionLimit, Port};
 use crate::net::listener;
 use crate::raft::other_clusters::OtherMember;
@@ -36,7 +38,8 @@ pub(super) struct BootstrapServer {
 }
 
 impl BootstrapServer {
-    /// Starts a server that answers `Identify` with `answer` and everything else with UNAVAILABLE.
+    /// Starts a server that answers health checks, `Identify` with `answer`, and everything else
+    /// with UNAVAILABLE.
     pub(super) fn open(
         listener: TcpListener,
         connection_limit: &ConnectionLimit,
@@ -54,7 +57,9 @@ impl BootstrapServer {
             let status = not_yet(&status_text);
             async move { status.into_http::<tonic::body::Body>() }
         };
-        let routes = Routes::new(PeerServer::new(asked)).into_axum_router();
+        let routes = Routes::new(PeerServer::new(asked))
+            .add_service(HealthServer::new(HealthService::Bootstrapping))
+            .into_axum_router();
         let server = tokio::spawn(listener::serve(
             listener,
             Port::Main,

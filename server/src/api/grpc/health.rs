@@ -1,0 +1,109 @@
+//! The standard service `grpc.health.v1.Health`, for load balancers and orchestrators.
+//!
+//! A replica without a quorum is healthy, because it still serves reads. Otherwise an orchestrator
+//! would remove or restart all replicas at once.
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use tokio::time::sleep;
+use tonic::{Request, Response, Status};
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_server::Health;
+use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
+
+use crate::replica::context::Context;
+
+/// How often `Watch` looks for a change.
+const WATCH_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Debug)]
+pub(crate) enum HealthService {
+    /// The replica has not created or joined a cluster yet.
+    Bootstrapping,
+    Member(Box<Context>),
+}
+
+impl HealthService {
+    /// The result of the check with this name. The protocol calls the name a service.
+    fn status(&self, check: &str) -> ServingStatus {
+        let ready = match self {
+            Self::Member(context) if is_ready(context) => Some(context),
+            Self::Member(_) | Self::Bootstrapping => None,
+        };
+        let passes = match check {
+            "liveness" => true,
+            "" | "readiness" => ready.is_some(),
+            "quorum" => ready.is_some_and(|context| !context.possibly_stale()),
+            _ => return ServingStatus::ServiceUnknown,
+        };
+        if passes {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::NotServing
+        }
+    }
+
+    /// Waits until the status differs from `sent`. `None`: the replica stops, and must not wait for
+    /// the stream.
+    async fn next_status(&self, check: &str, sent: Option<ServingStatus>) -> Option<ServingStatus> {
+        loop {
+            let status = self.status(check);
+            if sent != Some(status) {
+                return Some(status);
+            }
+            match self {
+                Self::Bootstrapping => sleep(WATCH_INTERVAL).await,
+                Self::Member(context) if context.stop.is_cancelled() => return None,
+                Self::Member(context) => {
+                    let interval = sleep(WATCH_INTERVAL);
+                    context.stop.run_until_cancelled(interval).await;
+                }
+            }
+        }
+    }
+}
+
+/// Whether the replica serves views to callers.
+fn is_ready(context: &Context) -> bool {
+    context.require_caught_up().is_ok()
+        && context.require_settled().is_ok()
+        && context.handle.status().borrow().fatal.is_none()
+        && !context.stop.is_cancelled()
+}
+
+fn response(status: ServingStatus) -> HealthCheckResponse {
+    HealthCheckResponse {
+        status: status.into(),
+    }
+}
+
+#[tonic::async_trait]
+impl Health for HealthService {
+    type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
+
+    async fn check(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<HealthCheckResponse>, Status> {
+        match self.status(&request.get_ref().service) {
+            ServingStatus::ServiceUnknown => Err(Status::not_found(
+                "there is no such health check; use \"readiness\", \"liveness\" or \"quorum\"",
+            )),
+            status => Ok(Response::new(response(status))),
+        }
+    }
+
+    async fn watch(
+        &self,
+        request: Request<HealthCheckRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let start = (self.clone(), request.into_inner().service, None);
+        let changes = stream::unfold(start, |(health, check, sent)| async move {
+            let status = health.next_status(&check, sent).await?;
+            Some((Ok(response(status)), (health, check, Some(status))))
+        });
+        Ok(Response::new(changes.boxed()))
+    }
+}
