@@ -20,5 +20,29 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+          # With the tags, because .ci/protos compares with the latest release.
+          fetch-depth: 0
       # As root, because the script installs packages, and tests create network namespaces.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Build with the rust-version of Cargo.toml
+        run: |
+          version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          cargo "+$version" build --workspace --all-targets --locked
+
+  fuzz-programs:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: cp Cargo.lock fuzz/ && cargo check --manifest-path fuzz/Cargo.toml

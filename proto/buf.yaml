@@ -1,0 +1,11 @@
+# The rules of `.ci/protos`.
+version: v2
+lint:
+  use: [STANDARD]
+  # The services are `Routing` and `Discovery`, not `RoutingService`.
+  except: [SERVICE_SUFFIX]
+  # Envoy defines these names.
+  ignore: [envoy, trimtab/xds]
+breaking:
+  # The strictest rules: users generate code from these files.
+  use: [FILE]
