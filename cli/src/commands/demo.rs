@@ -164,11 +164,16 @@ impl DemoArgs {
         };
         let screen = Screen::open(clients.clone());
         let phase = if self.fast { PHASE_FAST } else { PHASE };
-        let scenario = Scenario::new(processes, &screen, clients, phase);
-        let report = match (self.edge, self.fast) {
-            (true, _) => edge::run(scenario, rate(RATE_EDGE)).await,
-            (false, true) => release::run(scenario, rate(RATE_FAST)).await,
-            (false, false) => release::run(scenario, rate(RATE)).await,
+        let rate = rate(match (self.edge, self.fast) {
+            (true, _) => RATE_EDGE,
+            (false, true) => RATE_FAST,
+            (false, false) => RATE,
+        });
+        let scenario = Scenario::new(processes, &screen, clients, phase, rate);
+        let report = if self.edge {
+            edge::run(scenario).await
+        } else {
+            release::run(scenario).await
         };
         report.map(Some)
     }

@@ -11,6 +11,7 @@ ends, and ends with the last one.
 """
 
 import http.client
+import itertools
 import json
 import queue
 import sys
@@ -28,10 +29,11 @@ BEHIND_SECONDS_MAX = 0.1
 printing = threading.Lock()
 
 
-def ended(began, headers, error=None):
-    """Tells of a call that began at a time of the wall clock, in seconds."""
+def ended(number, began, headers, error=None):
+    """Prints a call. `number` counts the calls from 0. `began` is a time of the wall clock, in seconds."""
     line = json.dumps(
         {
+            "number": number,
             "began": began,
             "seconds": time.time() - began,
             "release": headers.get("demo-release"),
@@ -56,14 +58,14 @@ def grpc_calls(target, host):
     # An empty message requests item 0. Only the headers of the answer are used.
     get_item = channel.unary_unary(METHOD, request_serializer=bytes, response_deserializer=bytes)
 
-    def begin(done):
+    def begin(number, done):
         began = time.time()
 
         def answered(call):
             headers = dict(call.initial_metadata() or ()) | dict(call.trailing_metadata() or ())
             code = call.code()
             error = None if code == grpc.StatusCode.OK else f"{code.name}: {call.details()}"
-            ended(began, headers, error)
+            ended(number, began, headers, error)
             done()
 
         get_item.future(b"", timeout=CALL_SECONDS_MAX).add_done_callback(answered)
@@ -78,7 +80,7 @@ def http_calls(address, host):
     def work():
         connection = http.client.HTTPConnection(address, timeout=CALL_SECONDS_MAX)
         while True:
-            began, done = waiting.get()
+            number, began, done = waiting.get()
             headers, error = {}, None
             try:
                 connection.request("GET", "/", headers={"Host": host or address})
@@ -89,12 +91,12 @@ def http_calls(address, host):
             except (OSError, http.client.HTTPException) as problem:
                 error = f"{type(problem).__name__}: {problem}"
                 connection.close()
-            ended(began, headers, error)
+            ended(number, began, headers, error)
             done()
 
     for _ in range(16):
         threading.Thread(target=work, daemon=True).start()
-    return lambda done: waiting.put((time.time(), done))
+    return lambda number, done: waiting.put((number, time.time(), done))
 
 
 def main():
@@ -104,15 +106,16 @@ def main():
     threading.Thread(target=lambda: (sys.stdin.read(), over.set()), daemon=True).start()
     is_http = target.startswith("http://")
     begin = http_calls(target.removeprefix("http://"), host) if is_http else grpc_calls(target, host)
-    slots = threading.Semaphore(IN_FLIGHT_MAX)
+    permits = threading.Semaphore(IN_FLIGHT_MAX)
     due = time.monotonic()
+    numbers = itertools.count()
     while not over.is_set():
         due = max(due + 1 / rate, time.monotonic() - BEHIND_SECONDS_MAX)
         over.wait(max(0, due - time.monotonic()))
-        slots.acquire()
-        begin(slots.release)
+        permits.acquire()
+        begin(next(numbers), permits.release)
     for _ in range(IN_FLIGHT_MAX):
-        slots.acquire()
+        permits.acquire()
 
 
 if __name__ == "__main__":

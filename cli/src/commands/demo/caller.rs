@@ -47,7 +47,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
     let mut stdin = stdin_lines();
     let client = global.client(&args.name)?;
     let catalog = CatalogClient::new(client.service(&args.service).await?);
-    let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
+    let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     let started = Instant::now();
     let mut bursts = interval(BURST_INTERVAL);
     bursts.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -62,26 +62,26 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
         }
         let due = (started.elapsed().as_secs_f64() * f64::from(args.rate)) as u64;
         while begun < due {
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 break;
             };
-            begun += 1;
             let call = call(catalog.clone(), begun);
+            begun += 1;
             tokio::spawn(async move {
                 call.await;
-                drop(slot);
+                drop(permit);
             });
         }
     }
-    // All slots are free when the last call has ended.
-    let ended = timeout(FINISH_TIMEOUT, slots.acquire_many(IN_FLIGHT_MAX)).await;
+    // All permits are free when the last call has ended.
+    let ended = timeout(FINISH_TIMEOUT, permits.acquire_many(IN_FLIGHT_MAX)).await;
     let late = |_| CliError::new(ExitCode::Failed, "the last calls do not end");
     ended.map_err(late).map(drop)
 }
 
-async fn call(mut catalog: CatalogClient<Balancer>, item_id: u64) {
+async fn call(mut catalog: CatalogClient<Balancer>, number: u64) {
     let (began, started) = (wall_clock(), Instant::now());
-    let answer = catalog.get_item(GetItemRequest { item_id }).await;
+    let answer = catalog.get_item(GetItemRequest { item_id: number }).await;
     let release = |metadata: &MetadataMap| {
         let release = metadata.get(RELEASE_HEADER)?.to_str().ok()?;
         Some(release.to_owned())
@@ -94,6 +94,7 @@ async fn call(mut catalog: CatalogClient<Balancer>, item_id: u64) {
         }
     };
     let call = EndedCall {
+        number,
         began,
         seconds: started.elapsed().as_secs_f64(),
         release,

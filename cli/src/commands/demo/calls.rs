@@ -13,6 +13,8 @@ const REASONS_MAX: usize = 5;
 /// One call, as callers print it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct EndedCall {
+    /// The number of calls that its caller began before it.
+    pub(super) number: u64,
     /// The start of the call, in seconds since 1970.
     pub(super) began: f64,
     pub(super) seconds: f64,
@@ -53,6 +55,16 @@ struct Counted {
     /// The calls that began in the current phase.
     phase: Calls,
     phase_began: f64,
+}
+
+/// Counts the calls of one caller in the order in which they began. In the order in which they end,
+/// a release with a queue would seem to get less than its share.
+#[derive(Debug)]
+pub(super) struct InOrder {
+    calls: ClientCalls,
+    next: u64,
+    /// Calls that ended before an earlier one, by number.
+    early: BTreeMap<u64, EndedCall>,
 }
 
 /// The current time in seconds since 1970.
@@ -119,5 +131,43 @@ impl ClientCalls {
 
     pub(super) fn phase(&self) -> Calls {
         self.counted().phase.clone()
+    }
+}
+
+impl InOrder {
+    pub(super) fn new(calls: ClientCalls) -> Self {
+        Self {
+            calls,
+            next: 0,
+            early: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a line that the caller printed.
+    pub(super) fn add(&mut self, line: &str) {
+        if let Ok(call) = serde_json::from_str::<EndedCall>(line) {
+            self.early.insert(call.number, call);
+        }
+        while let Some(call) = self.early.remove(&self.next) {
+            self.calls.add(&call);
+            self.next += 1;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn call_counts_only_after_all_earlier_calls() {
+        let calls = ClientCalls::new("observed");
+        let mut in_order = InOrder::new(calls.clone());
+        let mut end = |number: u64| {
+            let call = serde_json::json!({ "number": number, "began": 1.0, "seconds": 0.1 });
+            in_order.add(&call.to_string());
+            calls.phase().total()
+        };
+        assert_eq!([1, 2, 0, 4, 3].map(&mut end), [0, 0, 3, 3, 5]);
     }
 }

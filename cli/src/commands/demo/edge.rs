@@ -27,7 +27,7 @@ const INSTANCES: usize = 2;
 /// `trimtab demo caller`.
 const CALLER: &str = include_str!("caller.py");
 
-pub(super) async fn run(mut scenario: Scenario<'_>, rate: u32) -> Result<Report, CliError> {
+pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> {
     find_programs().await?;
     scenario
         .screen
@@ -37,9 +37,12 @@ pub(super) async fn run(mut scenario: Scenario<'_>, rate: u32) -> Result<Report,
         scenario.processes.start_servers(release, INSTANCES).await?;
     }
     let calls = scenario.clients[0].clone();
-    scenario.processes.start_callers(rate, &calls).await?;
+    scenario
+        .processes
+        .start_callers(scenario.rate, &calls)
+        .await?;
     // Envoy ends with the scenario.
-    let _envoy = start_stock_clients(&mut scenario, rate).await?;
+    let _envoy = start_stock_clients(&mut scenario).await?;
     scenario.begin().await?;
 
     let canary = ShiftTarget::Canary {
@@ -75,7 +78,7 @@ async fn find_programs() -> Result<(), CliError> {
 }
 
 /// Starts the stock clients. Returns the process of Envoy.
-async fn start_stock_clients(scenario: &mut Scenario<'_>, rate: u32) -> Result<Process, CliError> {
+async fn start_stock_clients(scenario: &mut Scenario<'_>) -> Result<Process, CliError> {
     let directory = scenario.processes.directory().to_owned();
     let endpoints = scenario.processes.endpoints();
     let script = directory.join("caller.py");
@@ -108,7 +111,7 @@ async fn start_stock_clients(scenario: &mut Scenario<'_>, rate: u32) -> Result<P
         let mut caller = Command::new("python3");
         caller
             .arg(&script)
-            .args([target, &rate.to_string(), SERVICE]);
+            .args([target, &scenario.rate.to_string(), SERVICE]);
         caller.env("GRPC_XDS_BOOTSTRAP", &config);
         let name = format!("{}-caller", calls.name);
         scenario

@@ -16,7 +16,7 @@ use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role, TlsError};
 
-use super::calls::ClientCalls;
+use super::calls::{ClientCalls, InOrder};
 use super::{BROKEN, SERVICE};
 use crate::commands::cert;
 use crate::error::{CliError, ExitCode};
@@ -132,8 +132,8 @@ impl Process {
         })
     }
 
-    /// Waits for the first line of its output.
-    async fn ready(&mut self) -> Result<(), CliError> {
+    /// Waits for the first line of its output, and returns it.
+    async fn ready(&mut self) -> Result<String, CliError> {
         let line = async {
             match &mut self.stdout {
                 Some(lines) => lines.next_line().await.ok().flatten(),
@@ -141,7 +141,7 @@ impl Process {
             }
         };
         match timeout(READY_TIMEOUT, line).await {
-            Ok(Some(_)) => Ok(()),
+            Ok(Some(line)) => Ok(line),
             Ok(None) => Err(self.error("ended before it was ready")),
             Err(_) => Err(self.error("was not ready in time")),
         }
@@ -296,7 +296,7 @@ impl Processes {
         let replica = self.replica(id)?;
         let name = format!("replica-{id}-again");
         replica.process = Process::start(&name, this_program(&replica.arguments)?, &directory)?;
-        replica.process.ready().await
+        replica.process.ready().await.map(drop)
     }
 
     /// Starts more instances of a release, and waits until they are registered.
@@ -369,14 +369,13 @@ impl Processes {
         calls: &ClientCalls,
     ) -> Result<(), CliError> {
         let mut process = Process::start(name, command, self.directory())?;
-        process.ready().await?;
-        let (lines, calls) = (process.stdout.take(), calls.clone());
+        let mut calls = InOrder::new(calls.clone());
+        calls.add(&process.ready().await?);
+        let lines = process.stdout.take();
         let reader = tokio::spawn(async move {
             let Some(mut lines) = lines else { return };
             while let Ok(Some(line)) = lines.next_line().await {
-                if let Ok(call) = serde_json::from_str(&line) {
-                    calls.add(&call);
-                }
+                calls.add(&line);
             }
         });
         self.callers.push(Caller { process, reader });

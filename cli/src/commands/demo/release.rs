@@ -14,14 +14,17 @@ use crate::output::percent::WHOLE;
 /// The number of instances of a release that can take all calls.
 const INSTANCES: usize = 4;
 
-pub(super) async fn run(mut scenario: Scenario<'_>, rate: u32) -> Result<Report, CliError> {
+pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> {
     scenario
         .screen
         .headline("three replicas, and v1 with all calls");
     scenario.processes.start_replicas().await?;
     scenario.processes.start_servers(OLD, INSTANCES).await?;
     let calls = scenario.clients[0].clone();
-    scenario.processes.start_callers(rate, &calls).await?;
+    scenario
+        .processes
+        .start_callers(scenario.rate, &calls)
+        .await?;
     scenario.begin().await?;
 
     scenario.processes.start_servers(NEW, 1).await?;

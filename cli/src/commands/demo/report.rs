@@ -229,6 +229,7 @@ mod tests {
         for (release, count, errors) in calls {
             for number in 0..*count {
                 client.add(&EndedCall {
+                    number,
                     began: 1.0,
                     seconds: 0.001,
                     release: release.map(str::to_owned),

@@ -14,6 +14,7 @@ use super::report::{ChangeRecord, Check, Phase, Report};
 use super::screen::Screen;
 use crate::change::RouteOutcome;
 use crate::error::{CliError, ExitCode};
+use crate::output::format::format_count;
 use crate::output::route::route_line;
 use crate::wait;
 
@@ -24,6 +25,10 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The interval between requests for the state of the service.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// On a slow machine, a phase continues until it has this many calls. With fewer, almost any share
+/// could be chance.
+const PHASE_CALLS_MIN: u64 = 200;
+
 #[derive(Debug)]
 pub(super) struct Scenario<'a> {
     pub(super) processes: &'a mut Processes,
@@ -32,6 +37,8 @@ pub(super) struct Scenario<'a> {
     pub(super) clients: Vec<ClientCalls>,
     /// The time for which each route is measured.
     pub(super) phase: Duration,
+    /// The intended calls a second of each kind of client.
+    pub(super) rate: u32,
     pub(super) checks: Vec<Check>,
     phases: Vec<Phase>,
     changes: Vec<ChangeRecord>,
@@ -52,12 +59,14 @@ impl<'a> Scenario<'a> {
         screen: &'a Screen,
         clients: Vec<ClientCalls>,
         phase: Duration,
+        rate: u32,
     ) -> Self {
         Self {
             processes,
             screen,
             clients,
             phase,
+            rate,
             checks: Vec::new(),
             phases: Vec::new(),
             changes: Vec::new(),
@@ -83,6 +92,7 @@ impl<'a> Scenario<'a> {
         let current = self.admin()?.route(SERVICE).await?;
         self.clients.iter().for_each(ClientCalls::begin_phase);
         sleep(self.phase).await;
+        self.wait_for_enough_calls().await?;
         self.phases.push(Phase {
             phase: phase.to_owned(),
             weights: current.route().weights_by_group(),
@@ -92,6 +102,39 @@ impl<'a> Scenario<'a> {
                 .map(|client| (client.name, client.phase()))
                 .collect(),
         });
+        Ok(())
+    }
+
+    /// Continues a phase in which the machine made less than half of the intended calls.
+    async fn wait_for_enough_calls(&self) -> Result<(), CliError> {
+        let fewest = || {
+            let totals = self.clients.iter().map(|client| client.phase().total());
+            totals.min().unwrap_or_default()
+        };
+        let half = (u64::from(self.rate) * self.phase.as_secs()).div_ceil(2);
+        if fewest() >= half {
+            return Ok(());
+        }
+        let too_slow = format!(
+            "this machine is too slow or too busy for {} calls a second",
+            format_count(self.rate.into())
+        );
+        self.screen
+            .say(&format!("{too_slow}; this phase has fewer"));
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        while fewest() < half.min(PHASE_CALLS_MIN) {
+            if Instant::now() >= deadline {
+                let message = format!(
+                    "only {} calls ended in {:.0?}, too few to check the shares: {too_slow}",
+                    fewest(),
+                    self.phase + STEP_TIMEOUT
+                );
+                let lower = (self.rate / 10).max(4);
+                let error = CliError::new(ExitCode::Failed, message);
+                return Err(error.hint(format!("trimtab demo --calls-per-second {lower}")));
+            }
+            sleep(LOOK_INTERVAL).await;
+        }
         Ok(())
     }
 
