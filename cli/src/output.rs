@@ -1,5 +1,6 @@
 //! Writes results to stdout as a table or JSON, and everything else to stderr.
 
+pub(crate) mod alarm;
 pub(crate) mod format;
 pub(crate) mod instance;
 pub(crate) mod live;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_proto::v1::{DescribeResponse, GroupState, GroupStatus, GroupWeight, Route};
+use trimtab_proto::v1::{Alarm, DescribeResponse, GroupState, GroupStatus, GroupWeight, Route};
 
 pub(crate) fn group(
     name: &str,
@@ -34,6 +34,13 @@ pub(crate) fn group(
     }
 }
 
+pub(crate) fn alarm(message: &str) -> Alarm {
+    Alarm {
+        message: message.to_owned(),
+        ..Alarm::default()
+    }
+}
+
 pub(crate) fn catalog() -> DescribeResponse {
     DescribeResponse {
         service: "catalog".into(),
@@ -53,7 +60,7 @@ pub(crate) fn catalog() -> DescribeResponse {
         callers_confirmed: 1_203,
 
         window: Duration::from_secs(10).try_into().ok(),
-        alarms: vec!["v42 fails".into()],
+        alarms: vec![alarm("v42 fails")],
         ..DescribeResponse::default()
     }
 }

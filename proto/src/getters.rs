@@ -22,7 +22,7 @@ macro_rules! parsed {
 parsed! {
     duration::parse => Duration;
     CallerBehind { behind_for }
-    DescribeResponse { window, settles_within, registers_within }
+    DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, streams_end_within, gone_for }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
@@ -30,6 +30,7 @@ parsed! {
 
 parsed! {
     timestamp::parse => SystemTime;
+    Alarm { since }
     ClusterChange { at }
     DrainedInstance { at, until }
     ReplicaStatus { snapshot_time }

@@ -4,6 +4,7 @@
 //! servers for them.
 //! The messages of [`v1`] also serialize as [`json`].
 
+mod alarm;
 mod display;
 mod getters;
 mod status;

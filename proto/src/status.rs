@@ -1,7 +1,6 @@
 //! Facts that follow from the status of a service and from its route.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::v1::{DescribeResponse, GroupStatus, GroupWeight, Route};
 
@@ -33,27 +32,5 @@ impl DescribeResponse {
     /// Returns the group with this name.
     pub fn group(&self, name: &str) -> Option<&GroupStatus> {
         self.groups.iter().find(|group| group.name == name)
-    }
-
-    /// Whether a group with weight has a ready instance.
-    pub fn is_route_ready(&self) -> bool {
-        self.weighted_groups().any(|group| group.ready > 0)
-    }
-
-    /// Groups with weight that have no READY and no STARTING instance.
-    pub fn lost_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.weighted_groups()
-            .filter(|group| group.ready == 0 && group.starting == 0)
-    }
-
-    /// The time since the last instance left. `None` while there are instances or callers.
-    pub fn gone_for(&self) -> Option<Duration> {
-        let gone_for: Option<Vec<_>> = self.groups.iter().map(GroupStatus::gone_for).collect();
-        gone_for?.into_iter().min().filter(|_| self.callers == 0)
-    }
-
-    fn weighted_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        let groups = self.groups.iter();
-        groups.filter(|group| group.intended_basis_points > 0)
     }
 }

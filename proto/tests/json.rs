@@ -35,7 +35,7 @@ fn unset_message_is_not_healthy() {
     let status = v1::DescribeResponse::default();
     assert_eq!(json!(status).get("route"), Some(&json!(null)));
     assert_eq!(status.route().weights, []);
-    assert!(!status.is_route_ready());
+    assert_eq!(json!(status)["health"], "unknown");
 
     let cluster = json!(v1::StatusResponse::default());
     assert_eq!(cluster.get("leader_id"), Some(&json!(null)));

@@ -11,5 +11,5 @@ pub(crate) use frame::{FRAME_HEAD_BYTES, frame, frame_with};
 pub(crate) use instance::{instance, lease_key, lease_ref, register, set_status, status};
 pub(crate) use route::{
     adjust, change, cluster_change, drained, forget, kind_of_group, known_route, rollback, route,
-    shift, teardown,
+    shift, teardown, timestamp,
 };

@@ -9,6 +9,7 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::{self, DescribeResponse, InstanceDetail, InstanceStatus, RegisterRequest};
+use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::instance::Instance;
@@ -251,8 +252,8 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
     let alarms = async |service: &str| {
         let status = cluster.operator().describe(service).await;
         let mut alarms = status.expect("described").alarms;
-        alarms.retain(|alarm| alarm.contains("127.0.0.2:9"));
-        alarms.join("\n")
+        alarms.retain(|alarm| alarm.message.contains("127.0.0.2:9"));
+        alarms::text(&alarms)
     };
     for service in ["catalog", "cart"] {
         let alarm = alarms(service).await;
@@ -300,13 +301,13 @@ async fn status_names_processes_that_share_an_address_and_both_send_keepalives()
     };
     let _a = register("catalog", "a", 1).await;
     let _b = register("search", "b", 1).await;
-    assert_eq!(alarms("catalog").await, Vec::<String>::new());
+    assert_eq!(alarms("catalog").await, []);
 
     let _c = register("cart", "c", 2).await;
     // The registry waits less than this time for a keepalive of the older instances.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for service in ["catalog", "cart"] {
-        let alarms = alarms(service).await.join("\n");
+        let alarms = alarms::text(&alarms(service).await);
         for part in [
             "127.0.0.1:9",
             "instance a of catalog v1",

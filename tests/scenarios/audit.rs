@@ -9,6 +9,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
+use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_proto::v1::{
     DeregisterRequest, Instance, LeaseRef, ListServicesRequest, RegisterRequest, ShiftRequest,
 };
@@ -217,7 +218,11 @@ async fn audit_file_that_cannot_be_written_raises_an_alarm_and_changes_continue(
             .expect("a status")
             .alarms
     };
-    let is_raised = |alarms: &Vec<String>| alarms.iter().any(|alarm| alarm.contains("audit file"));
+    let is_raised = |alarms: &Vec<Alarm>| {
+        alarms
+            .iter()
+            .any(|alarm| alarm.kind() == AlarmKind::AuditFails)
+    };
     eventually("an alarm", alarms, is_raised).await;
     fs::remove_dir(&file).expect("removed");
     eventually("no alarm", alarms, |alarms| !is_raised(alarms)).await;
@@ -238,7 +243,7 @@ async fn audit_file_that_blocks_raises_an_alarm_and_changes_continue() {
     cluster.register(1, "catalog", "v1", "a").await;
     let alarms = async || {
         let status = cluster.operator().cluster_status().await;
-        status.expect("a status").alarms.join("\n")
+        trimtab_tests::alarms::text(&status.expect("a status").alarms)
     };
     eventually("an alarm", alarms, |text| text.contains("audit file")).await;
     cluster.register(1, "catalog", "v1", "b").await;

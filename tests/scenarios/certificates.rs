@@ -136,15 +136,22 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
         panic!("{alarms:?}");
     };
     assert!(
-        alarm.contains("spiffe://trimtab/service/cart use"),
+        alarm.message.contains("spiffe://trimtab/service/cart use"),
         "{alarm}"
     );
     assert!(
-        alarm.ends_with("trimtab cert issue service/cart --out DIR"),
+        alarm
+            .to_string()
+            .ends_with("trimtab cert issue service/cart --out DIR"),
         "{alarm}"
     );
     let overview = operator.describe_all().await.expect("no failed request");
-    assert_eq!((overview.alarms.len(), overview.warnings.len()), (0, 1));
+    let severities: Vec<_> = overview
+        .alarms
+        .iter()
+        .map(|alarm| alarm.severity())
+        .collect();
+    assert_eq!(severities, [trimtab_proto::v1::Severity::Warning]);
 
     let after = cluster.status(leader).await;
     let terms = |status: &[trimtab_proto::v1::ReplicaStatus]| -> Vec<u64> {
@@ -369,7 +376,7 @@ async fn alarm_names_client_that_is_refused_after_the_grace_period() {
         panic!("{:?}", status.alarms);
     };
     let expected = "spiffe://trimtab/service/cart is refused: its certificate ended";
-    assert!(alarm.starts_with(expected), "{alarm}");
+    assert!(alarm.message.starts_with(expected), "{alarm}");
 }
 
 #[test]

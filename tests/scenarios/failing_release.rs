@@ -7,6 +7,7 @@ use trimtab_client::Error;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::{GroupLoad, LoadReports};
+use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
@@ -66,7 +67,11 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     )
     .await;
     let alarm = "v1 fails 30.0% of its 600 calls, v2 0.0%";
-    assert!(status.alarms[0].starts_with(alarm), "{:?}", status.alarms);
+    assert!(
+        status.alarms[0].message.starts_with(alarm),
+        "{:?}",
+        status.alarms
+    );
 
     let switch = async |service: &str, options: ChangeOptions| {
         let target = ShiftTarget::SwitchTo("v2".to_owned());
@@ -124,7 +129,11 @@ async fn identity_that_reports_most_failed_calls_is_named() {
     )
     .await;
     let reporter = "spiffe://trimtab/reader reported 600 of the 620 failed calls";
-    assert!(status.alarms[0].ends_with(reporter), "{:?}", status.alarms);
+    assert!(
+        status.alarms[0].message.ends_with(reporter),
+        "{:?}",
+        status.alarms
+    );
     let target = ShiftTarget::SwitchTo("v2".to_owned());
     let shift = [ServiceShift::new("catalog", target)];
     let refused = operator.shift(&shift, &ChangeOptions::default()).await;
@@ -162,7 +171,11 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
     )
     .await;
     let alarm = "v2 fails 30.0% of its 600 calls, v1 0.0%";
-    assert!(status.alarms[0].starts_with(alarm), "{:?}", status.alarms);
+    assert!(
+        status.alarms[0].message.starts_with(alarm),
+        "{:?}",
+        status.alarms
+    );
     let shift = [ServiceShift::new(
         "catalog",
         ShiftTarget::SwitchTo("v2".to_owned()),
@@ -190,7 +203,7 @@ async fn calls_that_find_no_instance_count_as_failed() {
     )
     .await;
     let alarm = "all 1200 calls to catalog fail; 600 found no instance that callers reach";
-    assert_eq!(status.alarms, [alarm]);
+    assert_eq!(alarms::text(&status.alarms), alarm);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -202,5 +215,5 @@ async fn instance_id_that_several_processes_use_has_an_alarm() {
     let status = cluster.operator().describe("catalog").await;
     let alarms = status.expect("described").alarms;
     let alarm = "instance id a was registered 3 times within a minute: several processes use it";
-    assert!(alarms[0].starts_with(alarm), "{alarms:?}");
+    assert!(alarms[0].message.starts_with(alarm), "{alarms:?}");
 }

@@ -213,12 +213,12 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
             .expect("described")
             .alarms
     };
-    let told = alarms().await.join(" ");
+    let told = trimtab_tests::alarms::text(&alarms().await);
     let client = "replica 1: spiffe://trimtab/service/cart at 127.";
     assert!(told.contains(client), "{told}");
 
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     let options = ChangeOptions::default();
     operator.shift(&[switch], &options).await.expect("switched");
-    assert_eq!(alarms().await, [""; 0]);
+    assert_eq!(alarms().await, []);
 }

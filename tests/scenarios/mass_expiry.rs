@@ -11,6 +11,7 @@ use trimtab_proto::v1::{
     DescribeResponse, Instance, InstanceStatus, KeepaliveRequest, KeepaliveResponse, LeaseRef,
     MassExpiry, RegisterRequest,
 };
+use trimtab_tests::alarms;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
 
@@ -136,12 +137,12 @@ async fn expiry_of_a_whole_zone_is_held_back_and_reported_by_every_replica() {
         .await;
         assert_eq!((status.instances.len(), ready(&status)), (12, 8));
         check(&status.mass_expiries, follower);
-        let words = status.alarms.join("; ");
+        let words = alarms::text(&status.alarms);
         assert!(words.contains("4 of 4 instances in zone a"), "{words}");
 
         let operator = cluster.operator_of(replica);
         let all = operator.cluster_status().await.expect("status");
-        let words = all.alarms.join("; ");
+        let words = alarms::text(&all.alarms);
         assert!(words.contains("service catalog: 4 of 4"), "{words}");
         for told in &all.replicas {
             assert_eq!((told.leases, told.suspect), (12, 4), "{told:?}");

@@ -29,6 +29,7 @@ use trimtab_server::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, res
 use trimtab_server::config::Config;
 use trimtab_server::node::Node;
 use trimtab_server::raft::entry::encode_state;
+use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 
@@ -82,7 +83,7 @@ fn status_of(view: &ServiceView, id: &str) -> Option<InstanceStatus> {
 
 async fn has_alarm(operator: &AdminClient, words: &str) -> bool {
     let status = operator.cluster_status().await.expect("answers");
-    status.alarms.iter().any(|alarm| alarm.contains(words))
+    alarms::text(&status.alarms).contains(words)
 }
 
 async fn leases(operator: &AdminClient) -> Vec<(String, u64)> {
@@ -359,7 +360,7 @@ async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     caller.reaches("v3").await;
     let status = operator.describe("catalog").await.expect("described");
     assert_eq!(status.route().weights_by_group(), weights);
-    let alarm = &status.alarms[0];
+    let alarm = status.alarms[0].to_string();
     assert!(alarm.ends_with("trimtab reroute catalog"), "{alarm}");
     // The lease of the old instance expires later.
     eventually(

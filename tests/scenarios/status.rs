@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use trimtab_admin::change::{CanaryShare, ChangeOptions, ServiceShift, ShiftTarget};
+use trimtab_proto::v1::{
+    AlarmKind, DescribeAllResponse, Instance, InstanceStatus, RegisterRequest, ServiceHealth,
+};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::watch_stream::Watch;
@@ -35,7 +38,7 @@ async fn status_of_all_services_counts_callers_of_all_replicas() {
     assert!(named.eq(&services));
     assert_eq!(overview.services[7].callers, 2);
     assert_eq!(overview.services[8].callers, 0);
-    assert_eq!(overview.alarms, [""; 0]);
+    assert_eq!(overview.alarms, []);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,8 +64,56 @@ async fn caller_that_uses_an_older_route_is_named_with_its_age() {
     )
     .await;
     let alarm = "callers that use an older route: \"web-3-name\" for ";
-    assert!(status.alarms[0].starts_with(alarm), "{:?}", status.alarms);
+    assert!(
+        status.alarms[0].message.starts_with(alarm),
+        "{:?}",
+        status.alarms
+    );
     let behind = &status.callers_behind[0];
     assert_eq!(behind.revision, view.revision);
     assert!(behind.behind_for() >= Some(Duration::from_secs(2)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_whose_instances_are_all_starting_is_listed() {
+    let cluster = Cluster::start(1).await;
+    cluster.register(1, "search", "v1", "a").await;
+    let request = RegisterRequest {
+        service: "catalog".to_owned(),
+        instance: Some(Instance {
+            id: "b".to_owned(),
+            group: "v1".to_owned(),
+            address: "127.0.0.1:9002".to_owned(),
+            status: InstanceStatus::Starting.into(),
+            ..Instance::default()
+        }),
+        ..RegisterRequest::default()
+    };
+    cluster
+        .registration(1)
+        .register(request)
+        .await
+        .expect("registered");
+    let operator = cluster.operator();
+    let overview = async || operator.describe_all().await.expect("described");
+    let services = overview().await.services;
+    let listed: Vec<_> = services
+        .iter()
+        .map(|status| (status.service.as_str(), status.health()))
+        .collect();
+    assert_eq!(
+        listed,
+        [
+            ("catalog", ServiceHealth::Starting),
+            ("search", ServiceHealth::Healthy)
+        ]
+    );
+    assert_eq!(services[0].groups[0].starting, 1);
+
+    // With a caller it is an outage.
+    let watch = Watch::open(&cluster, 1, "web").await;
+    watch.subscribe("catalog", None).await;
+    let is_down = |all: &DescribeAllResponse| all.services[0].health() == ServiceHealth::Down;
+    let down = eventually("the outage", overview, is_down).await;
+    assert_eq!(down.services[0].alarms[0].kind(), AlarmKind::ServiceDown);
 }

@@ -8,6 +8,7 @@
 )]
 
 pub mod address;
+pub mod alarms;
 pub mod certificates;
 pub mod checker;
 pub mod cluster;

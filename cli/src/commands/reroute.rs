@@ -168,7 +168,7 @@ async fn change_all(
 
 /// Plans the change of a service. Returns `None` if its route needs no change.
 fn plan(status: &DescribeResponse) -> Option<Rerouted> {
-    let lost: Vec<&GroupStatus> = status.lost_groups().collect();
+    let lost: Vec<&GroupStatus> = status.groups.iter().filter(|group| group.is_lost).collect();
     if lost.is_empty() || status.gone_for().is_some() {
         return None;
     }
@@ -259,6 +259,7 @@ mod tests {
         status.route = Some(route(&[("v41", 10_000)]));
         let mut lost = group("v41", GroupState::Active, 10_000, 0, 0);
         (lost.ready, lost.suspect, lost.starting) = (0, suspect, starting);
+        lost.is_lost = starting == 0;
         let others = others
             .iter()
             .map(|(name, state)| group(name, *state, 0, 0, 0));

@@ -8,13 +8,13 @@ use serde::Serialize;
 use tokio::time::sleep;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
-use trimtab_proto::v1::DescribeResponse;
+use trimtab_proto::v1::{Alarm, DescribeResponse, Severity};
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_count;
 use crate::output::live::Live;
-use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, paragraph};
+use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, wrapped};
 
 use self::overview::Listing;
 
@@ -110,7 +110,7 @@ async fn watch(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
                 output.warn(&error.to_string());
             }
             Err(error) if error.is_transient() => {
-                let away = paragraph("alarm:", BAD, &format!("this may be old: {error}"));
+                let away = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
                 output.redraw(&mut live, &(away + &last))?;
             }
             Err(error) => return Err(error.into()),
@@ -134,10 +134,12 @@ impl Shown {
         }
     }
 
+    /// The number of alarms that fail `--check`.
     fn alarms(&self) -> usize {
+        let counts = |alarm: &&Alarm| alarm.severity() != Severity::Warning;
         match self {
-            Self::Service(status) => status.alarms.len(),
-            Self::All(listing) => listing.alarms(),
+            Self::Service(status) => status.alarms.iter().filter(counts).count(),
+            Self::All(listing) => listing.alarms().filter(counts).count(),
         }
     }
 }

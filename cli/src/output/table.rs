@@ -155,14 +155,10 @@ pub(crate) fn wrapped(label: &str, style: Style, text: &str) -> String {
     wrap(label, style, text.split_whitespace())
 }
 
-/// Like [`wrapped`], but a command at the end is not broken, so that it can be copied.
-pub(crate) fn paragraph(label: &str, style: Style, text: &str) -> String {
-    let (words, command) = match text.rfind("trimtab ") {
-        Some(at) => text.split_at(at),
-        None => (text, ""),
-    };
-    let command = Some(command).filter(|command| !command.is_empty());
-    wrap(label, style, words.split_whitespace().chain(command))
+/// Like [`wrapped`], with a command at the end. The command is not broken, so that it can be
+/// copied.
+pub(crate) fn with_command(label: &str, style: Style, text: &str, command: &str) -> String {
+    wrap(label, style, text.split_whitespace().chain([command]))
 }
 
 fn wrap<'a>(label: &str, style: Style, words: impl Iterator<Item = &'a str>) -> String {
@@ -198,17 +194,5 @@ mod tests {
             "GROUP     READY  NOTE\nv41         100\nv42-long      1  dark\n"
         );
         assert!(table.render().contains("\u{1b}[32m100\u{1b}[0m"));
-    }
-
-    #[test]
-    fn paragraph_fits_and_keeps_its_command_whole() {
-        let text = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the new release: trimtab \
-                    rollback catalog v44";
-        let plain = anstream::adapter::strip_str(&paragraph("alarm:", BAD, text)).to_string();
-        assert_eq!(
-            plain,
-            "alarm: v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the new release:\n\
-             \x20      trimtab rollback catalog v44\n"
-        );
     }
 }

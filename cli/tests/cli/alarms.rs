@@ -1,6 +1,6 @@
 //! Alarms that `trimtab status` shows for failed calls and lost instances.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::process::Process;
 
@@ -12,10 +12,16 @@ fn start(registry: &Registry, arguments: &[&str]) -> Process {
     held
 }
 
-fn has_alarm(status: &Value, words: &[&str]) -> bool {
-    let alarms = status["alarms"].as_array().into_iter().flatten();
-    let mut alarms = alarms.filter_map(Value::as_str);
-    alarms.any(|alarm| words.iter().all(|words| alarm.contains(words)))
+/// The first alarm of this kind.
+fn alarm<'a>(status: &'a Value, kind: &str) -> Option<&'a Value> {
+    let mut alarms = status["alarms"].as_array()?.iter();
+    alarms.find(|alarm| alarm["kind"] == kind)
+}
+
+/// Whether there is an alarm of this kind whose message has all these words.
+fn has_alarm(status: &Value, kind: &str, words: &[&str]) -> bool {
+    let message = alarm(status, kind).and_then(|alarm| alarm["message"].as_str());
+    message.is_some_and(|message| words.iter().all(|words| message.contains(words)))
 }
 
 #[test]
@@ -38,7 +44,11 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
     ];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "catalog"], |status| {
-        has_alarm(status, &["v44 fails ", "% of its ", " calls, v41 0.0%"])
+        has_alarm(
+            status,
+            "release_fails",
+            &["v44 fails ", "% of its ", " calls, v41 0.0%"],
+        )
     });
     for check in [
         &["status", "--check"][..],
@@ -92,7 +102,8 @@ fn release_that_fails_after_a_switch_has_an_alarm() {
     ];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "catalog"], |status| {
-        has_alarm(status, &["% of the ", "trimtab rollback catalog v44"])
+        let rollback = json!({"rollback": {"service": "catalog", "group": "v44"}});
+        alarm(status, "calls_fail").is_some_and(|alarm| alarm["action"] == rollback)
     });
 }
 
@@ -110,7 +121,8 @@ fn drained_group_names_undrain_and_has_no_alarm_about_shares_afterwards() {
         status["groups"][1]["calls"].as_u64() > Some(600)
     });
     assert!(
-        has_alarm(&status, &["trimtab instance undrain catalog a"]),
+        status["alarms"][0]["action"]
+            == json!({"undrain": {"service": "catalog", "instance_id": "a"}}),
         "{status:#}"
     );
     registry.json(&["instance", "undrain", "catalog", "a"]);
@@ -143,8 +155,21 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
     ];
     drop(lost);
     registry.until(&["status", "catalog"], |status| {
-        has_alarm(status, &["its capacity is 200, and was 400"])
+        has_alarm(
+            status,
+            "capacity_lost",
+            &["its capacity is 200, and was 400"],
+        )
     });
+    let overview = registry.json(&["status"]);
+    let catalog = &overview["services"][0];
+    assert_eq!(catalog["health"], "degraded", "{catalog:#}");
+    let lost = alarm(catalog, "capacity_lost").expect("also in the overview");
+    assert_eq!(
+        [&lost["severity"], &lost["service"], &lost["group"]],
+        ["error", "catalog", "v41"]
+    );
+    assert!(lost["since"].is_string(), "{lost:#}");
 }
 
 #[test]
@@ -155,7 +180,7 @@ fn calls_without_an_instance_count_as_failed() {
     let caller = ["demo", "caller", "cart", "--name", "web", "--rate", "100"];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "cart"], |status| {
-        has_alarm(status, &["all ", " calls to cart fail"])
+        has_alarm(status, "calls_fail", &["all ", " calls to cart fail"])
     });
     let overview = registry.run(&["status"]).stdout;
     assert!(overview.contains("100.00%"), "{overview}");

@@ -257,7 +257,6 @@ impl AdminClient {
             all.more = page.more && !page.services.is_empty();
             all.services.extend(page.services);
             all.alarms = page.alarms;
-            all.warnings = page.warnings;
             all.possibly_stale |= page.possibly_stale;
             if !all.more {
                 break;

@@ -264,6 +264,8 @@ pub struct ReplicaStatusRequest {
 pub struct ReplicaStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub status: ::core::option::Option<super::super::v1::ReplicaStatus>,
+    #[prost(message, repeated, tag = "2")]
+    pub alarms: ::prost::alloc::vec::Vec<super::super::v1::Alarm>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOwnClientsRequest {

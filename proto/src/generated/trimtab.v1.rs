@@ -1846,6 +1846,217 @@ pub mod registration_server {
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Alarm {
+    #[prost(enumeration = "AlarmKind", tag = "1")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::AlarmKind, _, _>")]
+    pub kind: i32,
+    #[prost(enumeration = "Severity", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::Severity, _, _>")]
+    pub severity: i32,
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub replica_id: u64,
+    #[prost(message, optional, tag = "6")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub since: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(string, tag = "7")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(string, tag = "8")]
+    pub advice: ::prost::alloc::string::String,
+    #[prost(oneof = "alarm::Action", tags = "9, 10, 11, 12")]
+    pub action: ::core::option::Option<alarm::Action>,
+}
+/// Nested message and enum types in `Alarm`.
+pub mod alarm {
+    #[derive(serde::Serialize)]
+    #[serde(rename_all = "snake_case")]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "9")]
+        Rollback(super::GroupRef),
+        #[prost(message, tag = "10")]
+        Switch(super::GroupRef),
+        #[prost(message, tag = "11")]
+        Undrain(super::InstanceRef),
+        #[prost(string, tag = "12")]
+        Command(::prost::alloc::string::String),
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupRef {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InstanceRef {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance_id: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Warning = 1,
+    Error = 2,
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Error => "SEVERITY_ERROR",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AlarmKind {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    ServiceDown = 1,
+    GroupDown = 2,
+    GroupTooSmall = 3,
+    CapacityLost = 4,
+    InstancesSuspect = 5,
+    MassExpiry = 6,
+    AddressConflict = 7,
+    InstanceIdConflict = 8,
+    CallsFail = 9,
+    ReleaseFails = 10,
+    ReleaseSlow = 11,
+    ShareMissed = 12,
+    CallersBehind = 13,
+    UpdatesRejected = 14,
+    CallersUnknown = 15,
+    NoLeader = 32,
+    ReplicaDown = 33,
+    ReplicaHalted = 34,
+    ReplicaBehind = 35,
+    LinkBroken = 36,
+    LogsDiverged = 37,
+    OtherCluster = 38,
+    DiskLow = 39,
+    ConnectionsLow = 40,
+    Overloaded = 41,
+    SizeQuota = 42,
+    AuditFails = 43,
+    CertificateDue = 44,
+    CertificateInvalid = 45,
+    DifferentCas = 46,
+    PlainText = 47,
+}
+impl AlarmKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ALARM_KIND_UNSPECIFIED",
+            Self::ServiceDown => "ALARM_KIND_SERVICE_DOWN",
+            Self::GroupDown => "ALARM_KIND_GROUP_DOWN",
+            Self::GroupTooSmall => "ALARM_KIND_GROUP_TOO_SMALL",
+            Self::CapacityLost => "ALARM_KIND_CAPACITY_LOST",
+            Self::InstancesSuspect => "ALARM_KIND_INSTANCES_SUSPECT",
+            Self::MassExpiry => "ALARM_KIND_MASS_EXPIRY",
+            Self::AddressConflict => "ALARM_KIND_ADDRESS_CONFLICT",
+            Self::InstanceIdConflict => "ALARM_KIND_INSTANCE_ID_CONFLICT",
+            Self::CallsFail => "ALARM_KIND_CALLS_FAIL",
+            Self::ReleaseFails => "ALARM_KIND_RELEASE_FAILS",
+            Self::ReleaseSlow => "ALARM_KIND_RELEASE_SLOW",
+            Self::ShareMissed => "ALARM_KIND_SHARE_MISSED",
+            Self::CallersBehind => "ALARM_KIND_CALLERS_BEHIND",
+            Self::UpdatesRejected => "ALARM_KIND_UPDATES_REJECTED",
+            Self::CallersUnknown => "ALARM_KIND_CALLERS_UNKNOWN",
+            Self::NoLeader => "ALARM_KIND_NO_LEADER",
+            Self::ReplicaDown => "ALARM_KIND_REPLICA_DOWN",
+            Self::ReplicaHalted => "ALARM_KIND_REPLICA_HALTED",
+            Self::ReplicaBehind => "ALARM_KIND_REPLICA_BEHIND",
+            Self::LinkBroken => "ALARM_KIND_LINK_BROKEN",
+            Self::LogsDiverged => "ALARM_KIND_LOGS_DIVERGED",
+            Self::OtherCluster => "ALARM_KIND_OTHER_CLUSTER",
+            Self::DiskLow => "ALARM_KIND_DISK_LOW",
+            Self::ConnectionsLow => "ALARM_KIND_CONNECTIONS_LOW",
+            Self::Overloaded => "ALARM_KIND_OVERLOADED",
+            Self::SizeQuota => "ALARM_KIND_SIZE_QUOTA",
+            Self::AuditFails => "ALARM_KIND_AUDIT_FAILS",
+            Self::CertificateDue => "ALARM_KIND_CERTIFICATE_DUE",
+            Self::CertificateInvalid => "ALARM_KIND_CERTIFICATE_INVALID",
+            Self::DifferentCas => "ALARM_KIND_DIFFERENT_CAS",
+            Self::PlainText => "ALARM_KIND_PLAIN_TEXT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ALARM_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "ALARM_KIND_SERVICE_DOWN" => Some(Self::ServiceDown),
+            "ALARM_KIND_GROUP_DOWN" => Some(Self::GroupDown),
+            "ALARM_KIND_GROUP_TOO_SMALL" => Some(Self::GroupTooSmall),
+            "ALARM_KIND_CAPACITY_LOST" => Some(Self::CapacityLost),
+            "ALARM_KIND_INSTANCES_SUSPECT" => Some(Self::InstancesSuspect),
+            "ALARM_KIND_MASS_EXPIRY" => Some(Self::MassExpiry),
+            "ALARM_KIND_ADDRESS_CONFLICT" => Some(Self::AddressConflict),
+            "ALARM_KIND_INSTANCE_ID_CONFLICT" => Some(Self::InstanceIdConflict),
+            "ALARM_KIND_CALLS_FAIL" => Some(Self::CallsFail),
+            "ALARM_KIND_RELEASE_FAILS" => Some(Self::ReleaseFails),
+            "ALARM_KIND_RELEASE_SLOW" => Some(Self::ReleaseSlow),
+            "ALARM_KIND_SHARE_MISSED" => Some(Self::ShareMissed),
+            "ALARM_KIND_CALLERS_BEHIND" => Some(Self::CallersBehind),
+            "ALARM_KIND_UPDATES_REJECTED" => Some(Self::UpdatesRejected),
+            "ALARM_KIND_CALLERS_UNKNOWN" => Some(Self::CallersUnknown),
+            "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
+            "ALARM_KIND_REPLICA_DOWN" => Some(Self::ReplicaDown),
+            "ALARM_KIND_REPLICA_HALTED" => Some(Self::ReplicaHalted),
+            "ALARM_KIND_REPLICA_BEHIND" => Some(Self::ReplicaBehind),
+            "ALARM_KIND_LINK_BROKEN" => Some(Self::LinkBroken),
+            "ALARM_KIND_LOGS_DIVERGED" => Some(Self::LogsDiverged),
+            "ALARM_KIND_OTHER_CLUSTER" => Some(Self::OtherCluster),
+            "ALARM_KIND_DISK_LOW" => Some(Self::DiskLow),
+            "ALARM_KIND_CONNECTIONS_LOW" => Some(Self::ConnectionsLow),
+            "ALARM_KIND_OVERLOADED" => Some(Self::Overloaded),
+            "ALARM_KIND_SIZE_QUOTA" => Some(Self::SizeQuota),
+            "ALARM_KIND_AUDIT_FAILS" => Some(Self::AuditFails),
+            "ALARM_KIND_CERTIFICATE_DUE" => Some(Self::CertificateDue),
+            "ALARM_KIND_CERTIFICATE_INVALID" => Some(Self::CertificateInvalid),
+            "ALARM_KIND_DIFFERENT_CAS" => Some(Self::DifferentCas),
+            "ALARM_KIND_PLAIN_TEXT" => Some(Self::PlainText),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MassExpiry {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
@@ -2192,8 +2403,8 @@ pub struct DescribeResponse {
     #[prost(message, optional, tag = "10")]
     #[serde(rename = "window_ms", serialize_with = "crate::json::milliseconds")]
     pub window: ::core::option::Option<::prost_types::Duration>,
-    #[prost(string, repeated, tag = "11")]
-    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "11")]
+    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
     #[prost(bool, tag = "12")]
     pub possibly_stale: bool,
     #[prost(message, repeated, tag = "13")]
@@ -2221,6 +2432,26 @@ pub struct DescribeResponse {
     pub registers_within: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, repeated, tag = "22")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(enumeration = "ServiceHealth", tag = "23")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::ServiceHealth, _, _>")]
+    pub health: i32,
+    #[prost(message, optional, tag = "24")]
+    pub totals: ::core::option::Option<ServiceTotals>,
+    #[prost(message, optional, tag = "25")]
+    #[serde(rename = "gone_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub gone_for: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ServiceTotals {
+    #[prost(uint32, tag = "1")]
+    pub instances: u32,
+    #[prost(uint32, tag = "2")]
+    pub ready: u32,
+    #[prost(uint64, tag = "3")]
+    pub calls: u64,
+    #[prost(uint64, tag = "4")]
+    pub errors: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2239,10 +2470,8 @@ pub struct DescribeAllResponse {
     pub more: bool,
     #[prost(bool, tag = "3")]
     pub possibly_stale: bool,
-    #[prost(string, repeated, tag = "4")]
-    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(string, repeated, tag = "5")]
-    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "4")]
+    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2350,6 +2579,8 @@ pub struct GroupStatus {
     #[prost(message, optional, tag = "19")]
     #[serde(rename = "gone_for_ms", serialize_with = "crate::json::milliseconds")]
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
+    #[prost(bool, tag = "20")]
+    pub is_lost: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2467,6 +2698,47 @@ impl ChangeKind {
             "CHANGE_KIND_DRAIN" => Some(Self::Drain),
             "CHANGE_KIND_UNDRAIN" => Some(Self::Undrain),
             "CHANGE_KIND_CAPACITY" => Some(Self::Capacity),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ServiceHealth {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Down = 1,
+    Degraded = 2,
+    Starting = 3,
+    Healthy = 4,
+    Gone = 5,
+}
+impl ServiceHealth {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SERVICE_HEALTH_UNSPECIFIED",
+            Self::Down => "SERVICE_HEALTH_DOWN",
+            Self::Degraded => "SERVICE_HEALTH_DEGRADED",
+            Self::Starting => "SERVICE_HEALTH_STARTING",
+            Self::Healthy => "SERVICE_HEALTH_HEALTHY",
+            Self::Gone => "SERVICE_HEALTH_GONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SERVICE_HEALTH_UNSPECIFIED" => Some(Self::Unspecified),
+            "SERVICE_HEALTH_DOWN" => Some(Self::Down),
+            "SERVICE_HEALTH_DEGRADED" => Some(Self::Degraded),
+            "SERVICE_HEALTH_STARTING" => Some(Self::Starting),
+            "SERVICE_HEALTH_HEALTHY" => Some(Self::Healthy),
+            "SERVICE_HEALTH_GONE" => Some(Self::Gone),
             _ => None,
         }
     }
@@ -3666,8 +3938,8 @@ pub struct StatusResponse {
     pub replicas: ::prost::alloc::vec::Vec<ReplicaStatus>,
     #[prost(uint64, tag = "4")]
     pub answered_by: u64,
-    #[prost(string, repeated, tag = "5")]
-    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "5")]
+    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
     #[prost(message, repeated, tag = "6")]
     pub changes: ::prost::alloc::vec::Vec<ClusterChange>,
     #[prost(uint32, tag = "7")]
@@ -3761,16 +4033,12 @@ pub struct ReplicaStatus {
     pub connections_max: u64,
     #[prost(uint64, repeated, tag = "30")]
     pub unanswered_by: ::prost::alloc::vec::Vec<u64>,
-    #[prost(string, tag = "31")]
-    pub other_cluster: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "32")]
     pub certificates: ::core::option::Option<CertificateStatus>,
     #[prost(bool, tag = "33")]
     pub accepts_plain_text: bool,
     #[prost(string, tag = "34")]
     pub audit_problem: ::prost::alloc::string::String,
-    #[prost(string, tag = "35")]
-    pub divergence: ::prost::alloc::string::String,
     #[prost(uint64, repeated, tag = "36")]
     pub stuck_followers: ::prost::alloc::vec::Vec<u64>,
 }
@@ -3783,8 +4051,6 @@ pub struct CertificateStatus {
     #[prost(uint64, tag = "2")]
     #[serde(serialize_with = "crate::json::unix_seconds")]
     pub ca_ends: u64,
-    #[prost(string, repeated, tag = "3")]
-    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "4")]
     pub clients: ::prost::alloc::vec::Vec<EndingCertificate>,
     #[prost(fixed32, repeated, tag = "5")]

@@ -5,23 +5,11 @@ use std::time::Duration;
 
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::CallerBehind;
-use trimtab_registry::name::ServiceName;
-use trimtab_registry::printable::quoted;
 
 use crate::callers::cluster_acks::Acks;
-use crate::callers::connected::DNS;
-use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
 
 const LISTED_MAX: usize = 100;
-
-const NAMED_MAX: usize = 5;
-
-/// Time after which a caller is late.
-const ALARM_AFTER: Duration = Duration::from_secs(2);
-
-/// Time after which a DNS client is late. DNS clients may use an answer for 5 seconds.
-const DNS_ALARM_AFTER: Duration = Duration::from_secs(10);
 
 /// A caller, and the time since the first change that it has not confirmed; `None` if it has
 /// confirmed nothing yet.
@@ -43,42 +31,6 @@ pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behin
     behind
 }
 
-/// An alarm without names of callers, for lists of many services.
-pub(crate) fn alarm_of_count(
-    service: &ServiceName,
-    count: CallerCount,
-    changes: &[(u64, Duration)],
-) -> Option<String> {
-    let (_, age) = changes.iter().max_by_key(|(at, _)| *at)?;
-    let behind = count.callers.saturating_sub(count.confirmed);
-    (behind > 0 && *age >= DNS_ALARM_AFTER).then(|| {
-        format!(
-            "{behind} of {} callers use an older route: `trimtab status {service}` names them",
-            count.callers
-        )
-    })
-}
-
-/// One alarm for all callers that are late.
-pub(crate) fn alarm(behind: &[Behind<'_>]) -> Option<String> {
-    let late = behind.iter().filter_map(|(caller, behind_for)| {
-        let after = match caller.kind.as_str() {
-            DNS => DNS_ALARM_AFTER,
-            _ => ALARM_AFTER,
-        };
-        behind_for
-            .filter(|behind_for| *behind_for >= after)
-            .map(|behind_for| format!("{} for {} s", quoted(&caller.name), behind_for.as_secs()))
-    });
-    let late: Vec<String> = late.collect();
-    let more = match late.len().saturating_sub(NAMED_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    let named = late.get(..NAMED_MAX).unwrap_or(&late).join(", ");
-    (!late.is_empty()).then(|| format!("callers that use an older route: {named}{more}"))
-}
-
 pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {
     let listed = behind.iter().take(LISTED_MAX);
     let messages = listed.map(|(caller, behind_for)| CallerBehind {
@@ -95,21 +47,6 @@ pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn callers_by_number_are_late_10_seconds_after_a_change() {
-        let name = ServiceName::parse("catalog").unwrap();
-        let alarm = |confirmed, age| {
-            let count = CallerCount {
-                callers: 3,
-                confirmed,
-            };
-            let changes = [(7, Duration::from_secs(age)), (5, Duration::from_secs(60))];
-            alarm_of_count(&name, count, &changes)
-        };
-        assert!(alarm(2, 10).is_some_and(|text| text.starts_with("1 of 3 callers")));
-        assert_eq!((alarm(2, 9), alarm(3, 60)), (None, None));
-    }
 
     #[test]
     fn caller_is_behind_since_the_first_change_that_it_missed() {
@@ -134,9 +71,5 @@ mod tests {
             ("new", None),
         ];
         assert_eq!(ages.collect::<Vec<_>>(), expected);
-        let told = alarm(&behind);
-        let expected = "callers that use an older route: \"web-3\" for 240 s";
-        assert_eq!(told.as_deref(), Some(expected));
-        assert_eq!(alarm(&behind[1..]), None);
     }
 }

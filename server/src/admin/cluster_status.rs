@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 
 use futures_util::future::join_all;
-use trimtab_proto::v1::{GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
-use trimtab_tls::credentials;
+use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus, StatusResponse};
 
 use crate::admin::Admin;
 use crate::admin::alarms::cluster::{self, self_declared_leader};
-use crate::admin::alarms::{certificates, mass_expiry};
+use crate::admin::alarms::{self, mass_expiry, replica};
+use crate::admin::certificates;
 use crate::convert;
 use crate::raft::status::{ConsensusStatus, Role};
 use crate::replica::context::Context;
@@ -21,21 +21,23 @@ impl Admin {
         let consensus = context.handle.status().borrow().clone();
         let others = context.peers.ids();
         let asked = others.iter().map(|id| async move {
-            match context.peers.replica_status(*id).await {
-                Ok(answer) => answer.status.unwrap_or_default(),
-                Err(error) => ReplicaStatus {
-                    id: *id,
-                    error: error.to_string(),
-                    ..ReplicaStatus::default()
-                },
+            let (mut status, alarms) = match context.peers.replica_status(*id).await {
+                Ok(answer) => (answer.status.unwrap_or_default(), answer.alarms),
+                Err(error) => {
+                    let unreachable = ReplicaStatus {
+                        id: *id,
+                        error: error.to_string(),
+                        ..ReplicaStatus::default()
+                    };
+                    (unreachable, Vec::new())
+                }
+            };
+            if let Some(address) = context.peers.address(*id) {
+                status.address = address;
             }
+            (status, alarms)
         });
-        let mut replicas = join_all(asked).await;
-        for replica in &mut replicas {
-            if let Some(address) = context.peers.address(replica.id) {
-                replica.address = address;
-            }
-        }
+        let (mut replicas, of_others): (Vec<_>, Vec<_>) = join_all(asked).await.into_iter().unzip();
         replicas.push(own_status(context).await);
         let committed = replicas.iter().map(|replica| replica.commit_index).max();
         for replica in &mut replicas {
@@ -45,16 +47,15 @@ impl Admin {
             }
         }
         replicas.sort_by_key(|replica| replica.id);
+        let mut alarms = alarms_of(context, &replicas);
+        alarms.extend(of_others.into_iter().flatten());
+        alarms::sort(&mut alarms);
         let other_leader = self_declared_leader(&replicas);
         let registry = context.handle.registry();
         StatusResponse {
             leader_id: consensus.leader().or(other_leader).unwrap_or_default(),
             has_quorum: consensus.has_leader() || other_leader.is_some(),
-            alarms: [
-                cluster::alarms(&consensus, &replicas),
-                certificates::alarms_of(&replicas, credentials::now()),
-            ]
-            .concat(),
+            alarms,
             replicas,
             answered_by: context.id,
             possibly_stale,
@@ -76,6 +77,15 @@ impl Admin {
     }
 }
 
+/// The alarms that follow from the status of these replicas, and the local ones of this replica.
+pub(crate) fn alarms_of(context: &Context, replicas: &[ReplicaStatus]) -> Vec<Alarm> {
+    let consensus = context.handle.status().borrow().clone();
+    let mut alarms = cluster::alarms(&consensus, replicas, context.now_ms());
+    alarms.extend(replica::local(context));
+    alarms
+}
+
+/// The status of this replica.
 pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
     let status = context.handle.status().borrow().clone();
     let address = context.peers.own().contact.address.clone();
@@ -98,7 +108,6 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         address,
         reachable: true,
         role: role(&status).into(),
-        divergence: status.divergence_alarm().unwrap_or_default(),
         stuck_followers: status.stuck_followers,
         term: status.term,
         commit_index: status.commit,
@@ -128,8 +137,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         connections_max: context.connection_limit.max() as u64,
         unanswered_by: context.ack_collector.silent_members(),
         audit_problem: (context.connection_limit.audit().problem()).unwrap_or_default(),
-        other_cluster: context.other_cluster_alarm().unwrap_or_default(),
-        certificates: certificates::own(context),
+        certificates: certificates::status(context),
         accepts_plain_text: context.accepts_plain_text,
     }
 }

@@ -10,16 +10,15 @@ use trimtab_proto::v1::{
 };
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
-use trimtab_registry::name::{GroupName, ServiceName};
-use trimtab_registry::printable::quoted;
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
-use crate::admin::alarms::{self, calls::Calls, mass_expiry};
-use crate::admin::callers_behind;
+use crate::admin::alarms::{self, mass_expiry};
 use crate::admin::stored_state::StoredState;
+use crate::admin::{callers_behind, health};
 use crate::callers::cluster_acks::Observation;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
@@ -43,21 +42,22 @@ impl Admin {
         let observation = self.context.ack_collector.collect(services).await;
         let mut mass_expiries = mass_expiry::own_of(&self.context, services);
         mass_expiries.extend_from_slice(&observation.mass_expiries);
-        let mut stored = self.stored(&service).await;
-        let drained = std::mem::take(&mut stored.drained);
+        let stored = self.stored(&service).await;
         let _describing = self.describing.lock().await;
-        let details = ServiceDetails::new(&self.context, &service, stored, &mass_expiries);
-        let mut described = describe(&view, &observation, &details);
-        let own = self.context.alarms(possibly_stale);
-        described.alarms.splice(0..0, own);
+        let details = ServiceDetails::new(&self.context, &service, stored, mass_expiries);
+        let mut described = health::sum_up(describe(&view, &observation, &details));
+        described.alarms.splice(
+            0..0,
+            alarms::replica::for_services(&self.context, possibly_stale),
+        );
+        alarms::sort(&mut described.alarms);
         for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
             let left = (self.context.keepalives).drain_left(&(service.clone(), group.clone()));
             status.streams_end_within = left.map(convert::duration);
         }
         Ok(DescribeResponse {
             possibly_stale,
-            mass_expiries,
-            drained,
+            drained: details.stored.drained,
             ..described
         })
     }
@@ -79,20 +79,17 @@ pub(crate) struct ServiceDetails {
     pub(crate) settles_within: Duration,
     /// After a restore: the time left for instances to register.
     pub(crate) registers_within: Option<Duration>,
-    /// Alarms about delayed removals, ids and addresses used by several processes, and groups that
-    /// are too small.
-    pub(crate) alarms: Vec<String>,
+    pub(crate) mass_expiries: Vec<MassExpiry>,
+    /// Instance ids that were registered repeatedly, and how often.
+    pub(crate) contested_ids: Vec<(InstanceId, usize)>,
     /// A loss of instances in the only group with weight: its capacity before, and the time since
     /// the last instance stopped sending keepalives.
     pub(crate) loss: Option<(u64, Duration)>,
     /// Whether this replica has no leader.
     pub(crate) is_cut_off: bool,
-    /// As in [`StoredState`].
-    pub(crate) changes: Vec<(u64, Duration)>,
-    /// As in [`StoredState`].
-    pub(crate) gone: BTreeMap<GroupName, Duration>,
-    /// As in [`StoredState`].
-    pub(crate) retiring: Vec<GroupName>,
+    pub(crate) stored: StoredState,
+    /// The wall clock.
+    pub(crate) now_ms: u64,
 }
 
 impl ServiceDetails {
@@ -100,20 +97,9 @@ impl ServiceDetails {
         context: &Context,
         service: &ServiceName,
         stored: StoredState,
-        mass_expiries: &[MassExpiry],
+        mass_expiries: Vec<MassExpiry>,
     ) -> ServiceDetails {
         let now = context.started.elapsed();
-        let mut alarms: Vec<String> = mass_expiries
-            .iter()
-            .map(|mass_expiry| mass_expiry.reason.clone())
-            .collect();
-        alarms.extend(stored.alarms);
-        let contested = context.keepalives.contested(service);
-        alarms.extend(contested.iter().map(|(id, taken)| {
-            format!(
-                "instance id {id} was registered {taken} times within a minute: several processes use it, or a process restarts repeatedly. Give each process its own id"
-            )
-        }));
         ServiceDetails {
             window: context.ack_collector.window(),
             settles_within: context.callers.settles_within(now, service),
@@ -121,10 +107,10 @@ impl ServiceDetails {
             loss: (context.callers.loss(now, service))
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             is_cut_off: context.possibly_stale(),
-            alarms,
-            changes: stored.changes,
-            gone: stored.gone,
-            retiring: stored.retiring,
+            mass_expiries,
+            contested_ids: context.keepalives.contested(service),
+            stored,
+            now_ms: context.now_ms(),
         }
     }
 }
@@ -150,9 +136,11 @@ fn describe(
     let errors = observation.instance_errors.get(&view.service);
     let errors = errors.unwrap_or(&none);
     let stock = stock_callers(&view.service, observation);
-    let behind = callers_behind::list(&acks, &details.changes);
-    described.alarms.extend(refusals(&stock));
-    described.alarms.extend(callers_behind::alarm(&behind));
+    let behind = callers_behind::list(&acks, &details.stored.changes);
+    described.alarms.extend(alarms::callers::rejections(&stock));
+    described
+        .alarms
+        .extend(alarms::callers::late(&behind, details.now_ms));
     // Without a quorum one alarm about it is enough.
     if !details.is_cut_off {
         described.warnings = acks.warnings();
@@ -197,36 +185,27 @@ pub(crate) fn overview(
     }
     let groups = groups.map(|(group, state)| {
         let tally = tallies.get(group).copied().unwrap_or_default();
-        let state = if details.retiring.contains(group) {
+        let state = if details.stored.retiring.contains(group) {
             GroupState::Retiring
         } else {
             *state
         };
-        let status = group_status(view, group, state, tally, load_of(group), calls_in_all);
+        let status = group_status(group, state, tally, view.route.weights.get(group));
+        let status = with_load(status, load_of(group), calls_in_all);
         GroupStatus {
             observed_basis_points: status.observed_basis_points.filter(|_| is_settled),
-            gone_for: details.gone.get(group).copied().map(convert::duration),
+            gone_for: details
+                .stored
+                .gone
+                .get(group)
+                .copied()
+                .map(convert::duration),
             ..status
         }
     });
     let groups: Vec<GroupStatus> = groups.collect();
-    let calls = Calls::of(view, loads);
-    // Without callers there are no failing calls.
-    let is_gone = view.instances.is_empty() && callers.callers == 0;
-    let mut alarms = if is_gone {
-        Vec::new()
-    } else {
-        alarms::of_route(view)
-    };
-    let follows_route = alarms.is_empty();
-    alarms.extend(Calls::failures(view, observation));
-    alarms.extend(details.alarms.iter().cloned());
-    if follows_route && !is_gone && is_settled {
-        alarms.extend(calls.shares());
-    }
-    alarms.extend(calls.slowness());
-    alarms.extend(groups.iter().filter_map(alarms::of_suspect));
-    alarms.extend(alarms::of_loss(&groups, details.loss));
+    let has_callers = callers.callers > 0;
+    let alarms = alarms::service::alarms(view, &groups, observation, details, has_callers);
     DescribeResponse {
         service: view.service.to_string(),
         revision: view.revision.0,
@@ -241,6 +220,7 @@ pub(crate) fn overview(
         registers_within: details.registers_within.map(convert::duration),
         no_instance_calls: loads.get(&None).map_or(0, |load| load.calls),
         alarms,
+        mass_expiries: details.mass_expiries.clone(),
         ..DescribeResponse::default()
     }
 }
@@ -271,26 +251,29 @@ fn stock_caller(caller: &CallerAck) -> StockCaller {
     }
 }
 
-/// One alarm for all rejections: callers of one kind reject for the same reason.
-fn refusals(stock: &[&CallerAck]) -> Option<String> {
-    let refused = stock.iter().filter(|caller| !caller.refusal.is_empty());
-    let first = stock.first().filter(|caller| !caller.refusal.is_empty())?;
-    Some(format!(
-        "{} of the callers by xDS reject updates and keep their last configuration; {}: {:?}",
-        refused.count(),
-        quoted(&format!("{} ({})", first.name, first.kind)),
-        first.refusal
-    ))
-}
-
-fn group_status(
-    view: &ServiceView,
+/// Describes the instances of a group, without its load.
+pub(super) fn group_status(
     group: &GroupName,
     state: GroupState,
     tally: Tally,
-    load: Load,
-    calls_in_all: u64,
+    weight: u32,
 ) -> GroupStatus {
+    GroupStatus {
+        name: group.to_string(),
+        state: convert::kind_of_group(state).into(),
+        instances: tally.instances,
+        ready: tally.ready,
+        suspect: tally.suspect,
+        starting: tally.starting,
+        draining: tally.draining,
+        ready_capacity: tally.ready_capacity,
+        intended_basis_points: weight,
+        is_lost: weight > 0 && tally.ready == 0 && tally.starting == 0,
+        ..GroupStatus::default()
+    }
+}
+
+fn with_load(status: GroupStatus, load: Load, calls_in_all: u64) -> GroupStatus {
     // u128, because a caller can report huge counts.
     let share = u128::from(load.calls) * u128::from(WHOLE);
     let observed = share.checked_div(u128::from(calls_in_all));
@@ -302,15 +285,6 @@ fn group_status(
     };
     let timed = u32::try_from(timed).unwrap_or(u32::MAX);
     GroupStatus {
-        name: group.to_string(),
-        state: convert::kind_of_group(state).into(),
-        instances: tally.instances,
-        ready: tally.ready,
-        suspect: tally.suspect,
-        starting: tally.starting,
-        draining: tally.draining,
-        ready_capacity: tally.ready_capacity,
-        intended_basis_points: view.route.weights.get(group),
         observed_basis_points: observed.and_then(|share| u32::try_from(share).ok()),
         calls: load.calls,
         errors: load.errors,
@@ -318,9 +292,7 @@ fn group_status(
         last_call_age: load.last_call_age.map(convert::duration),
         latency_p50: load.latencies.quantile(0.5).map(convert::duration),
         latency_p99: load.latencies.quantile(0.99).map(convert::duration),
-        in_flight: 0,
-        streams_end_within: None,
-        gone_for: None,
+        ..status
     }
 }
 
@@ -381,7 +353,7 @@ mod tests {
         assert_eq!((described.callers, described.stock_callers_total), (4, 3));
         let alarm = "1 of the callers by xDS reject updates and keep their last configuration; \
                      \"web-d (gRPC Go 1.80)\": \"no such policy\"";
-        assert_eq!(described.alarms, [alarm]);
+        assert_eq!(described.alarms[0].message, alarm);
     }
 
     #[test]

@@ -1,27 +1,44 @@
 //! Describes many services with one request to each replica.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use tonic::Status;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::v1::{DescribeAllRequest, DescribeAllResponse, DescribeResponse, MassExpiry};
-use trimtab_registry::service::Service;
+use trimtab_proto::v1::{
+    DescribeAllRequest, DescribeAllResponse, DescribeResponse, GroupStatus, MassExpiry,
+};
+use trimtab_registry::group::{GroupState, Tally};
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
-use crate::admin::alarms::certificates;
-use crate::admin::alarms::mass_expiry;
-use crate::admin::callers_behind;
-use crate::admin::describe::{ServiceDetails, overview};
+use crate::admin::alarms::{self, certificates, mass_expiry};
+use crate::admin::describe::{ServiceDetails, group_status, overview};
+use crate::admin::health;
 use crate::admin::stored_state::StoredState;
+use crate::callers::connected::acked_revisions::CallerCount;
+use crate::convert;
 
 /// Timeout of requests to other replicas.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// A view, with the parts of the service's state that are not in it.
-type Row = (ServiceView, StoredState);
+type Tallies = BTreeMap<GroupName, Tally>;
+
+/// The replicated state of one service.
+struct Row {
+    name: ServiceName,
+    route_revision: u64,
+    state: State,
+    stored: StoredState,
+}
+
+enum State {
+    Routed(ServiceView),
+    /// The revision and the groups of a service without a route. It has no view.
+    Unrouted(u64, Tallies),
+}
 
 impl Admin {
     /// Describes one page of the services, without their instances and callers.
@@ -41,7 +58,7 @@ impl Admin {
 
         let routes = rows
             .iter()
-            .map(|(view, _)| (view.service.clone(), view.route_revision.0));
+            .map(|row| (row.name.clone(), row.route_revision));
         let routes: Vec<_> = routes.collect();
         let observation = context.ack_collector.summary(&routes, WITHIN).await;
         let names: Vec<_> = routes.into_iter().map(|(name, _)| name).collect();
@@ -56,39 +73,44 @@ impl Admin {
                 .or_default()
                 .push(mass_expiry);
         }
-        let services = rows.into_iter().map(|(view, stored)| {
-            let mass_expiries = mass_expiries
-                .remove(view.service.as_str())
-                .unwrap_or_default();
-            let callers = observation.counts.get(&view.service).copied();
-            let callers = callers.unwrap_or_default();
-            let details = ServiceDetails::new(context, &view.service, stored, &mass_expiries);
-            let mut described = overview(&view, &observation, &details, callers);
-            let late = callers_behind::alarm_of_count(&view.service, callers, &details.changes);
-            described.alarms.extend(late);
-            DescribeResponse {
-                mass_expiries,
-                ..described
-            }
-        });
+        let services = rows.into_iter().map(
+            |Row {
+                 name,
+                 state,
+                 stored,
+                 ..
+             }| {
+                let callers = observation.counts.get(&name).copied().unwrap_or_default();
+                health::sum_up(match state {
+                    State::Unrouted(revision, groups) => {
+                        unrouted(&name, revision, &groups, &stored, callers)
+                    }
+                    State::Routed(view) => {
+                        let late = alarms::callers::late_by_count(&name, callers, &stored.changes);
+                        let mass_expiries = mass_expiries.remove(name.as_str()).unwrap_or_default();
+                        let details = ServiceDetails::new(context, &name, stored, mass_expiries);
+                        let mut described = overview(&view, &observation, &details, callers);
+                        described.alarms.extend(late);
+                        described
+                    }
+                })
+            },
+        );
         let services = services.collect();
-        let own = context.alarms(possibly_stale).into_iter();
+        let mut alarms = alarms::replica::for_services(context, possibly_stale);
         // Without a quorum one alarm about it is enough.
-        let warnings = if possibly_stale {
-            Vec::new()
-        } else {
-            observation.acks(&[], 0).warnings()
-        };
-        let ending = observation.has_certificate_alarm || certificates::has_alarm(context);
-        let ending = ending.then(|| {
-            "certificates must be replaced. To see which: trimtab cluster status".to_owned()
-        });
+        if !possibly_stale {
+            alarms.extend(alarms::callers::unknown(&observation.acks(&[], 0)));
+        }
+        if observation.has_certificate_alarm || certificates::has_alarm(context) {
+            alarms.push(certificates::summary());
+        }
+        alarms::sort(&mut alarms);
         Ok(DescribeAllResponse {
             services,
             more,
             possibly_stale,
-            alarms: own.chain(warnings).collect(),
-            warnings: ending.into_iter().collect(),
+            alarms,
         })
     }
 }
@@ -99,13 +121,39 @@ fn rows(registry: &Registry, request: &DescribeAllRequest, now_ms: u64) -> (Vec<
         0 => SERVICES_PER_PAGE_MAX,
         limit => limit.min(SERVICES_PER_PAGE_MAX),
     };
-    let mut views = registry
-        .services_after(&request.after)
-        .filter_map(Service::view);
-    let page = views.by_ref().take(limit as usize);
-    let rows = page.map(|view| {
-        let stored = StoredState::of(registry, &view.service, now_ms);
-        (view, stored)
+    let mut services = registry.services_after(&request.after);
+    let page = services.by_ref().take(limit as usize);
+    let rows = page.map(|service| Row {
+        name: service.name().clone(),
+        route_revision: service.route_revision().0,
+        state: match service.view() {
+            Some(view) => State::Routed(view),
+            None => State::Unrouted(service.revision().0, service.tally()),
+        },
+        stored: StoredState::of(registry, service.name(), now_ms),
     });
-    (rows.collect(), views.next().is_some())
+    (rows.collect(), services.next().is_some())
+}
+
+/// Describes a service that has no route, because none of its instances was ready yet.
+fn unrouted(
+    name: &ServiceName,
+    revision: u64,
+    groups: &Tallies,
+    stored: &StoredState,
+    callers: CallerCount,
+) -> DescribeResponse {
+    let groups = groups.iter().map(|(group, tally)| GroupStatus {
+        gone_for: stored.gone.get(group).copied().map(convert::duration),
+        ..group_status(group, GroupState::Dark, *tally, 0)
+    });
+    let outage = (callers.callers > 0).then(|| alarms::route::never_ready(name.as_str()));
+    DescribeResponse {
+        service: name.to_string(),
+        revision,
+        groups: groups.collect(),
+        callers: callers.callers as u32,
+        alarms: Vec::from_iter(outage),
+        ..DescribeResponse::default()
+    }
 }

@@ -26,7 +26,12 @@ pub(crate) fn may_refuse(observation: &Observation) -> bool {
 pub(crate) fn find(changes: &[Arc<RouteChange>], observation: &Observation) -> Option<String> {
     changes.iter().find_map(|change| {
         let check = |loads: &_| find_in(change, loads).into_iter().collect();
-        observation.findings(&change.service, check).pop()
+        let (mut findings, source) = observation.findings(&change.service, check);
+        let finding: String = findings.pop()?;
+        Some(match source {
+            Some(source) => format!("{finding}. {source}"),
+            None => finding,
+        })
     })
 }
 

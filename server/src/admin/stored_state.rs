@@ -4,19 +4,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_proto::v1::DrainedInstance;
+use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::state::Registry;
 
-use crate::admin::alarms::address_conflicts;
 use crate::convert;
 
 /// State of a service that only operators see.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    /// Alarms about groups that are too small for their share, and about addresses used by several
-    /// processes.
-    pub(crate) alarms: Vec<String>,
+    /// Groups that are too small for their share.
+    pub(crate) too_small: Vec<TooFewReady>,
+    /// Addresses that several processes have registered.
+    pub(crate) conflicts: Vec<AddressConflict>,
+    pub(crate) claims: Vec<UnprovenClaim>,
     /// Revision and age of each change of the route, newest first.
     pub(crate) changes: Vec<(u64, Duration)>,
     /// Groups without instances, and the time since the last one left.
@@ -33,12 +35,6 @@ impl StoredState {
         let Some(service) = registry.service(name) else {
             return StoredState::default();
         };
-        let small = service.too_small_groups();
-        let mut alarms: Vec<String> = small.iter().map(too_small).collect();
-        alarms.extend(address_conflicts::alarms(
-            &registry.address_conflicts(name),
-            &registry.unproven_claims(name),
-        ));
         let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
         let changes = service.history();
         let changes = changes.map(|change| (change.revision.0, age(change.at_ms)));
@@ -46,15 +42,13 @@ impl StoredState {
         let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
         let retiring = service.groups().filter(|group| group.retiring);
         StoredState {
-            alarms,
+            too_small: service.too_small_groups(),
+            conflicts: registry.address_conflicts(name),
+            claims: registry.unproven_claims(name),
             retiring: retiring.map(|group| group.name.clone()).collect(),
             changes: changes.collect(),
             gone: gone.collect(),
             drained: convert::drained(service),
         }
     }
-}
-
-fn too_small(group: &TooFewReady) -> String {
-    format!("{group}. Start instances of {}", group.group)
 }

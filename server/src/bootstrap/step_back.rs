@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::decide::members_of;
+use crate::admin::alarms;
 use crate::bootstrap::marker_files::MarkerFiles;
 use crate::raft::error::ProposeError;
 use crate::raft::handle::Handle;
@@ -54,7 +55,7 @@ pub(crate) async fn follow(
     let mut warned_of = None;
     while let Some(member) = next(&mut contacts).await {
         if warned_of != Some(member.cluster_id) {
-            warn!("{}", others.member_alarm(own.id).unwrap_or_default());
+            warn!("{}", alarms::other_clusters::of_member(own.id, &member));
             warned_of = Some(member.cluster_id);
         }
     }

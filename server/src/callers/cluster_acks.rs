@@ -96,14 +96,15 @@ impl Observation {
 
     /// The findings of `check` for the calls of one identity to a service: of those that have any,
     /// the identity with most failed calls. Otherwise the findings for the calls of all callers.
+    /// With TLS, it also returns a sentence that says whose reports they are.
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.
-    pub fn findings(
+    pub fn findings<T>(
         &self,
         service: &ServiceName,
-        check: impl Fn(&BTreeMap<Called, Load>) -> Vec<String>,
-    ) -> Vec<String> {
+        check: impl Fn(&BTreeMap<Called, Load>) -> Vec<T>,
+    ) -> (Vec<T>, Option<String>) {
         let errors = |loads: &BTreeMap<Called, Load>| {
             let errors = loads.values().map(|load| load.errors);
             errors.fold(0, u64::saturating_add)
@@ -122,16 +123,13 @@ impl Observation {
                 format!("{identity} reported {errors} of the {all} failed calls"),
             ),
             // Without TLS there are no identities.
-            None if all == 0 => return of_all(),
+            None if all == 0 => return (of_all(), None),
             None => (
                 of_all(),
                 "Only the reports of several identities together show this".to_owned(),
             ),
         };
-        let findings = findings.into_iter();
-        findings
-            .map(|finding| format!("{finding}. {source}"))
-            .collect()
+        (findings, Some(source))
     }
 
     /// Adds calls in flight. If two replicas report a caller, the higher number counts.

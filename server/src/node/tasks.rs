@@ -164,7 +164,11 @@ pub(super) async fn end_old_connections(context: Context) {
 pub(super) async fn log_certificate_alarms(context: Context) {
     loop {
         let status = own_status(&context).await;
-        for alarm in certificates::alarms_of(&[status], credentials::now()) {
+        let of_clients = certificates::of_replicas(&[status], credentials::now());
+        for alarm in certificates::of_own_files(&context)
+            .into_iter()
+            .chain(of_clients)
+        {
             warn!("{alarm}");
         }
         sleep(LOG_ALARMS_INTERVAL).await;

@@ -47,16 +47,22 @@ impl OtherMember {
 pub struct OtherClusters {
     member: watch::Sender<Option<(OtherMember, Instant)>>,
     request: watch::Sender<Option<(OtherRequest, Instant)>>,
-    /// The alarm while a configured peer belongs to another cluster.
-    pub(crate) peer_alarm: watch::Sender<Option<String>>,
+    peer: watch::Sender<Option<OtherPeer>>,
+}
+
+/// A replica in `--peers` or `--join` that belongs to another cluster.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct OtherPeer {
+    pub(crate) address: String,
+    pub(crate) cluster_id: u64,
 }
 
 /// A request of an instance for another cluster.
-#[derive(Debug)]
-struct OtherRequest {
-    cluster_id: u64,
+#[derive(Clone, Debug)]
+pub(crate) struct OtherRequest {
+    pub(crate) cluster_id: u64,
     /// Identity and address. The cluster id may be invented.
-    client: String,
+    pub(crate) client: String,
 }
 
 /// Whether an operator has changed a route. Then the registry was not created by mistake.
@@ -83,36 +89,27 @@ impl OtherClusters {
         self.member.subscribe()
     }
 
-    /// The alarm for operators of replica `own`, with the next steps. `None` if no member of
-    /// another cluster sent a message recently.
-    pub fn member_alarm(&self, own: u64) -> Option<String> {
-        let sent = self.member.borrow();
-        let (member, _) = sent.as_ref().filter(|(_, at)| at.elapsed() < COUNTS_FOR)?;
-        let OtherMember {
-            id,
-            cluster_id,
-            address,
-            receiver,
-        } = member;
-        Some(format!(
-            "replica {own} is a member of two clusters: replica {id} at {address} knows it as \
-             replica {receiver} of cluster {cluster_id:016x}. To stay in this cluster: `trimtab \
-             cluster remove {receiver} --endpoints {address}`. To return to the other one: stop \
-             replica {own}, move its data directory away, and start it again"
-        ))
+    /// Sets the configured peer that belongs to another cluster. Returns the earlier one.
+    pub(crate) fn replace_peer(&self, peer: Option<OtherPeer>) -> Option<OtherPeer> {
+        self.peer.send_replace(peer)
     }
 
-    /// The same for requests of instances. `registry` is that of replica `own`.
-    pub fn instance_alarm(&self, own: u64, registry: impl FnOnce() -> Registry) -> Option<String> {
-        let sent = self.request.borrow();
-        let (request, _) = sent.as_ref().filter(|(_, at)| at.elapsed() < COUNTS_FOR)?;
-        let OtherRequest { cluster_id, client } = request;
-        (!is_in_use(&registry())).then(|| {
-            format!(
-                "an instance of another cluster, {cluster_id:016x}, sends requests to replica {own}: \
-                 {client}. If that cluster still runs, replica {own} may belong there: stop it, move \
-                 its data directory away, and start it with --join and the address of a running member"
-            )
-        })
+    pub(crate) fn peer(&self) -> Option<OtherPeer> {
+        self.peer.borrow().clone()
     }
+
+    /// The member of another cluster that sent a message last, within [`COUNTS_FOR`].
+    pub(crate) fn recent_member(&self) -> Option<OtherMember> {
+        recent(&self.member)
+    }
+
+    /// The last request for another cluster, within [`COUNTS_FOR`].
+    pub(crate) fn recent_request(&self) -> Option<OtherRequest> {
+        recent(&self.request)
+    }
+}
+
+fn recent<T: Clone>(latest: &watch::Sender<Option<(T, Instant)>>) -> Option<T> {
+    let (value, at) = latest.borrow().clone()?;
+    (at.elapsed() < COUNTS_FOR).then_some(value)
 }

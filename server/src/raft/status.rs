@@ -72,16 +72,6 @@ impl ConsensusStatus {
         self.leader().is_some() && self.halted.is_none() && !self.was_stalled
     }
 
-    /// The alarm for operators while [`ConsensusStatus::contradicted_by`] is set.
-    pub fn divergence_alarm(&self) -> Option<String> {
-        let (id, other) = (self.id, self.contradicted_by?);
-        Some(format!(
-            "replicas {id} and {other} have different committed entries, so they may serve different \
-             routes. Delete no data directory: one of them may have the only copy of some changes. \
-             The replica that differs from the majority stops, and its log has the next steps"
-        ))
-    }
-
     /// The current leader, if one is known.
     pub fn leader(&self) -> Option<u64> {
         let is_known = self.leader_id != 0 && self.fatal.is_none();

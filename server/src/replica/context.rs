@@ -24,7 +24,7 @@ use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::transport::Peers;
 use crate::replica::errors::from_rejection;
-use crate::replica::quota::{self, Quota};
+use crate::replica::quota::Quota;
 use crate::replica::server_state::ServerState;
 use crate::views::store::Views;
 use crate::wall_clock;
@@ -147,31 +147,6 @@ impl Context {
             ));
         }
         from_rejection(self.handle.registry().missing_route(service).into())
-    }
-
-    /// The alarm about another cluster that knows this replica, or that has one of its configured
-    /// peers.
-    pub(crate) fn other_cluster_alarm(&self) -> Option<String> {
-        let others = &self.other_clusters;
-        let registry = || self.handle.registry();
-        let alarm = others.member_alarm(self.id);
-        let alarm = alarm.or_else(|| others.peer_alarm.borrow().clone());
-        alarm.or_else(|| others.instance_alarm(self.id, registry))
-    }
-
-    /// Alarms about this replica, for answers about services.
-    pub(crate) fn alarms(&self, possibly_stale: bool) -> Vec<String> {
-        let stale = possibly_stale.then(|| {
-            format!(
-                "replica {} has no leader: no changes are possible, and this may be old. Calls continue. To see which replicas are down: trimtab cluster status",
-                self.id
-            )
-        });
-        let other = self.other_cluster_alarm();
-        let quota = quota::alarm(self.handle.status().borrow().snapshot_bytes);
-        let divergence = self.handle.status().borrow().divergence_alarm();
-        let alarms = [stale, divergence, other, quota];
-        alarms.into_iter().flatten().collect()
     }
 
     /// After a restore: the time left for instances that are not in the snapshot to register.

@@ -17,25 +17,10 @@ pub(crate) struct SnapshotSize {
 }
 
 /// New services and groups are refused when a snapshot is larger.
-const QUOTA_BYTES: u64 = 1 << 30;
-
-/// Part of the quota, in percent, above which there is an alarm.
-const ALARM_PERCENT: u64 = 80;
+pub(crate) const QUOTA_BYTES: u64 = 1 << 30;
 
 /// Maximum number of services that a message names.
 const NAMED_MAX: usize = 3;
-
-/// An alarm if a snapshot of this size is near the quota.
-pub(crate) fn alarm(snapshot_bytes: u64) -> Option<String> {
-    let percent = snapshot_bytes * 100 / QUOTA_BYTES;
-    (percent >= ALARM_PERCENT).then(|| {
-        format!(
-            "the registry uses {percent}% of its quota of {} MiB; from 100% on it refuses new services and groups: \
-             remove unused services with `trimtab forget --unused 30d`",
-            QUOTA_BYTES >> 20
-        )
-    })
-}
 
 /// Estimates the size since the latest snapshot, so that deleted services count at once.
 #[derive(Debug, Default)]
@@ -148,12 +133,5 @@ mod tests {
         );
         let smaller = registry_of(&["catalog"]);
         assert_eq!(refusal(QUOTA_BYTES + 9, &smaller, "cart"), None);
-    }
-
-    #[test]
-    fn alarm_comes_at_80_percent() {
-        assert_eq!(alarm(QUOTA_BYTES / 100 * 79), None);
-        let told = alarm(QUOTA_BYTES / 100 * 81).expect("an alarm");
-        assert!(told.contains("trimtab forget --unused"), "{told}");
     }
 }

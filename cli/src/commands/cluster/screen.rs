@@ -2,8 +2,9 @@
 
 use trimtab_proto::v1::{ReplicaRole, ReplicaStatus, StatusResponse};
 
+use crate::output::alarm;
 use crate::output::format::{format_age, format_count, format_duration, format_size};
-use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, paragraph};
+use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table};
 
 /// A larger lag is coloured. A smaller lag is normal, because some entries are always on their way.
 const LAG_NOTICE: u64 = 100;
@@ -21,18 +22,11 @@ pub(super) fn text(status: &StatusResponse) -> String {
     format!(
         "{leader}, {quorum}, cluster version {}\n{}{}\n{}\n{}",
         status.cluster_version,
-        alarms(&status.alarms),
+        alarm::list(&status.alarms),
         standing(&status.replicas),
         data(&status.replicas),
         holdings(&status.replicas)
     )
-}
-
-fn alarms(alarms: &[String]) -> String {
-    let alarms = alarms.iter();
-    alarms
-        .map(|alarm| paragraph("alarm:", BAD, alarm))
-        .collect()
 }
 
 /// The address, role and version of each replica.

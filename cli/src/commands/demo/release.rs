@@ -3,6 +3,7 @@
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{CanaryShare, ServiceShift, ShiftTarget, Teardown};
 use trimtab_client::Error;
+use trimtab_proto::v1::{Alarm, AlarmKind};
 
 use super::report::{Check, Report};
 use super::scenario::{LOOK_INTERVAL, STEP_TIMEOUT, Scenario, options};
@@ -56,16 +57,15 @@ async fn take_back_broken_release(scenario: &mut Scenario<'_>) -> Result<(), Cli
     scenario
         .shift("canary of v3, which is broken", canary(BROKEN))
         .await?;
-    let prefix = format!("{BROKEN} fails");
-    let is_noticed = |alarm: &String| alarm.starts_with(&prefix);
+    let is_noticed =
+        |alarm: &Alarm| alarm.kind() == AlarmKind::ReleaseFails && alarm.group == BROKEN;
     let status = scenario
         .until("status has an alarm about v3", |status| {
             status.alarms.iter().any(is_noticed)
         })
         .await?;
     let alarm = status.alarms.into_iter().find(is_noticed);
-    let alarm = alarm.unwrap_or_default();
-    let (cause, _command) = alarm.split_once(". ").unwrap_or((&alarm, ""));
+    let cause = alarm.unwrap_or_default().message;
     let restored = scenario.roll_back(BROKEN).await? == *before.route();
     scenario.checks.push(Check::new(
         "status names the broken release, and a rollback restores the route",

@@ -9,12 +9,15 @@ use trimtab_proto::v1::{
 };
 
 use super::{HIDDEN_AFTER, error_cell};
+use crate::output::alarm;
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
 use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::route::route_line;
-use crate::output::table::{BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, paragraph};
+use crate::output::table::{
+    BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, with_command, wrapped,
+};
 
 /// The maximum number of failing instances that are shown.
 const FAILING_SHOWN: usize = 5;
@@ -28,16 +31,14 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         status.revision,
         status.route_revision
     );
-    let mut text = paragraph(&format!("{}:", status.service), PLAIN, &route);
+    let mut text = wrapped(&format!("{}:", status.service), PLAIN, &route);
     if let Some(unusual) = route::unusual(status.route()) {
-        text.push_str(&paragraph("policy:", PLAIN, &unusual));
+        text.push_str(&wrapped("policy:", PLAIN, &unusual));
     }
     text.push_str(&callers(status));
-    for alarm in &status.alarms {
-        text.push_str(&paragraph("alarm:", BAD, alarm));
-    }
+    text.push_str(&alarm::list(&status.alarms));
     for warning in &status.warnings {
-        text.push_str(&paragraph("warning:", NOTICE, warning));
+        text.push_str(&wrapped("warning:", NOTICE, warning));
     }
     let is_hidden = |group: &&GroupStatus| {
         let is_long_gone = group
@@ -55,13 +56,13 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
                 format_count(group.in_flight),
                 format_duration(within)
             );
-            text.push_str(&paragraph("note:", NOTICE, &note));
+            text.push_str(&wrapped("note:", NOTICE, &note));
         }
     }
     if !hidden.is_empty() {
         let hidden = format_count(hidden.len() as u64);
         let note = format!("groups without instances for more than a day: {hidden}; see --all");
-        text.push_str(&paragraph("note:", FAINT, &note));
+        text.push_str(&wrapped("note:", FAINT, &note));
     }
     text + &failing_instances(status) + &drained(status, uses_tls) + &stock_callers(status)
 }
@@ -169,10 +170,9 @@ fn drained(status: &DescribeResponse, uses_tls: bool) -> String {
             format!(" Ends in {}.", format_duration(left))
         });
         let service = &status.service;
-        let text = format!(
-            "{id} was drained {when}{author}.{absent}{until} To end it: trimtab instance undrain {service} {id}"
-        );
-        paragraph("note:", NOTICE, &text)
+        let text = format!("{id} was drained {when}{author}.{absent}{until} To end it:");
+        let undrain = format!("trimtab instance undrain {service} {id}");
+        with_command("note:", NOTICE, &text, &undrain)
     };
     status.drained.iter().map(line).collect()
 }
@@ -274,7 +274,9 @@ v43    dark      4/4        0%         -      0       -      -      -
         status.groups[0].name = "v41-2026-12-23-build-4711".into();
         status.groups[0].calls = 1_234_567;
         status.groups[0].latency_p99 = Duration::from_secs(12).try_into().ok();
-        status.alarms = vec!["no instance of v41 is ready: all calls go to v42. ".repeat(3)];
+        status.alarms = vec![crate::testing::alarm(
+            &"no instance of v41 is ready: all calls go to v42. ".repeat(3),
+        )];
         status.settles_within = Duration::from_secs(5).try_into().ok();
         status.groups[0].observed_basis_points = None;
         let shown = plain(&status, false);

@@ -73,7 +73,7 @@ fn halted(stage: &Stage, id: u64) -> Option<String> {
     let mut alarms = status["alarms"]
         .as_array()?
         .iter()
-        .filter_map(Value::as_str);
+        .filter_map(|alarm| alarm["message"].as_str());
     let raised = alarms.find(|alarm| alarm.starts_with(&format!("replica {id} is halted")));
     Some(raised.unwrap_or_default().to_owned())
 }

@@ -1,21 +1,18 @@
 //! Alarms about certificates that end soon, files that cannot be used, and connections without TLS.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
-use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
-use trimtab_proto::v1::{CertificateStatus, EndingCertificate, ReplicaStatus};
-use trimtab_tls::credentials::{self, CA_FILE, Loaded};
-use trimtab_tls::{Role, RoleMapping, TlsError};
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus};
+use trimtab_tls::credentials::{self, CA_FILE};
+use trimtab_tls::{Role, RoleMapping};
 
+use super::{alarm, command, of_replica};
+use crate::admin::certificates;
 use crate::auth::access::issue_command;
+use crate::convert;
 use crate::replica::context::Context;
-
-/// Maximum number of identities per replica. The certificates of a whole company can end on the
-/// same day.
-const IDENTITIES_MAX: usize = 1_000;
 
 /// Maximum number of alarms about clients.
 const IN_WORDS_MAX: usize = 10;
@@ -25,233 +22,169 @@ const DAY: u64 = 86_400;
 /// The last second that can be shown: the end of the year 9999.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// The certificates of this replica and of its clients. `None`: it uses no TLS.
-pub(crate) fn own(context: &Context) -> Option<CertificateStatus> {
-    let tls = context.connection_limit.tls()?;
-    let credentials = &tls.credentials;
-    let loaded = credentials.current();
-    let role = tls.roles.role(loaded.identity());
-    let files = OwnFiles {
-        replica: context.id,
-        directory: credentials.directory(),
-        loaded: &loaded,
-        problem: credentials.problem(),
-        are_own: matches!(role, Some(Role::Replica(id)) if id.is_none_or(|id| id == context.id)),
-    };
-    let mut clients = Clients::new();
-    for client in context.connection_limit.clients().clients() {
-        let Some(certificate) = &client.certificate else {
-            continue;
-        };
-        let own = || (String::new(), certificate.not_after);
-        let served = client.served_certificate();
-        if let Some((served_by, ends)) = served.or_else(|| client.needs_certificate().then(own)) {
-            let identity = certificate.identity.to_string();
-            add_own(&mut clients, identity, ends, false, served_by);
-        }
-    }
-    for (identity, ended) in credentials.expired_clients() {
-        add_own(
-            &mut clients,
-            identity.to_string(),
-            ended,
-            true,
-            String::new(),
-        );
-    }
-    let mut ca_keys: Vec<u32> = loaded.ca_keys().map(crc32fast::hash).collect();
-    ca_keys.sort_unstable();
-    Some(CertificateStatus {
-        ca_keys,
-        ends: loaded.certificate().not_after,
-        ca_ends: loaded.ca_not_after(),
-        alarms: files.alarms(credentials::now()),
-        clients: clients.into_values().collect(),
-    })
-}
-
 /// Whether the certificate of this replica or of a client ends soon, or new files cannot be used.
 pub(crate) fn has_alarm(context: &Context) -> bool {
-    own(context).is_some_and(|certificates| {
-        !certificates.alarms.is_empty() || !certificates.clients.is_empty()
-    })
+    let has_clients =
+        certificates::status(context).is_some_and(|status| !status.clients.is_empty());
+    has_clients || !of_own_files(context).is_empty()
 }
 
-/// Certificates by identity, by whether they are refused, and by whether instances serve them.
-type Clients = BTreeMap<(String, bool, bool), EndingCertificate>;
-
-fn key(client: &EndingCertificate) -> (String, bool, bool) {
-    (
-        client.identity.clone(),
-        client.refused,
-        !client.served_by.is_empty(),
-    )
+/// Stands for all alarms about certificates in a response about services.
+pub(in crate::admin) fn summary() -> Alarm {
+    Alarm {
+        advice: "To see which".to_owned(),
+        action: command("trimtab cluster status"),
+        ..alarm(AlarmKind::CertificateDue, "certificates must be replaced")
+    }
 }
 
-/// Adds a connection of a client, or a refused client.
-fn add_own(clients: &mut Clients, identity: String, ends: u64, refused: bool, served_by: String) {
-    let client = EndingCertificate {
-        identity,
-        ends,
-        connections: 1,
-        refused,
-        served_by,
+/// Alarms about the certificate files of this replica.
+pub(crate) fn of_own_files(context: &Context) -> Vec<Alarm> {
+    let Some(tls) = context.connection_limit.tls() else {
+        return Vec::new();
     };
-    if clients.len() < IDENTITIES_MAX || clients.contains_key(&key(&client)) {
-        add(clients, client);
-    }
-}
-
-/// Of several certificates of an identity, the first end counts.
-fn add(clients: &mut Clients, client: EndingCertificate) {
-    match clients.entry(key(&client)) {
-        Entry::Occupied(mut known) => {
-            let known = known.get_mut();
-            known.connections = known.connections.saturating_add(client.connections);
-            if client.ends < known.ends {
-                (known.ends, known.served_by) = (client.ends, client.served_by);
-            }
-        }
-        Entry::Vacant(entry) => {
-            entry.insert(client);
-        }
-    }
-}
-
-/// The certificate files of this replica.
-struct OwnFiles<'a> {
-    replica: u64,
-    directory: &'a Path,
-    loaded: &'a Loaded,
-    problem: Option<TlsError>,
-    /// Whether the certificate is that of this replica.
-    are_own: bool,
-}
-
-impl OwnFiles<'_> {
-    fn alarms(&self, now: u64) -> Vec<String> {
-        let (id, directory) = (self.replica, self.directory.display());
-        let problem = self.problem.as_ref().map(|error| {
-            format!("replica {id} cannot use its new certificate files, and uses the earlier ones: {error}")
-        });
-        let certificate = self.loaded.certificate();
-        let foreign = (!self.are_own).then(|| {
-            format!(
-                "the certificate in {directory} belongs to {}, not to replica {id}: other replicas refuse it. Replace the files in {directory}: trimtab cert issue replica/{id} --host HOST --out DIR",
-                certificate.identity
-            )
-        });
-        let certificate = (now >= certificate.renewal_due()).then(|| {
-            format!(
-                "the certificate of replica {id} {}. Replace the files in {directory}{}",
-                end(certificate.not_after, now),
-                command(certificate.identity.as_str())
-            )
-        });
-        let ca = (now >= self.loaded.ca_renewal_due()).then(|| {
-            format!(
-                "the CA of the certificate of replica {id} {}. Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the certificate in {directory} with one of that CA",
-                end(self.loaded.ca_not_after(), now)
-            )
-        });
-        let all = [problem, foreign, certificate, ca];
-        all.into_iter().flatten().collect()
-    }
-}
-
-/// Alarms about the certificates of all replicas and their clients, the first end first.
-pub(crate) fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
-    let certificates = || {
-        replicas
-            .iter()
-            .filter_map(|replica| replica.certificates.as_ref())
+    let (id, now) = (context.id, credentials::now());
+    let (loaded, directory) = (
+        tls.credentials.current(),
+        tls.credentials.directory().display(),
+    );
+    let certificate = loaded.certificate();
+    let replace = format!("Replace the files in {directory}");
+    let due = |due_at: u64, message: String| Alarm {
+        since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
+        ..of_replica(id, AlarmKind::CertificateDue, message)
     };
-    let mut alarms: Vec<String> = certificates()
-        .flat_map(|status| status.alarms.iter().cloned())
-        .collect();
-    let mut clients = Clients::new();
-    for certificate in certificates().flat_map(|status| &status.clients) {
-        add(&mut clients, certificate.clone());
+    let mut alarms = Vec::new();
+    if let Some(error) = tls.credentials.problem() {
+        let message = format!(
+            "replica {id} cannot use its new certificate files, and uses the earlier ones: {error}"
+        );
+        alarms.push(of_replica(id, AlarmKind::CertificateInvalid, message));
     }
-    let mut clients: Vec<EndingCertificate> = clients.into_values().collect();
-    clients.sort_by_key(|certificate| certificate.ends);
-    alarms.extend(clients.iter().take(IN_WORDS_MAX).map(|certificate| {
-        if certificate.refused {
-            return format!(
-                "{} is refused: its certificate {}, and the grace period is over. Replace it{}",
-                certificate.identity,
-                end(certificate.ends, now),
-                command(&certificate.identity)
-            );
-        }
-        if !certificate.served_by.is_empty() {
-            let others = match certificate.connections.saturating_sub(1) {
-                0 => String::new(),
-                others => format!(", as do {others} more of {}", certificate.identity),
-            };
-            return format!(
-                "instance {} serves a certificate that {}{others}. Reload or restart the program when its files are replaced{}",
-                certificate.served_by,
-                end(certificate.ends, now),
-                command(&certificate.identity)
-            );
-        }
-        let connections = match certificate.connections {
-            1 => "1 connection".to_owned(),
-            connections => format!("{connections} connections"),
-        };
-        let verb = if certificate.connections == 1 { "uses" } else { "use" };
-        format!(
-            "{connections} of {} {verb} a certificate that {}. Replace it{}",
-            certificate.identity,
-            end(certificate.ends, now),
-            command(&certificate.identity)
-        )
-    }));
-    if clients.len() > IN_WORDS_MAX {
-        alarms.push(format!(
-            "the certificates of {} more identities end soon or have ended: trimtab auth callers",
-            clients.len() - IN_WORDS_MAX
-        ));
+    let role = tls.roles.role(loaded.identity());
+    if !matches!(role, Some(Role::Replica(named)) if named.is_none_or(|named| named == id)) {
+        let message = format!(
+            "the certificate in {directory} belongs to {}, not to replica {id}: other replicas \
+             refuse it",
+            certificate.identity
+        );
+        alarms.push(Alarm {
+            advice: replace.clone(),
+            action: command(issue_command(&Role::Replica(Some(id)))),
+            ..of_replica(id, AlarmKind::CertificateInvalid, message)
+        });
+    }
+    if now >= certificate.renewal_due() {
+        let ends = end(certificate.not_after, now);
+        let message = format!("the certificate of replica {id} {ends}");
+        alarms.push(Alarm {
+            advice: replace,
+            action: issue(certificate.identity.as_str()),
+            ..due(certificate.renewal_due(), message)
+        });
+    }
+    if now >= loaded.ca_renewal_due() {
+        let ends = end(loaded.ca_not_after(), now);
+        let message = format!("the CA of the certificate of replica {id} {ends}");
+        alarms.push(Alarm {
+            advice: format!(
+                "Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the \
+                 certificate in {directory} with one of that CA"
+            ),
+            ..due(loaded.ca_renewal_due(), message)
+        });
+    }
+    alarms
+}
+
+/// Alarms about the clients of the replicas, the first end first, and about their TLS settings.
+/// `now` is in seconds since 1970.
+pub(crate) fn of_replicas(replicas: &[ReplicaStatus], now: u64) -> Vec<Alarm> {
+    let clients = certificates::ending_clients(replicas);
+    let named = clients.iter().take(IN_WORDS_MAX);
+    let mut alarms: Vec<Alarm> = named.map(|client| of_client(client, now)).collect();
+    let more = clients.len() - alarms.len();
+    if more > 0 {
+        let message = format!("the certificates of {more} more identities end soon or have ended");
+        alarms.push(Alarm {
+            action: command("trimtab auth callers"),
+            ..alarm(AlarmKind::CertificateDue, message)
+        });
     }
     alarms.extend(different_cas(replicas));
     alarms.extend(plain_text(replicas));
     alarms
 }
 
+fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
+    let (identity, ends) = (&client.identity, end(client.ends, now));
+    let raise = |kind, message: String, advice: &str| Alarm {
+        advice: advice.to_owned(),
+        action: issue(identity),
+        ..alarm(kind, message)
+    };
+    if client.refused {
+        let message =
+            format!("{identity} is refused: its certificate {ends}, and the grace period is over");
+        return raise(AlarmKind::CertificateInvalid, message, "Replace it");
+    }
+    if !client.served_by.is_empty() {
+        let others = match client.connections.saturating_sub(1) {
+            0 => String::new(),
+            others => format!(", as do {others} more of {identity}"),
+        };
+        let instance = &client.served_by;
+        let message = format!("instance {instance} serves a certificate that {ends}{others}");
+        let advice = "Reload or restart the program when its files are replaced";
+        return raise(AlarmKind::CertificateDue, message, advice);
+    }
+    let message = match client.connections {
+        1 => format!("1 connection of {identity} uses a certificate that {ends}"),
+        count => format!("{count} connections of {identity} use a certificate that {ends}"),
+    };
+    raise(AlarmKind::CertificateDue, message, "Replace it")
+}
+
 /// A replica that still trusts an old CA accepts clients that the others refuse.
-fn different_cas(replicas: &[ReplicaStatus]) -> Option<String> {
-    let cas = replicas
+fn different_cas(replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let mut cas = replicas
         .iter()
         .filter_map(|replica| Some((replica.id, &replica.certificates.as_ref()?.ca_keys)))
         // A replica of an earlier version sends none.
         .filter(|(_, keys)| !keys.is_empty());
-    let (first, expected) = cas.clone().next()?;
-    let (other, _) = cas.clone().find(|(_, keys)| *keys != expected)?;
-    Some(format!(
-        "replicas {first} and {other} trust different CAs. Put the same {CA_FILE} into the --tls directory of all replicas"
-    ))
+    let (first, expected) = cas.next()?;
+    let (other, _) = cas.find(|(_, keys)| *keys != expected)?;
+    let message = format!("replicas {first} and {other} trust different CAs");
+    Some(Alarm {
+        advice: format!("Put the same {CA_FILE} into the --tls directory of all replicas"),
+        ..alarm(AlarmKind::DifferentCas, message)
+    })
 }
 
-fn plain_text(replicas: &[ReplicaStatus]) -> Option<String> {
+fn plain_text(replicas: &[ReplicaStatus]) -> Option<Alarm> {
     let open = || replicas.iter().filter(|replica| replica.accepts_plain_text);
-    let next = match open().next()?.certificates {
-        Some(_) => "To see which clients use them: trimtab auth callers --plain-text",
-        None => "To make certificates: trimtab cert cluster HOST...",
+    let (advice, next) = match open().next()?.certificates {
+        Some(_) => (
+            "To see which clients use them",
+            "trimtab auth callers --plain-text",
+        ),
+        None => ("To make certificates", "trimtab cert cluster HOST..."),
     };
     let ids: Vec<String> = open().map(|replica| replica.id.to_string()).collect();
-    Some(format!(
-        "connections without TLS have all rights, and these replicas accept them: {}. {next}",
+    let message = format!(
+        "connections without TLS have all rights, and these replicas accept them: {}",
         ids.join(", ")
-    ))
+    );
+    Some(Alarm {
+        advice: advice.to_owned(),
+        action: command(next),
+        ..alarm(AlarmKind::PlainText, message)
+    })
 }
 
 /// The command that makes a new certificate, if `trimtab cert` can have made the old one.
-fn command(identity: &str) -> String {
-    match RoleMapping::builtin(&identity.into()) {
-        Some(role) => format!(": {}", issue_command(&role)),
-        None => String::new(),
-    }
+fn issue(identity: &str) -> Option<Action> {
+    command(issue_command(&RoleMapping::builtin(&identity.into())?))
 }
 
 /// `ends today at 03:00 UTC`, for example. Both times are in seconds since 1970.
@@ -270,10 +203,17 @@ fn end(at: u64, now: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use trimtab_proto::v1::CertificateStatus;
+
     use super::*;
+    use crate::admin::alarms::texts;
 
     /// 2026-12-24 at 01:00 UTC.
     const NOW: u64 = 1_798_074_000;
+
+    fn alarms_of(replicas: &[ReplicaStatus], now: u64) -> Vec<String> {
+        texts(of_replicas(replicas, now))
+    }
 
     fn replica(id: u64, clients: &[(&str, u64, u32)]) -> ReplicaStatus {
         let clients = clients

@@ -1,10 +1,11 @@
-//! Alarms about the replicas and their consensus (pure).
+//! Alarms that follow from the status of the replicas (pure).
 
-use trimtab_proto::v1::{ReplicaRole, ReplicaStatus};
+use trimtab_proto::duration;
+use trimtab_proto::v1::{Alarm, AlarmKind, ReplicaRole, ReplicaStatus};
 
-use crate::admin::alarms::mass_expiry;
+use super::replica::near_quota;
+use super::{certificates, mass_expiry, of_replica, since};
 use crate::raft::status::ConsensusStatus;
-use crate::replica::quota;
 
 /// A replica that is more entries behind than this has an alarm.
 const LAG_ALARM_ENTRIES: u64 = 1_000;
@@ -16,81 +17,23 @@ const DISK_ALARM_BYTES: u64 = 64 << 20;
 /// An alarm is raised when less than a tenth of the connections is left.
 const CONNECTIONS_LEFT_ALARM: u64 = 10;
 
-/// Alarms, most severe first.
-pub(crate) fn alarms(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Vec<String> {
-    let mut alarms = Vec::new();
-    let other_leader = self_declared_leader(replicas);
-    if let (None, Some(leader)) = (consensus.leader(), other_leader) {
-        alarms.push(format!(
-            "replica {} has no connection to the leader, replica {leader}: look at the network \
-             between them",
-            consensus.id
-        ));
-    } else if consensus.leader().is_none() {
-        alarms.push(format!(
-            "replica {} has no leader: no changes are possible until most of the {} replicas with \
-             a vote reach each other",
-            consensus.id,
-            replicas
-                .iter()
-                .filter(|replica| !replica.is_learner)
-                .count()
-        ));
-    }
-    let newest = replicas.iter().map(|replica| replica.commit_index).max();
-    let newest = newest.unwrap_or_default();
+/// The alarms of the `replicas`. `consensus` is that of this replica.
+pub(in crate::admin) fn alarms(
+    consensus: &ConsensusStatus,
+    replicas: &[ReplicaStatus],
+    now_ms: u64,
+) -> Vec<Alarm> {
+    let mut alarms = Vec::from_iter(no_leader(consensus, replicas));
     for replica in replicas {
-        let id = replica.id;
-        if !replica.reachable {
-            // The error names the replica and the address.
-            alarms.push(replica.error.clone());
-        } else if !replica.error.is_empty() {
-            alarms.push(format!("replica {id} has stopped: {}", replica.error));
-        } else if !replica.halted.is_empty() {
-            alarms.push(format!("replica {id} is halted: {}", replica.halted));
-        } else if let Some(leader) = replicas
-            .iter()
-            .find(|other| other.stuck_followers.contains(&id))
-        {
-            alarms.push(format!(
-                "replica {id} makes no progress: it has stored no entry of the leader, replica {}, for 10 s or more, and may serve old routes. Look at its log, its disk and the network between the two",
-                leader.id
-            ));
-        } else if !replica.caught_up {
-            alarms.push(format!("replica {id} has not caught up since it started"));
-        } else if newest.saturating_sub(replica.applied_index) > LAG_ALARM_ENTRIES {
-            let behind = newest - replica.applied_index;
-            alarms.push(format!("replica {id} is {behind} entries behind"));
-        }
-        if !replica.divergence.is_empty() {
-            alarms.push(replica.divergence.clone());
-        }
-        if !replica.audit_problem.is_empty() {
-            alarms.push(format!(
-                "replica {id} cannot write its audit file, and changes continue: {}",
-                replica.audit_problem
-            ));
-        }
-        if !replica.other_cluster.is_empty() {
-            alarms.push(replica.other_cluster.clone());
-        }
-        let needed = DISK_ALARM_BYTES.max(2 * replica.snapshot_bytes);
-        if let Some(free) = replica.disk_free_bytes.filter(|free| *free < needed) {
-            alarms.push(format!(
-                "replica {id} has {} MiB left on the disk with its data: make room. When the disk is full, the replica halts",
-                free >> 20
-            ));
-        }
-        let (open, max) = (replica.connections, replica.connections_max);
-        if open > max - max / CONNECTIONS_LEFT_ALARM {
-            alarms.push(format!(
-                "replica {id} has {open} of at most {max} connections, and refuses more: find the clients that open them, or raise its limit of open files"
-            ));
-        }
+        alarms.extend(out_of_service(replica).or_else(|| behind(replica, replicas, now_ms)));
+        alarms.extend(audit_fails(replica));
+        alarms.extend(disk_low(replica));
+        alarms.extend(connections_low(replica));
+        alarms.extend(broken_links(replica, replicas));
     }
-    alarms.extend(quota::alarm(consensus.snapshot_bytes));
-    alarms.extend(broken_links(replicas));
-    alarms.extend(mass_expiry::alarms_of(replicas));
+    alarms.extend(near_quota(consensus.snapshot_bytes));
+    alarms.extend(mass_expiry::of_replicas(replicas, now_ms));
+    alarms.extend(certificates::of_replicas(replicas, now_ms / 1_000));
     alarms
 }
 
@@ -103,31 +46,135 @@ pub(crate) fn self_declared_leader(replicas: &[ReplicaStatus]) -> Option<u64> {
     newest.map(|replica| replica.id)
 }
 
-/// Alarms for replicas that answer here but do not reach other replicas that answer too.
-fn broken_links(replicas: &[ReplicaStatus]) -> impl Iterator<Item = String> {
-    let is_reached = |id: &u64| {
+fn no_leader(consensus: &ConsensusStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    if consensus.leader().is_some() {
+        return None;
+    }
+    let id = consensus.id;
+    if let Some(leader) = self_declared_leader(replicas) {
+        let message = format!("replica {id} has no connection to the leader, replica {leader}");
+        return Some(Alarm {
+            advice: "Look at the network between them".to_owned(),
+            ..of_replica(id, AlarmKind::LinkBroken, message)
+        });
+    }
+    let voters = replicas.iter().filter(|replica| !replica.is_learner);
+    let message = format!(
+        "replica {id} has no leader: no changes are possible until most of the {} replicas with a \
+         vote reach each other",
+        voters.count()
+    );
+    Some(of_replica(id, AlarmKind::NoLeader, message))
+}
+
+fn out_of_service(replica: &ReplicaStatus) -> Option<Alarm> {
+    let ReplicaStatus {
+        id, error, halted, ..
+    } = replica;
+    let (kind, message) = if !replica.reachable {
+        // The error names the replica and the address.
+        (AlarmKind::ReplicaDown, error.clone())
+    } else if !error.is_empty() {
+        (
+            AlarmKind::ReplicaDown,
+            format!("replica {id} has stopped: {error}"),
+        )
+    } else if !halted.is_empty() {
+        (
+            AlarmKind::ReplicaHalted,
+            format!("replica {id} is halted: {halted}"),
+        )
+    } else {
+        return None;
+    };
+    Some(of_replica(*id, kind, message))
+}
+
+fn behind(replica: &ReplicaStatus, replicas: &[ReplicaStatus], now_ms: u64) -> Option<Alarm> {
+    let id = replica.id;
+    let raise = |message| of_replica(id, AlarmKind::ReplicaBehind, message);
+    let reports_it = |leader: &&ReplicaStatus| leader.stuck_followers.contains(&id);
+    if let Some(leader) = replicas.iter().find(reports_it) {
+        return Some(Alarm {
+            advice: "Look at its log, its disk and the network between the two".to_owned(),
+            ..raise(format!(
+                "replica {id} makes no progress: it has stored no entry of the leader, replica {}, \
+                 for 10 s or more, and may serve old routes",
+                leader.id
+            ))
+        });
+    }
+    if !replica.caught_up {
+        let uptime = replica.uptime.as_ref().and_then(duration::parse);
+        return Some(Alarm {
+            since: uptime.and_then(|uptime| since(now_ms, uptime)),
+            ..raise(format!("replica {id} has not caught up since it started"))
+        });
+    }
+    let newest = replicas.iter().map(|other| other.commit_index).max()?;
+    let lag = newest.saturating_sub(replica.applied_index);
+    (lag > LAG_ALARM_ENTRIES).then(|| raise(format!("replica {id} is {lag} entries behind")))
+}
+
+fn audit_fails(replica: &ReplicaStatus) -> Option<Alarm> {
+    let (id, problem) = (replica.id, &replica.audit_problem);
+    (!problem.is_empty()).then(|| {
+        let message =
+            format!("replica {id} cannot write its audit file, and changes continue: {problem}");
+        of_replica(id, AlarmKind::AuditFails, message)
+    })
+}
+
+fn disk_low(replica: &ReplicaStatus) -> Option<Alarm> {
+    let needed = DISK_ALARM_BYTES.max(replica.snapshot_bytes.saturating_mul(2));
+    let free = replica.disk_free_bytes.filter(|free| *free < needed)?;
+    let (id, mebibytes) = (replica.id, free >> 20);
+    let message = format!("replica {id} has {mebibytes} MiB left on the disk with its data");
+    Some(Alarm {
+        advice: "Make room. When the disk is full, the replica halts".to_owned(),
+        ..of_replica(id, AlarmKind::DiskLow, message)
+    })
+}
+
+fn connections_low(replica: &ReplicaStatus) -> Option<Alarm> {
+    let (id, open, max) = (replica.id, replica.connections, replica.connections_max);
+    (open > max - max / CONNECTIONS_LEFT_ALARM).then(|| {
+        let message =
+            format!("replica {id} has {open} of at most {max} connections, and refuses more");
+        Alarm {
+            advice: "Find the clients that open them, or raise its limit of open files".to_owned(),
+            ..of_replica(id, AlarmKind::ConnectionsLow, message)
+        }
+    })
+}
+
+/// An alarm if a replica does not reach others, although all of them answer this one.
+fn broken_links(replica: &ReplicaStatus, replicas: &[ReplicaStatus]) -> Option<Alarm> {
+    let answers = |id: &&u64| {
         replicas
             .iter()
-            .any(|replica| replica.id == *id && replica.reachable)
+            .any(|other| other.id == **id && other.reachable)
     };
-    replicas.iter().filter_map(move |replica| {
-        let silent = replica.unanswered_by.iter().filter(|id| is_reached(id));
-        let silent: Vec<String> = silent.map(ToString::to_string).collect();
-        (!silent.is_empty()).then(|| {
-            format!(
-                "replica {} answers, but does not reach replica {}: look at the network from {} to \
-                 there, and at the addresses and certificates of the replicas. Its log has the cause",
-                replica.id,
-                silent.join(", "),
-                replica.address,
-            )
-        })
+    let silent = replica.unanswered_by.iter().filter(answers);
+    let silent: Vec<String> = silent.map(ToString::to_string).collect();
+    (!silent.is_empty()).then(|| {
+        let (id, silent) = (replica.id, silent.join(", "));
+        let message = format!("replica {id} answers, but does not reach replica {silent}");
+        Alarm {
+            advice: format!(
+                "Look at the network from {} to there, and at the addresses and certificates of \
+                 the replicas. Its log has the cause",
+                replica.address
+            ),
+            ..of_replica(id, AlarmKind::LinkBroken, message)
+        }
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::admin::alarms::texts;
     use crate::raft::status::Role;
 
     fn healthy(id: u64) -> ReplicaStatus {
@@ -163,7 +210,7 @@ mod tests {
             removed: false,
             fatal: None,
         };
-        alarms(&consensus, replicas)
+        texts(alarms(&consensus, replicas, 0))
     }
 
     #[test]
@@ -207,7 +254,7 @@ mod tests {
             ..healthy(2)
         };
         let found = alarms_with(0, &[healthy(1), leader]);
-        let alarm = "replica 1 has no connection to the leader, replica 2: look at the network \
+        let alarm = "replica 1 has no connection to the leader, replica 2. Look at the network \
                      between them";
         assert_eq!(found, [alarm]);
         let found = alarms_with(0, &[healthy(1), healthy(2)]).concat();
@@ -222,7 +269,7 @@ mod tests {
             ..healthy(id)
         };
         let found = alarms_with(2, &[replica(1, &[]), replica(2, &[]), replica(3, &[1, 2])]);
-        let alarm = "replica 3 answers, but does not reach replica 1, 2: look at the network from \
+        let alarm = "replica 3 answers, but does not reach replica 1, 2. Look at the network from \
                      registry-3:7070 to there, and at the addresses and certificates of the replicas. \
                      Its log has the cause";
         assert_eq!(found, [alarm]);

@@ -1,8 +1,10 @@
 //! Reports active mass-expiry protection to operators.
 
-use trimtab_proto::v1::{MassExpiry, ReplicaStatus};
+use trimtab_proto::duration;
+use trimtab_proto::v1::{Alarm, AlarmKind, MassExpiry, ReplicaStatus};
 use trimtab_registry::name::{ServiceName, Zone};
 
+use super::{alarm, command, since};
 use crate::convert;
 use crate::lease::mass_expiry_guard;
 use crate::replica::context::Context;
@@ -43,19 +45,31 @@ fn message(mass_expiry: &mass_expiry_guard::MassExpiry) -> MassExpiry {
     }
 }
 
-/// Alarms about delayed removals of all replicas.
-pub(crate) fn alarms_of(replicas: &[ReplicaStatus]) -> Vec<String> {
-    let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
-    let mut words: Vec<String> = mass_expiries()
-        .take(IN_WORDS_MAX)
-        .map(|mass_expiry| format!("service {}: {}", mass_expiry.service, mass_expiry.reason))
-        .collect();
-    let more = mass_expiries().count() - words.len();
-    if more > 0 {
-        words.push(format!(
-            "removals are delayed for {more} more groups of instances: trimtab cluster status \
-             --output json"
-        ));
+/// The alarm in a response about the service.
+pub(super) fn of_service(mass_expiry: &MassExpiry, now_ms: u64) -> Alarm {
+    let age = mass_expiry.age.as_ref().and_then(duration::parse);
+    Alarm {
+        service: mass_expiry.service.clone(),
+        since: age.and_then(|age| since(now_ms, age)),
+        ..alarm(AlarmKind::MassExpiry, &mass_expiry.reason)
     }
-    words
+}
+
+/// Alarms about delayed removals of all replicas.
+pub(super) fn of_replicas(replicas: &[ReplicaStatus], now_ms: u64) -> Vec<Alarm> {
+    let mass_expiries = || replicas.iter().flat_map(|replica| &replica.mass_expiries);
+    let named = mass_expiries().take(IN_WORDS_MAX).map(|mass_expiry| Alarm {
+        message: format!("service {}: {}", mass_expiry.service, mass_expiry.reason),
+        ..of_service(mass_expiry, now_ms)
+    });
+    let mut alarms: Vec<Alarm> = named.collect();
+    let more = mass_expiries().count() - alarms.len();
+    if more > 0 {
+        let message = format!("removals are delayed for {more} more groups of instances");
+        alarms.push(Alarm {
+            action: command("trimtab cluster status --output json"),
+            ..alarm(AlarmKind::MassExpiry, message)
+        });
+    }
+    alarms
 }

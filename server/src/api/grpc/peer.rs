@@ -21,6 +21,7 @@ use trimtab_registry::rejection::Invalid;
 
 use crate::admin::alarms::certificates;
 use crate::admin::alarms::mass_expiry;
+use crate::admin::alarms::replica;
 use crate::admin::clients;
 use crate::admin::cluster_status::own_status;
 use crate::auth::client_connection::ClientConnection;
@@ -263,6 +264,7 @@ impl Peer for PeerService {
         self.check_cluster(request.into_inner().cluster_id)?;
         Ok(Response::new(ReplicaStatusResponse {
             status: Some(own_status(&self.context).await),
+            alarms: replica::local(&self.context),
         }))
     }
 }

@@ -22,9 +22,9 @@ use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tracing::{info, warn};
-use trimtab_proto::v1::{ReplicaRole, ReplicaStatus};
+use trimtab_proto::v1::{Alarm, ReplicaRole, ReplicaStatus};
 
-use crate::admin::cluster_status::own_status;
+use crate::admin::cluster_status::{alarms_of, own_status};
 use crate::auth::access::Access;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::CallerStats;
@@ -101,6 +101,7 @@ async fn respond(
     ];
     let encoded = exposition(
         &status,
+        &alarms_of(&context, std::slice::from_ref(&status)),
         &caller_stats,
         &context.dns_responses,
         &dropped_lines,
@@ -111,6 +112,7 @@ async fn respond(
 /// Encodes the state of a replica as OpenMetrics text.
 fn exposition(
     status: &ReplicaStatus,
+    alarms: &[Alarm],
     caller_stats: &CallerStats,
     dns_responses: &ResponseCounts,
     dropped_lines: &[(&'static str, u64)],
@@ -230,10 +232,25 @@ fn exposition(
     }
     let help = "Lines that were not written to the log or the audit file";
     registry.register("dropped_lines", help, dropped);
+    let raised = Family::<[(&str, String); 2], Gauge>::default();
+    for alarm in alarms {
+        let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
+        let severity = label(alarm.severity().as_str_name(), "SEVERITY_");
+        raised
+            .get_or_create(&[("kind", kind), ("severity", severity)])
+            .inc();
+    }
+    let help = "Alarms about the registry that this replica has without asking other replicas";
+    registry.register("alarms", help, raised);
     let mut encoded = String::new();
     // Writing to a string does not fail.
     let _ = text::encode(&mut encoded, &registry);
     encoded
+}
+
+/// The name of an enum value, as in JSON.
+fn label(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_ascii_lowercase()
 }
 
 fn gauge(value: u64) -> Gauge {
@@ -248,7 +265,7 @@ fn signed(value: u64) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::v1::CertificateStatus;
+    use trimtab_proto::v1::{AlarmKind, CertificateStatus, Severity};
 
     use super::*;
 
@@ -273,11 +290,17 @@ mod tests {
         };
         let answers = ResponseCounts::default();
         answers.get_or_create(&[("outcome", "answered")]).inc();
-        let encoded = exposition(&status, &caller_stats, &answers, &[("log", 7)]);
+        let alarm = Alarm {
+            kind: AlarmKind::ReplicaHalted.into(),
+            severity: Severity::Error.into(),
+            ..Alarm::default()
+        };
+        let encoded = exposition(&status, &[alarm], &caller_stats, &answers, &[("log", 7)]);
         for line in [
             "trimtab_leads 1",
             "trimtab_caught_up 0",
             "trimtab_halted 1",
+            "trimtab_alarms{kind=\"replica_halted\",severity=\"error\"} 1",
             "trimtab_applied_index 8812",
             "trimtab_plain_text 0",
             "trimtab_certificate_ends_seconds{of=\"replica\"} 1798074000",

@@ -1,0 +1,48 @@
+//! Formats an alarm.
+
+use trimtab_proto::v1::{Alarm, Severity};
+
+use crate::output::table::{BAD, NOTICE, with_command, wrapped};
+
+/// Formats an alarm as a paragraph that starts with `indent` and its label.
+pub(crate) fn text(indent: &str, alarm: &Alarm) -> String {
+    let (label, style) = match alarm.severity() {
+        Severity::Warning => (format!("{indent}warning:"), NOTICE),
+        _ => (format!("{indent}alarm:"), BAD),
+    };
+    match &alarm.action {
+        Some(action) => with_command(&label, style, &alarm.explanation(), &action.to_string()),
+        None => wrapped(&label, style, &alarm.explanation()),
+    }
+}
+
+/// Formats alarms as paragraphs.
+pub(crate) fn list(alarms: &[Alarm]) -> String {
+    alarms.iter().map(|alarm| text("", alarm)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_proto::v1::GroupRef;
+    use trimtab_proto::v1::alarm::Action;
+
+    use super::*;
+
+    #[test]
+    fn alarm_fits_the_terminal_and_keeps_its_command_whole() {
+        let alarm = Alarm {
+            message: "v44 fails 29.9% of its 609 calls, v41 0.0%".into(),
+            advice: "If v44 is new".into(),
+            action: Some(Action::Rollback(GroupRef {
+                service: "catalog".into(),
+                group: "v44".into(),
+            })),
+            ..Alarm::default()
+        };
+        assert_eq!(
+            anstream::adapter::strip_str(&text("", &alarm)).to_string(),
+            "alarm: v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is new:\n\
+             \x20      trimtab rollback catalog v44\n"
+        );
+    }
+}

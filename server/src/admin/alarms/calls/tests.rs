@@ -1,0 +1,150 @@
+//! Tests of the alarms about calls.
+
+use std::time::Duration;
+
+use trimtab_proto::latency::Latencies;
+
+use super::*;
+use crate::admin::alarms::texts;
+use crate::views::fallback::testing::Catalog;
+
+/// The reports of some identities. An empty identity has no TLS.
+fn observed(view: &ServiceView, reports: &[(&str, &BTreeMap<Called, Load>)]) -> Observation {
+    let mut observation = Observation::default();
+    for (identity, loads) in reports {
+        for (called, load) in *loads {
+            observation.load(&view.service, called.clone(), *load);
+        }
+        if !identity.is_empty() && loads.values().any(|load| load.errors > 0) {
+            let callers = observation.caller_loads.entry(view.service.clone());
+            (callers.or_default()).insert((*identity).to_owned(), (*loads).clone());
+        }
+    }
+    observation
+}
+
+fn load(calls: u64, errors: u64) -> Load {
+    Load {
+        calls,
+        errors,
+        ..Load::default()
+    }
+}
+
+fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<Called, Load>) {
+    let mut catalog = Catalog::with(&[("v41", 1), ("v44", 1)]);
+    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    let called = |name: &str| (!name.is_empty()).then(|| GroupName::parse(name).expect("valid"));
+    let loads = loads.into_iter().map(|(name, load)| (called(name), load));
+    (catalog.view(), loads.collect())
+}
+
+#[track_caller]
+fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
+    let (view, loads) = half_and_half(loads);
+    assert_eq!(
+        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        alarms
+    );
+}
+
+#[test]
+fn failing_release_is_named_with_its_numbers() {
+    let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the new release: \
+                 trimtab rollback catalog v44";
+    assert_failures([("v41", load(600, 0)), ("v44", load(609, 182))], &[alarm]);
+    assert_failures([("v41", load(600, 30)), ("v44", load(609, 29))], &[]);
+}
+
+#[test]
+fn false_successes_neither_hide_failures_nor_blame_another_identity() {
+    let (view, failing) = half_and_half([("v41", load(600, 300)), ("v44", load(600, 300))]);
+    let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
+    let reports = [("web", &failing), ("eve", &forged)];
+    let alarm = "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
+    assert_eq!(
+        texts(Calls::failures(&view, &observed(&view, &reports))),
+        [alarm]
+    );
+
+    let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
+    let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
+    let reports = [("web", &canary), ("eve", &forged)];
+    let alarms = texts(Calls::failures(&view, &observed(&view, &reports)));
+    assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
+
+    let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
+    for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
+        let (_, forged) = half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
+        let reports = [("web", &equal), ("eve", &forged)];
+        let alarms = texts(Calls::failures(&view, &observed(&view, &reports)));
+        assert!(alarms[0].contains(source), "{alarms:?}");
+    }
+}
+
+#[test]
+fn alarm_when_all_calls_to_a_service_fail() {
+    let both = [("v41", load(600, 600)), ("v44", load(600, 600))];
+    assert_failures(both, &["all 1200 calls to catalog fail"]);
+    let alarm = "all 600 calls to catalog fail; 600 found no instance that callers reach";
+    assert_failures([("v41", load(0, 0)), ("", load(600, 600))], &[alarm]);
+    let alarm = "30.0% of the 1200 calls to catalog fail";
+    assert_failures([("v41", load(600, 180)), ("v44", load(600, 180))], &[alarm]);
+    assert_failures([("v41", load(9, 9)), ("v44", load(0, 0))], &[]);
+    assert_failures([("v41", load(600, 24)), ("v44", load(600, 24))], &[]);
+}
+
+#[test]
+fn failed_calls_from_before_a_rollback_give_no_alarm() {
+    let view = Catalog::with(&[("v41", 1), ("v44", 1)]).view();
+    let called = |name: &str| Some(GroupName::parse(name).expect("valid"));
+    let loads = [
+        (called("v41"), load(600, 0)),
+        (called("v44"), load(600, 180)),
+    ]
+    .into();
+    assert_eq!(
+        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        [""; 0]
+    );
+}
+
+#[test]
+fn release_that_fails_after_a_switch_names_the_way_back() {
+    let view = Catalog::with(&[("v44", 1)]).view();
+    let group = GroupName::parse("v44").expect("valid");
+    let loads = [(Some(group), load(600, 60))].into();
+    let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the new release: trimtab \
+                 rollback catalog v44";
+    assert_eq!(
+        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        [alarm]
+    );
+}
+
+#[test]
+fn release_that_callers_do_not_reach_misses_its_share() {
+    let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
+    let alarms = texts(Calls::of(&view, &loads).shares());
+    let alarm = "v44 gets 0.0% of the calls, and its share is 50.0%: callers do not reach its \
+                 instances, or use an older route";
+    assert_eq!(alarms, [alarm]);
+    let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
+    assert_eq!(texts(Calls::of(&view, &loads).shares()), [""; 0]);
+}
+
+#[test]
+fn slow_release_is_compared_with_the_fastest() {
+    let took = |millis| {
+        let mut latencies = Latencies::default();
+        (0..100).for_each(|_| latencies.count(Duration::from_millis(millis)));
+        Load {
+            latencies,
+            ..load(100, 0)
+        }
+    };
+    let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
+    let alarms = texts(Calls::of(&view, &loads).slowness());
+    assert_eq!(alarms.len(), 1);
+    assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
+}

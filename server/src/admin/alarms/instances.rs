@@ -1,0 +1,98 @@
+//! Alarms about instances that are suspect, too few, or share an id (pure).
+
+use std::time::Duration;
+
+use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
+use trimtab_registry::name::InstanceId;
+use trimtab_registry::rejection::TooFewReady;
+use trimtab_registry::route::WHOLE;
+
+use super::{alarm, since};
+
+/// The alarm of a group that has SUSPECT instances.
+pub(super) fn suspect(group: &GroupStatus) -> Option<Alarm> {
+    (group.suspect > 0).then(|| {
+        let message = format!(
+            "group {}: {} of {} instances are suspect: they stopped sending keepalives",
+            group.name, group.suspect, group.instances
+        );
+        Alarm {
+            group: group.name.clone(),
+            ..alarm(AlarmKind::InstancesSuspect, message)
+        }
+    })
+}
+
+pub(super) fn too_small(small: &TooFewReady) -> Alarm {
+    Alarm {
+        group: small.group.to_string(),
+        advice: format!("Start instances of {}", small.group),
+        ..alarm(AlarmKind::GroupTooSmall, small.to_string())
+    }
+}
+
+/// An alarm if the only group with weight lost more than a quarter of its capacity. `loss` has the
+/// capacity before that, and the time since.
+pub(super) fn lost_capacity(
+    groups: &[GroupStatus],
+    loss: Option<(u64, Duration)>,
+    now_ms: u64,
+) -> Option<Alarm> {
+    let (before, ago) = loss?;
+    let group = groups
+        .iter()
+        .find(|group| group.intended_basis_points == WHOLE)?;
+    let (name, ready) = (&group.name, group.ready_capacity);
+    // There are other alarms for a group without ready instances, or with SUSPECT ones.
+    let is_small = ready > 0 && group.suspect == 0 && ready * 4 < before * 3;
+    is_small.then(|| {
+        let message = format!(
+            "{name} lost instances {} s ago: its capacity is {ready}, and was {before}",
+            ago.as_secs()
+        );
+        Alarm {
+            group: name.clone(),
+            since: since(now_ms, ago),
+            advice: format!("Start instances of {name}"),
+            ..alarm(AlarmKind::CapacityLost, message)
+        }
+    })
+}
+
+pub(super) fn contested_id(id: &InstanceId, registrations: usize) -> Alarm {
+    let message = format!(
+        "instance id {id} was registered {registrations} times within a minute: several processes \
+         use it, or a process restarts repeatedly"
+    );
+    Alarm {
+        advice: "Give each process its own id".to_owned(),
+        ..alarm(AlarmKind::InstanceIdConflict, message)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn alarm_for_loss_of_more_than_a_quarter_of_the_only_group() {
+        let group = |ready_capacity, suspect| GroupStatus {
+            name: "v1".into(),
+            intended_basis_points: WHOLE,
+            ready_capacity,
+            suspect,
+            ..GroupStatus::default()
+        };
+        let loss = Some((1_000, Duration::from_secs(40)));
+        let alarm = |group| lost_capacity(&[group], loss, 100_000);
+        let raised = alarm(group(300, 0)).expect("an alarm");
+        assert_eq!(
+            raised.to_string(),
+            "v1 lost instances 40 s ago: its capacity is 300, and was 1000. Start instances of v1"
+        );
+        assert_eq!(raised.since.map(|since| since.seconds), Some(60));
+        assert_eq!(alarm(group(800, 0)), None);
+        assert_eq!(alarm(group(300, 2)), None);
+        assert_eq!(lost_capacity(&[group(300, 0)], None, 0), None);
+    }
+}

@@ -1,0 +1,84 @@
+//! Alarms that a replica raises about itself.
+
+use trimtab_proto::v1::{Alarm, AlarmKind};
+
+use super::{alarm, certificates, command, of_replica, other_clusters};
+use crate::raft::status::ConsensusStatus;
+use crate::replica::context::Context;
+use crate::replica::quota::QUOTA_BYTES;
+
+/// Part of the size quota, in percent, from which there is an alarm.
+const QUOTA_ALARM_PERCENT: u64 = 80;
+
+/// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive them with it.
+pub(crate) fn local(context: &Context) -> Vec<Alarm> {
+    let diverged = diverged(&context.handle.status().borrow());
+    let alarms = diverged.into_iter().chain(other_clusters::alarm(context));
+    alarms.chain(certificates::of_own_files(context)).collect()
+}
+
+/// The alarms that concern all services, for responses about services.
+pub(in crate::admin) fn for_services(context: &Context, possibly_stale: bool) -> Vec<Alarm> {
+    let consensus = context.handle.status().borrow().clone();
+    let alarms = [
+        possibly_stale.then(|| stale(context.id)),
+        diverged(&consensus),
+        other_clusters::alarm(context),
+        near_quota(consensus.snapshot_bytes),
+    ];
+    alarms.into_iter().flatten().collect()
+}
+
+fn stale(id: u64) -> Alarm {
+    let message = format!(
+        "replica {id} has no leader: no changes are possible, and this may be old. Calls continue"
+    );
+    Alarm {
+        advice: "To see which replicas are down".to_owned(),
+        action: command("trimtab cluster status"),
+        ..of_replica(id, AlarmKind::NoLeader, message)
+    }
+}
+
+fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
+    let (id, other) = (consensus.id, consensus.contradicted_by?);
+    let message = format!(
+        "replicas {id} and {other} have different committed entries, so they may serve different \
+         routes"
+    );
+    let advice = "Delete no data directory: one of them may have the only copy of some changes. \
+                  The replica that differs from the majority stops, and its log has the next steps";
+    Some(Alarm {
+        advice: advice.to_owned(),
+        ..alarm(AlarmKind::LogsDiverged, message)
+    })
+}
+
+/// An alarm if a snapshot of this size is near the quota.
+pub(super) fn near_quota(snapshot_bytes: u64) -> Option<Alarm> {
+    let percent = snapshot_bytes * 100 / QUOTA_BYTES;
+    (percent >= QUOTA_ALARM_PERCENT).then(|| {
+        let message = format!(
+            "the registry uses {percent}% of its quota of {} MiB; from 100% on it refuses new \
+             services and groups",
+            QUOTA_BYTES >> 20
+        );
+        Alarm {
+            advice: "Remove unused services".to_owned(),
+            action: command("trimtab forget --unused 30d"),
+            ..alarm(AlarmKind::SizeQuota, message)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_alarm_comes_at_80_percent() {
+        assert_eq!(near_quota(QUOTA_BYTES / 100 * 79), None);
+        let raised = near_quota(QUOTA_BYTES / 100 * 81).expect("an alarm");
+        assert_eq!(raised.action, command("trimtab forget --unused 30d"));
+    }
+}

@@ -1,0 +1,46 @@
+//! Selects the alarms of one service from those about its route, calls and instances (pure).
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::v1::{Alarm, GroupStatus};
+use trimtab_registry::view::ServiceView;
+
+use super::calls::Calls;
+use super::{address_conflicts, instances, mass_expiry, route};
+use crate::admin::describe::ServiceDetails;
+use crate::callers::cluster_acks::Observation;
+
+/// The alarms of a service, causes before their effects. Those about its callers are not included.
+pub(in crate::admin) fn alarms(
+    view: &ServiceView,
+    groups: &[GroupStatus],
+    observation: &Observation,
+    details: &ServiceDetails,
+    has_callers: bool,
+) -> Vec<Alarm> {
+    let (stored, now_ms) = (&details.stored, details.now_ms);
+    // Without callers there are no failing calls.
+    let is_gone = view.instances.is_empty() && !has_callers;
+    let mut alarms = if is_gone {
+        Vec::new()
+    } else {
+        route::alarms(view)
+    };
+    let follows_route = alarms.is_empty() && !is_gone;
+    alarms.extend(Calls::failures(view, observation));
+    let mass_expiries = details.mass_expiries.iter();
+    alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
+    alarms.extend(stored.too_small.iter().map(instances::too_small));
+    alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
+    let contested = details.contested_ids.iter();
+    alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
+    let none = BTreeMap::new();
+    let calls = Calls::of(view, observation.loads.get(&view.service).unwrap_or(&none));
+    if follows_route && details.settles_within.is_zero() {
+        alarms.extend(calls.shares());
+    }
+    alarms.extend(calls.slowness());
+    alarms.extend(groups.iter().filter_map(instances::suspect));
+    alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
+    alarms
+}
