@@ -1,12 +1,25 @@
-//! Decides whether a request is served now: its access, its size, quotas and overload.
+//! Decides whether a request is served now. All protocols use the same layers: see [`stack`].
+//!
+//! The model has three parts. SECURITY.md says what they promise.
+//!
+//! - [`methods`]: one row for each request, with the access that it needs and its kind.
+//! - [`quota`]: one for each identity. Operators, replicas and clients without TLS have none.
+//! - [`overload`]: reads the memory of the process, and refuses new callers near its limit.
+//!
+//! A new limit is a row in [`methods`] or a number in [`limits`].
 
-pub(crate) mod client_memory;
+mod authorize;
+pub(crate) mod connection;
 pub(crate) mod decoded_size;
-pub mod gate;
-pub(crate) mod identity_limits;
-pub(crate) mod lease_limit;
+mod filter;
+pub(crate) mod limits;
+mod methods;
 pub(crate) mod overload;
-pub(crate) mod read_queue;
-pub(crate) mod registration_limit;
-pub(crate) mod request_body;
-pub(crate) mod unary_request;
+pub(crate) mod quota;
+pub(crate) mod refusal;
+mod request_body;
+pub(crate) mod respond;
+pub(crate) mod response_body;
+pub(crate) mod stack;
+mod throttle_identity;
+pub(crate) mod unsent;

@@ -18,12 +18,12 @@ use trimtab_proto::internal::v1::IdentifyResponse;
 use trimtab_registry::cluster_version::SUPPORTED;
 
 use crate::config::InitialCluster;
-use crate::net::connection_limit::ConnectionLimit;
+use crate::net::listener::Acceptor;
 use crate::raft::membership::cluster_id;
 use crate::raft::other_clusters::OtherMember;
 use crate::raft::start;
 use crate::raft::storage::store::Storage;
-use crate::raft::transport::identify_at;
+use crate::raft::transport::{LocalReplica, identify_at};
 
 pub(crate) mod configured_peers;
 mod decide;
@@ -58,14 +58,14 @@ pub struct Bootstrapped {
 /// Creates or joins a cluster, unless the data directory belongs to one already. Waits without
 /// limit for the other founders.
 ///
-/// `address` is the address that others use. `is_new_address`: the system has just chosen the port,
+/// `is_new_address`: the system has just chosen the port,
 /// so no other replica can know this one.
 pub async fn bootstrap(
     listener: TcpListener,
-    connection_limit: &ConnectionLimit,
+    acceptor: &Acceptor,
     storage: &mut Storage,
     markers: &MarkerFiles,
-    address: &str,
+    local: LocalReplica,
     is_new_address: bool,
     way: InitialCluster,
 ) -> Result<Bootstrapped, BootstrapError> {
@@ -81,8 +81,8 @@ pub async fn bootstrap(
     let own = NewReplica {
         id: identity.replica_id,
         disk_id: identity.disk_id,
-        address: address.to_owned(),
-        dialer: connection_limit.dialer(),
+        address: local.contact.address,
+        dialer: local.dialer,
     };
     let listener = listener.into_std()?;
     let listen_for = if is_new_address {
@@ -90,7 +90,7 @@ pub async fn bootstrap(
     } else {
         LISTEN_TIME
     };
-    let decision = decide(&listener, connection_limit, markers, &own, listen_for, way).await?;
+    let decision = decide(&listener, acceptor, markers, &own, listen_for, way).await?;
     let is_new_cluster = matches!(decision, Decision::Found(_));
     match decision {
         Decision::Found(founders) => {
@@ -113,7 +113,7 @@ pub async fn bootstrap(
 /// sole founder listens for at least `listen_for`.
 async fn decide(
     listener: &std::net::TcpListener,
-    connection_limit: &ConnectionLimit,
+    acceptor: &Acceptor,
     markers: &MarkerFiles,
     own: &NewReplica,
     listen_for: Duration,
@@ -134,8 +134,8 @@ async fn decide(
     };
     loop {
         let lent = TcpListener::from_std(listener.try_clone()?)?;
-        let server = BootstrapServer::open(lent, connection_limit, identify_response(own, &way));
-        let decision = ask_until_decided(own, &way, &server, connection_limit).await;
+        let server = BootstrapServer::open(lent, acceptor, identify_response(own, &way));
+        let decision = ask_until_decided(own, &way, &server, acceptor).await;
         let contact = match &decision {
             Ok(Decision::Found(founders)) => {
                 let is_sole = founders.len() == 1;
@@ -189,11 +189,11 @@ async fn ask_until_decided(
     own: &NewReplica,
     way: &InitialCluster,
     server: &BootstrapServer,
-    connection_limit: &ConnectionLimit,
+    acceptor: &Acceptor,
 ) -> Result<Decision, BootstrapError> {
     let ask = async |id, address: &str| {
         let asked = identify_at(&own.dialer, address, id, own.id, own.disk_id);
-        let (answer, ()) = join(asked, connection_limit.reserve_for_address(address)).await;
+        let (answer, ()) = join(asked, acceptor.limit.reserve_for_address(address)).await;
         answer.map_err(|error| error.to_string())
     };
     loop {

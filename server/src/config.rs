@@ -105,9 +105,8 @@ pub struct ServeArgs {
     /// Take a snapshot and shorten the log after this many entries [default: 10000]
     #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
     pub snapshot_every: Option<u64>,
-    /// The memory that this replica may use. Near it, the replica closes connections of the client
-    /// that uses most [default on Linux: the limit of its container, else the memory of the
-    /// machine]
+    /// The memory that this replica may use. Near it, the replica refuses new callers [default on
+    /// Linux: the limit of its container, else the memory of the machine]
     #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
     pub memory_limit: Option<usize>,
     /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no

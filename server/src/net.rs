@@ -1,7 +1,14 @@
-//! Connections of clients: accept, TLS handshake, HTTP/2 settings and timeouts.
+//! Connections of clients: accept, TLS handshake, HTTP settings and timeouts.
+//!
+//! [`listener`] follows a connection from its socket to its end. The numbers are in
+//! `admission::limits`.
 
-pub(crate) mod connection;
-pub mod connection_limit;
-pub(crate) mod listener;
-pub(crate) mod memory_limit;
-pub mod open_connections;
+pub(crate) mod connection_limit;
+pub(crate) mod eviction_pool;
+mod handshake;
+mod http;
+pub mod listener;
+pub(crate) mod port;
+mod raft_runtime;
+mod slow_clients;
+mod socket;

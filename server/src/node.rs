@@ -22,6 +22,8 @@ use trimtab_proto::v1::routing_server::RoutingServer;
 use trimtab_registry::revision::Revision;
 
 use crate::admin::Admin;
+use crate::admission::connection::Admission;
+use crate::admission::limits::REQUEST_BYTES_MAX;
 use crate::admission::overload;
 use crate::api::dns::server::DnsServer;
 use crate::api::grpc::cluster::ClusterService;
@@ -34,7 +36,7 @@ use crate::api::grpc::routing::RoutingService;
 use crate::api::http::metrics;
 use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
-use crate::auth::access::REQUEST_BYTES_MAX;
+use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::Dialer;
 use crate::bootstrap::error::BootstrapError;
 use crate::bootstrap::marker_files::MarkerFiles;
@@ -52,8 +54,9 @@ use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::lease::retirement;
-use crate::net::connection_limit::{ConnectionLimit, Port, raise_file_limit};
-use crate::net::listener;
+use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
 use crate::raft::config::ReplicaConfig;
 use crate::raft::membership::Member;
 use crate::raft::start::{self, StartError};
@@ -67,6 +70,7 @@ use crate::raft::transport::runtime::RaftRuntime;
 use crate::raft::transport::{LocalReplica, MESSAGE_BYTES_MAX, Peers};
 use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
 use crate::replica::event_dispatch::EventDispatcher;
+use crate::replica::memory_pressure::MemoryPressure;
 use crate::views::store::Views;
 
 mod tasks;
@@ -173,17 +177,29 @@ impl Node {
             Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
             None => Audit::default(),
         };
-        let connection_limit =
-            ConnectionLimit::new(raise_file_limit(), config.tls.clone(), audit.clone());
+        let callers = Arc::new(Callers::default());
+        let memory_limit = (config.memory_limit).or_else(|| overload::system_limit("/".as_ref()));
+        let (pressure, memory_pressure) = watch::channel(MemoryPressure::Normal);
+        let admission = Admission::new(memory_limit, memory_pressure.clone(), Arc::clone(&callers));
+        let connections = OpenConnections::default();
+        let acceptor = Acceptor {
+            limit: Arc::new(ConnectionLimit::new(raise_file_limit(), memory_limit)),
+            admission: Arc::new(admission),
+            tls: config.tls.clone(),
+            connections: connections.clone(),
+            audit: audit.clone(),
+        };
+        let dialer = Dialer(config.tls.clone());
+        let new_replica = own(&storage, &advertised, dialer.clone());
         let Bootstrapped {
             listener,
             is_new_cluster,
         } = bootstrap(
             listener,
-            &connection_limit,
+            &acceptor,
             &mut storage,
             &markers,
-            &advertised,
+            new_replica,
             config.advertise().ends_with(":0"),
             config.initial_cluster(),
         )
@@ -210,11 +226,10 @@ impl Node {
             .into_iter()
             .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
         };
-        let own = own(&storage, &advertised, connection_limit.dialer());
+        let own = own(&storage, &advertised, dialer);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(own, config.members.clone(), raft_runtime.handle().clone())?;
         let views = Views::new();
-        let callers = Arc::new(Callers::default());
         let lessor = Arc::new(LessorTask::new(config.leases));
         let (sender, forwarder) = forward::forwarder();
         let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
@@ -229,12 +244,13 @@ impl Node {
         });
         audit.continue_cluster(storage.identity().cluster_id).await;
         let dispatcher = EventDispatcher {
-            audit,
+            audit: audit.clone(),
             views: Arc::clone(&views),
             callers: Arc::clone(&callers),
             keepalives: Arc::clone(&keepalives),
             lessor: Arc::clone(&lessor),
-            connection_limit: connection_limit.clone(),
+            tls: config.tls.clone(),
+            connections: connections.clone(),
             started,
             published: Revision::default(),
         };
@@ -271,7 +287,11 @@ impl Node {
             settles_at,
             listeners,
             dns_responses: ResponseCounts::default(),
-            connection_limit,
+            tls: config.tls.clone(),
+            audit,
+            connections,
+            connections_max: acceptor.limit.max(),
+            memory_pressure,
             accepts_plain_text,
             stop: CancellationToken::new(),
         };
@@ -283,10 +303,7 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let memory = context.connection_limit.memory().clone();
-        let clients = context.connection_limit.clients().clone();
-        let memory_limit = (config.memory_limit).or_else(|| overload::system_limit("/".as_ref()));
-        let background: [BoxFuture<'static, ()>; 17] = [
+        let background: [BoxFuture<'static, ()>; 16] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
@@ -295,10 +312,12 @@ impl Node {
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
-            Box::pin(reserve_for_replicas(context.clone())),
+            Box::pin(reserve_for_replicas(
+                peers.clone(),
+                Arc::clone(&acceptor.limit),
+            )),
             Box::pin(end_old_connections(context.clone())),
-            Box::pin(memory.close_connections(memory_limit)),
-            Box::pin(overload::close_connections(clients, memory_limit)),
+            Box::pin(overload::watch_memory(memory_limit, pressure)),
             Box::pin(log_certificate_alarms(context.clone())),
             Box::pin(removed_member::find_out(context.clone())),
             Box::pin(detect_no_leader(handle.status(), no_leader_sender)),
@@ -315,20 +334,26 @@ impl Node {
         tasks.spawn(closing.clone().run_until_cancelled_owned(check_peers));
         tasks.spawn(save_callers(context.clone(), config.data_dir.clone()));
         let (no_leader, stop) = (context.no_leader.clone(), context.stop.clone());
-        let revoked = context.connection_limit.revoked();
+        let revoked = context.tls.as_ref().map(|tls| tls.credentials.revoked());
         tasks.spawn(Arc::clone(&context.server_state).run(no_leader, revoked, stop));
         if let Some(bound) = xds {
-            tasks.spawn(bound.run(context.clone()));
+            tasks.spawn(bound.run(acceptor.clone(), context.clone()));
         }
         if let Some(dns) = dns {
-            tasks.spawn(dns.serve(context.clone()));
+            tasks.spawn(dns.serve(context.clone(), acceptor.admission.refusals.clone()));
         }
         if let Some((listener, address)) = metrics {
             let dropped = config.dropped_log_lines;
-            tasks.spawn(metrics::serve(listener, address, context.clone(), dropped));
+            tasks.spawn(metrics::serve(
+                listener,
+                address,
+                acceptor.clone(),
+                context.clone(),
+                dropped,
+            ));
         }
         tasks.close();
-        let server = tokio::spawn(serve(listener, context.clone(), closing.clone()));
+        let server = tokio::spawn(serve(listener, acceptor, context.clone(), closing.clone()));
         Ok(Node {
             address,
             context,
@@ -402,7 +427,7 @@ impl Node {
         }
         self.tasks.wait().await;
         write_callers(&self.data_dir, &callers);
-        self.context.connection_limit.audit().flush().await;
+        self.context.audit.flush().await;
     }
 }
 
@@ -434,29 +459,31 @@ fn own(storage: &Storage, address: &str, dialer: Dialer) -> LocalReplica {
     }
 }
 
-async fn serve(listener: TcpListener, context: Context, closing: CancellationToken) {
-    let connection_limit = context.connection_limit.clone();
-    let discovery = DiscoveryService::new(context.clone(), REQUEST_BYTES_MAX);
+async fn serve(
+    listener: TcpListener,
+    acceptor: Acceptor,
+    context: Context,
+    closing: CancellationToken,
+) {
+    let discovery = DiscoveryService::new(context.clone());
     let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
     let admin = Admin::new(context.clone());
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
     let health = HealthServer::new(HealthService::Member(Box::new(context.clone())));
     let raft_runtime = context.peers.raft_runtime().clone();
-    let peer = PeerServer::new(PeerService::new(context, closing.clone()));
+    let peer = PeerServer::new(PeerService::new(
+        context,
+        closing.clone(),
+        Arc::clone(&acceptor.limit),
+    ));
     let routes = reflection::add_to(Routes::new(discovery))
         .add_service(health)
         .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
-    listener::serve(
-        listener,
-        Port::Main,
-        connection_limit,
-        routes,
-        raft_runtime,
-        closing,
-    )
-    .await;
+    acceptor
+        .serve(listener, Port::Main, routes, raft_runtime, closing)
+        .await;
 }

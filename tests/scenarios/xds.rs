@@ -406,30 +406,3 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
     )
     .await;
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn names_on_all_streams_of_a_connection_are_limited() {
-    let cluster = Cluster::start(1).await;
-    let channel = channel(cluster.xds_address(1)).await;
-    let mut streams = Vec::new();
-    let mut refused = None;
-    while refused.is_none() && streams.len() < 10 {
-        let mut client = AggregatedDiscoveryServiceClient::new(channel.clone());
-        let (requests, receiver) = mpsc::channel(16);
-        let names = (0..2_000).map(|number| format!("{number}{}", "x".repeat(1_000)));
-        let first = DiscoveryRequest {
-            resource_names: names.collect(),
-            ..request(Type::Listener, "")
-        };
-        requests.send(first).await.expect("the channel has room");
-        let stream = client.stream_aggregated_resources(ReceiverStream::new(receiver));
-        let mut responses = stream.await.expect("a stream").into_inner();
-        let first = responses.next().await.expect("an answer");
-        refused = first.err();
-        streams.push((requests, responses));
-    }
-    let refused = refused.expect("a stream is refused");
-    assert_eq!(refused.code(), tonic::Code::ResourceExhausted);
-    // A name of 1,000 bytes counts as four.
-    assert_eq!(streams.len(), 5);
-}

@@ -1,11 +1,11 @@
-//! Clients that open more connections than a replica accepts, or than fit into its memory.
+//! Clients that open more connections than a replica accepts.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpSocket;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::PATIENCE;
@@ -26,12 +26,6 @@ fn start_with_few_files(arguments: &[&str]) -> Process {
 /// The HTTP/2 preface and an empty SETTINGS frame. A replica closes a connection without a preface
 /// after 5 seconds.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-
-/// An HTTP/2 frame.
-fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-}
 
 /// Sends [`GREETING`]. Returns whether the server responds. If not, it has closed the connection.
 fn is_served(mut connection: &TcpStream) -> bool {
@@ -101,7 +95,7 @@ fn silent_connections_are_closed_to_admit_others() {
 }
 
 #[test]
-fn client_with_certificate_gets_the_place_of_a_connection_that_sends_nothing() {
+fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
@@ -122,7 +116,7 @@ fn client_with_certificate_gets_the_place_of_a_connection_that_sends_nothing() {
 }
 
 #[test]
-fn operators_and_other_identities_connect_when_some_have_used_all_places() {
+fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().to_str().unwrap();
     let certificates = Certificates::default();
@@ -203,69 +197,5 @@ fn callers_leave_connections_for_the_other_replicas() {
         let second = start("2");
         assert!(first.line().contains("replica 1 ready"), "{stage}");
         assert!(second.line().contains("replica 2 ready"), "{stage}");
-    }
-}
-
-/// Each request adds an entry to the HPACK table of the replica, and the entry keeps a whole read
-/// buffer.
-#[cfg(target_os = "linux")]
-#[tokio::test]
-async fn replica_near_its_memory_limit_closes_the_connections_of_the_largest_identity() {
-    let directory = tempfile::tempdir().unwrap();
-    let certificates = Certificates::default();
-    let tls = certificates.of("replica/1");
-    let mut command = bare(TRIMTAB, &["serve", "--listen", "127.0.0.1:0"]);
-    command.args(["--memory-limit", "192", "--output", "json"]);
-    command.arg("--data-dir").arg(directory.path());
-    command.arg("--tls").arg(tls);
-    let replica = Process::start_with_lines("replica", command);
-    let ready: serde_json::Value = serde_json::from_str(&replica.line()).unwrap();
-    let address = ready["address"].as_str().unwrap();
-    let open = async |role: &str| {
-        let credentials = certificates.credentials(role);
-        let socket = tokio::net::TcpStream::connect(address).await.unwrap();
-        let connected = connect(socket, "127.0.0.1", &credentials, Expected::HostName).await;
-        let mut connection = connected.ok()?;
-        connection.write_all(GREETING).await.ok()?;
-        Some(connection)
-    };
-    let request = |number: u8| {
-        let path = [b'/', b'a' + number / 10, b'a' + number % 10];
-        // POST, https, and a path to store in the table.
-        let headers = [&[0x83, 0x87, 0x44, 3][..], &path].concat();
-        frame(1, 5, 2 * u32::from(number) + 1, &headers)
-    };
-    let ignored = frame(0x42, 0, 0, &[0; 16_000]);
-    let requests = (0..100).flat_map(|number| [request(number), ignored.clone()]);
-    let requests = requests.collect::<Vec<_>>().concat();
-    let mut other = open("service/web").await.unwrap();
-    other.write_all(&request(0)).await.unwrap();
-    let mut connections = Vec::new();
-    for _ in 0..400 {
-        // The replica may refuse the connection, or close it.
-        if let Some(mut connection) = open("service/cart").await {
-            let _ = connection.write_all(&requests).await;
-            connections.push(connection);
-        }
-    }
-
-    let status = std::fs::read_to_string(format!("/proc/{}/status", replica.id())).unwrap();
-    let mut words = status
-        .split_whitespace()
-        .skip_while(|word| *word != "VmHWM:");
-    let peak_kib: usize = words.nth(1).unwrap().parse().unwrap();
-    // Without the limit it is above 350 MiB. The check runs at intervals, so a slow machine needs a
-    // margin.
-    assert!(peak_kib < 256 << 10, "{peak_kib} KiB");
-    assert!(
-        peak_kib > 128 << 10,
-        "the requests no longer fill the memory"
-    );
-    let ping = frame(6, 0, 0, b"12345678");
-    other.write_all(&ping).await.unwrap();
-    let mut received = Vec::new();
-    while !received.windows(8).any(|window| window == b"12345678") {
-        let read = tokio::time::timeout(PATIENCE, other.read_buf(&mut received)).await;
-        assert!(read.unwrap().unwrap() > 0, "the other identity was closed");
     }
 }

@@ -32,6 +32,8 @@ mod names;
 mod one_endpoint;
 mod one_truth;
 mod other_protocols;
+#[cfg(target_os = "linux")]
+mod overload;
 mod process;
 mod read_commands;
 mod rollback;

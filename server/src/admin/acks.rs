@@ -1,10 +1,9 @@
 //! Streams how many callers acknowledged a revision.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, Stream, stream};
+use futures_util::{Stream, stream};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -14,7 +13,6 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::admin::Admin;
-use crate::auth::client_connection::{ClientConnection, Subscriptions};
 use crate::callers::cluster_acks::Acks;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
@@ -36,8 +34,6 @@ impl Admin {
     pub(crate) fn acks(
         &self,
         request: AcksRequest,
-        client: Arc<ClientConnection>,
-        subscriptions: Subscriptions,
     ) -> Result<impl Stream<Item = Result<AcksResponse, Status>> + Send + use<>, Status> {
         if request.services.is_empty() || request.services.len() > SERVICES_PER_CHANGE_MAX {
             return Err(from_invalid(Invalid::new(
@@ -53,11 +49,9 @@ impl Admin {
             context: self.context.clone(),
             services: services.into_iter().collect(),
             revision: request.revision,
-            client,
             opened: Instant::now(),
             last: None,
             ended: false,
-            _subscriptions: subscriptions,
         };
         // A task of its own, because a stream is not polled while its client reads nothing. Its
         // requests to other replicas would then stay unread, and block the connections to them.
@@ -72,11 +66,9 @@ struct Following {
     context: Context,
     services: Vec<ServiceName>,
     revision: u64,
-    client: Arc<ClientConnection>,
     opened: Instant,
     last: Option<(AcksResponse, Instant)>,
     ended: bool,
-    _subscriptions: Subscriptions,
 }
 
 impl Following {
@@ -84,25 +76,9 @@ impl Following {
     /// or after a short time.
     async fn collect(&self) -> Acks {
         let (context, services, revision) = (&self.context, &self.services, self.revision);
-        let permit = async || {
-            let limits = self.client.limits.as_ref()?;
-            limits.collect_acks(services.len()).await
-        };
-        let (_permit, waits_for) = match permit().now_or_never() {
-            Some(permit) => (permit, revision),
-            // Hundreds of instances of a service drain at once. They must not wait for slow callers
-            // one after another.
-            None => {
-                context.ack_collector.confirmed(services, revision).await;
-                (permit().await, 0)
-            }
-        };
         // A replica that has applied the change knows all members.
         let is_behind = context.handle.status().borrow().applied < revision;
-        let observation = context
-            .ack_collector
-            .collect_when(services, waits_for)
-            .await;
+        let observation = context.ack_collector.collect_when(services, revision).await;
         Acks {
             is_behind,
             ..observation.acks(services, revision)

@@ -13,11 +13,11 @@ const IDENTITIES_MAX: usize = 1_000;
 
 /// The certificates of this replica and of its clients. `None`: it uses no TLS.
 pub(crate) fn status(context: &Context) -> Option<CertificateStatus> {
-    let tls = context.connection_limit.tls()?;
+    let tls = context.tls.as_deref()?;
     let credentials = &tls.credentials;
     let loaded = credentials.current();
     let mut clients = Clients::new();
-    for client in context.connection_limit.clients().clients() {
+    for client in context.connections.clients() {
         let Some(certificate) = &client.certificate else {
             continue;
         };

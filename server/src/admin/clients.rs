@@ -25,7 +25,7 @@ impl Admin {
 
 /// The clients of this replica. Connections of one client with the same use are added.
 pub(crate) fn own(context: &Context, plain_text_only: bool) -> ListOwnClientsResponse {
-    let connections = context.connection_limit.clients();
+    let connections = &context.connections;
     let mut clients: BTreeMap<(String, Vec<String>), ConnectedClient> = BTreeMap::new();
     let mut omitted = 0;
     let connected = connections.clients().into_iter();

@@ -133,10 +133,10 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         is_learner: status.members.is_learner(status.id),
         xds_address: xds_address.unwrap_or_default(),
         dns_address: dns_address.unwrap_or_default(),
-        connections: context.connection_limit.open() as u64,
-        connections_max: context.connection_limit.max() as u64,
+        connections: context.connections.count() as u64,
+        connections_max: context.connections_max as u64,
         unanswered_by: context.ack_collector.silent_members(),
-        audit_problem: (context.connection_limit.audit().problem()).unwrap_or_default(),
+        audit_problem: context.audit.problem().unwrap_or_default(),
         certificates: certificates::status(context),
         accepts_plain_text: context.accepts_plain_text,
     }

@@ -32,7 +32,7 @@ pub(crate) struct RevokedUpdates(Option<watch::Receiver<HashSet<trimtab_tls::Ide
 
 impl RevokedUpdates {
     pub(crate) fn new(context: &Context) -> RevokedUpdates {
-        let mut revoked = context.connection_limit.revoked();
+        let mut revoked = context.tls.as_ref().map(|tls| tls.credentials.revoked());
         if let Some(revoked) = &mut revoked {
             revoked.mark_changed();
         }
@@ -169,7 +169,7 @@ async fn count_connections(context: &Context, identities: &[Identity]) -> u32 {
 /// The identities that have a role here. A certificate is accepted because of one of them. Without
 /// any, a misspelled identity would seem to be revoked.
 fn with_role(context: &Context, identities: Vec<Identity>) -> Result<Vec<Identity>, Status> {
-    let Some(tls) = context.connection_limit.tls() else {
+    let Some(tls) = context.tls.as_deref() else {
         return Ok(identities);
     };
     let has_role = |identity: &Identity| tls.roles.role(&identity.as_str().into()).is_some();
@@ -183,20 +183,20 @@ fn with_role(context: &Context, identities: Vec<Identity>) -> Result<Vec<Identit
 }
 
 fn is_replica(context: &Context, identity: &Identity) -> bool {
-    let tls = context.connection_limit.tls();
+    let tls = context.tls.as_deref();
     let role = tls.and_then(|tls| tls.roles.role(&identity.as_str().into()));
     matches!(role, Some(Role::Replica(_)))
 }
 
 fn is_operator(context: &Context, identity: &Identity) -> bool {
-    let tls = context.connection_limit.tls();
+    let tls = context.tls.as_deref();
     let role = tls.and_then(|tls| tls.roles.role(&identity.as_str().into()));
     matches!(role, Some(Role::Operator(_) | Role::Replica(_)))
 }
 
 /// Refuses to revoke members: without connections they could not take part in Raft.
 fn refuse_member(context: &Context, identity: &Identity) -> Result<(), Status> {
-    let Some(tls) = context.connection_limit.tls() else {
+    let Some(tls) = context.tls.as_deref() else {
         return Ok(());
     };
     let status = context.handle.status();

@@ -9,8 +9,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
 
-/// Maximum memory of the fields of a message, in bytes. Their texts are not counted.
-const FIELDS_BYTES_MAX: usize = 8 << 20;
+use crate::admission::limits::DECODED_BYTES_MAX;
+use crate::admission::refusal::Refusal;
 
 /// As in prost.
 const DEPTH_MAX: usize = 100;
@@ -35,11 +35,12 @@ pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 /// RESOURCE_EXHAUSTED: the message has too many fields. INVALID_ARGUMENT: it cannot be decoded.
 pub(crate) fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
-    match (add(&mut bytes, message, shape, 0), bytes > FIELDS_BYTES_MAX) {
+    match (
+        add(&mut bytes, message, shape, 0),
+        bytes > DECODED_BYTES_MAX,
+    ) {
         (Some(()), _) => Ok(()),
-        (None, true) => Err(Status::resource_exhausted(
-            "the request has too many fields; send several smaller requests, or less metadata",
-        )),
+        (None, true) => Err(Refusal::TooManyFields.into()),
         (None, false) => Err(Status::invalid_argument("the request cannot be decoded")),
     }
 }
@@ -47,7 +48,7 @@ pub(crate) fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
 fn add(bytes: &mut usize, mut message: &[u8], shape: &Shape, depth: usize) -> Option<()> {
     while !message.is_empty() {
         *bytes += shape.field_bytes;
-        if *bytes > FIELDS_BYTES_MAX || depth > DEPTH_MAX {
+        if *bytes > DECODED_BYTES_MAX || depth > DEPTH_MAX {
             return None;
         }
         let (number, wire_type) = decode_key(&mut message).ok()?;
@@ -92,7 +93,7 @@ mod tests {
 
     /// Eight fields fit. Field 1 has the same type.
     static TREE: Shape = Shape {
-        field_bytes: FIELDS_BYTES_MAX / 8,
+        field_bytes: DECODED_BYTES_MAX / 8,
         nested: &[(1, &TREE)],
     };
 

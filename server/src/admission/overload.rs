@@ -1,67 +1,86 @@
-//! Closes connections before the system kills the replica for lack of memory.
+//! The overload manager: reads the memory of the process, and publishes the [`MemoryPressure`].
 //!
-//! `memory_limit` counts requests and responses. The buffers of HTTP/2 and TLS cannot be counted,
-//! and a client can make them take 1 MB on each connection. So this check reads the memory of the
-//! process, as Envoy's overload manager does.
+//! Under pressure the replica stops to grow and keeps its callers. To close their connections would
+//! not help: they come back at once. Others act on the pressure too: `response_body`,
+//! `net::connection_limit` and `net::slow_clients`.
 
 use std::fs::read_to_string;
 use std::path::Path;
-use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::sleep;
-use tracing::warn;
+use tonic::Status;
+use tracing::{info, warn};
 
-use crate::net::open_connections::OpenConnections;
+use crate::admission::connection::Connection;
+use crate::admission::limits::{
+    CRITICAL_PRESSURE_PERCENT, HIGH_PRESSURE_PERCENT, MEMORY_CHECK_INTERVAL,
+    NORMAL_PRESSURE_PERCENT,
+};
+use crate::admission::methods::{Kind, Method};
+use crate::admission::refusal::Refusal;
+use crate::callers::connected::Protocol;
+use crate::replica::memory_pressure::MemoryPressure;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Decides when connections are closed (pure). Sizes are in bytes.
-#[derive(Debug)]
-struct Overload {
-    limit: usize,
-    /// The lowest memory of the process since the last overload.
-    lowest: usize,
-}
-
-impl Overload {
-    /// Memory that is high but constant is no overload. The registry may be large, or the allocator
-    /// may keep freed memory.
-    fn update(&mut self, resident: usize) -> bool {
-        let is_overloaded = resident > (self.limit / 100 * 85).max(self.lowest + self.limit / 100);
-        if is_overloaded || resident < self.lowest {
-            self.lowest = resident;
-        }
-        is_overloaded
-    }
-}
-
-/// Closes connections when the process grows beyond 85% of `limit`, in bytes. Returns at once
-/// without a limit, and on systems other than Linux.
-pub(crate) async fn close_connections(open: OpenConnections, limit: Option<usize>) {
+/// Keeps `pressure` up to date. `limit` is in bytes. Returns at once without a limit, and on
+/// systems other than Linux.
+pub(crate) async fn watch_memory(limit: Option<usize>, pressure: watch::Sender<MemoryPressure>) {
     let status = Path::new("/proc/self/status");
     let Some(limit) = limit.filter(|_| status.exists()) else {
         return;
     };
-    let mut overload = Overload { limit, lowest: 0 };
     loop {
-        sleep(CHECK_INTERVAL).await;
-        let resident = size_in(status, "VmRSS:");
-        if !resident.is_some_and(|resident| overload.update(resident)) {
+        sleep(MEMORY_CHECK_INTERVAL).await;
+        // Without the pages of files, which the system can drop. It fails while no file is free.
+        let Some(used) = size_in(status, "RssAnon:") else {
+            continue;
+        };
+        let before = *pressure.borrow();
+        let now = pressure_at(used / (limit / 100).max(1), before);
+        if now == before {
             continue;
         }
-        // An identity with less than 5% is not the cause.
-        let closed = open.shed_largest_identity(limit / 20, limit / 4);
-        let (limit_mib, connections) = (limit >> 20, closed.len());
-        match closed.first() {
-            Some(client) => warn!(
+        pressure.send_replace(now);
+        let (used_mib, limit_mib) = (used >> 20, limit >> 20);
+        if before == MemoryPressure::Normal {
+            warn!(
+                used_mib,
                 limit_mib,
-                connections,
-                client = client.name(),
-                "memory is almost used up, so connections are closed; see `trimtab auth callers`, or give the replica more memory"
-            ),
-            None => warn!(limit_mib, "memory is almost used up; give the replica more"),
+                "memory is almost used up, so new callers are refused; give the replica more memory"
+            );
+        } else if now == MemoryPressure::Normal {
+            info!(used_mib, limit_mib, "new callers are accepted again");
         }
     }
+}
+
+fn pressure_at(percent: usize, before: MemoryPressure) -> MemoryPressure {
+    let stays_high = before >= MemoryPressure::High && percent >= NORMAL_PRESSURE_PERCENT;
+    if percent >= CRITICAL_PRESSURE_PERCENT {
+        MemoryPressure::Critical
+    } else if percent >= HIGH_PRESSURE_PERCENT || stays_high {
+        MemoryPressure::High
+    } else {
+        MemoryPressure::Normal
+    }
+}
+
+/// Refuses new watch and xDS streams under memory pressure. An open stream may add services: to
+/// refuse one would end the stream, and with it the old subscriptions.
+pub(super) fn refuse_new_callers(connection: &Connection, method: &Method) -> Result<(), Status> {
+    let Kind::Subscription(protocol) = method.kind else {
+        return Ok(());
+    };
+    if !connection.admission.is_under_pressure() || connection.client.is_privileged() {
+        connection.subscribed.get_or_init(|| protocol);
+        return Ok(());
+    }
+    connection.record_shed(protocol);
+    // An xDS client would keep the connection, and try only this replica again.
+    if matches!(protocol, Protocol::Xds) && connection.subscribed.get().is_none() {
+        connection.client.leaving.cancel();
+    }
+    Err(Refusal::Overload.into())
 }
 
 /// The memory of the machine in bytes, or the lowest limit of the cgroups of this process.
@@ -98,45 +117,20 @@ fn size_in(file: &Path, key: &str) -> Option<usize> {
 mod tests {
     use std::fs;
 
-    use trimtab_tls::{Certificate, Role};
-
     use super::*;
-    use crate::auth::access::Subject;
-    use crate::auth::client_connection::ClientConnection;
 
     #[test]
-    fn only_growth_near_the_limit_is_an_overload() {
-        let mut overload = Overload {
-            limit: 1_000,
-            lowest: 0,
-        };
-        let sizes = [100, 850, 851, 851, 861, 862, 700, 851];
-        let overloads: Vec<_> = sizes
-            .into_iter()
-            .filter(|size| overload.update(*size))
-            .collect();
-        assert_eq!(overloads, [851, 862, 851]);
-    }
-
-    #[test]
-    fn largest_identity_loses_some_connections_then_all_and_others_lose_none() {
-        let open = OpenConnections::default();
-        let connect = |service: &str| {
-            let mut client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
-            client.subject = Subject::Role(Role::Service(service.into()));
-            client.certificate = Some(Certificate {
-                identity: service.into(),
-                not_before: 0,
-                not_after: u64::MAX,
-            });
-            open.add(client)
-        };
-        let [(web, ..), (cart, ..), ..] = &["web", "cart", "cart", "cart"].map(connect);
-        let each = cart.memory.estimate();
-        assert!(open.shed_largest_identity(4 * each, each).is_empty());
-        let closed = [(); 3].map(|()| open.shed_largest_identity(each, 2 * each).len());
-        assert_eq!(closed, [2, 1, 0]);
-        assert!(open.is_refused(cart) && !open.is_refused(web));
+    fn pressure_ends_at_less_memory_than_it_begins() {
+        use MemoryPressure::{Critical, High, Normal};
+        let mut pressure = Normal;
+        let pressures = [79, 80, 90, 89, 75, 74, 79].map(|percent| {
+            pressure = pressure_at(percent, pressure);
+            pressure
+        });
+        assert_eq!(
+            pressures,
+            [Normal, High, Critical, High, High, Normal, Normal]
+        );
     }
 
     #[test]

@@ -1,233 +1,154 @@
-//! Counts the memory of a request, and limits the time until its first message.
+//! The layer that reads a whole unary request, within limits of size and time.
 //!
-//! A message is decoded when all of it has arrived. Without a limit, a client could begin thousands
-//! of large messages and never complete them. A stream keeps the buffer of its largest message
-//! until it ends.
+//! tonic decodes the message and then waits for the end of the stream. A client could keep
+//! thousands of decoded messages in memory that way, each up to 200 times as large as its bytes.
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::mem;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use http_body::{Body, Frame, SizeHint};
-use tokio::time::{Sleep, sleep};
+use futures_util::future::BoxFuture;
+use http::Request;
+use http_body::Body as HttpBody;
+use http_body_util::{BodyExt as _, Full};
+use tokio::time::timeout;
 use tonic::Status;
+use tonic::body::Body;
+use tower::{BoxError, Service};
 
-use crate::admission::client_memory::{ClientMemory, HeldMemory};
-use crate::net::connection::data_frames::frame_memory;
+use crate::admission::connection::Call;
+use crate::admission::decoded_size::{self, Shape};
+use crate::admission::limits::{READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT};
+use crate::admission::methods::Kind;
+use crate::admission::refusal::Refusal;
+use crate::convert::FRAME_HEAD_BYTES;
 
-/// A request without a response counts as this many bytes: its headers, its stream and its task.
-pub(crate) const WAITING_BYTES: usize = 16 << 10;
+/// Allows 8,192 fields. The largest valid request has 1,000.
+static REQUEST: Shape = Shape {
+    field_bytes: 1_024,
+    nested: &[],
+};
 
-/// Time in which the first message of a request must arrive. All clients send it at once, also in
-/// streams.
-const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+#[derive(Clone)]
+pub(super) struct LimitBody<S>(pub(super) S);
 
-/// Maximum number of unread frames that are subtracted when a request ends. A connection buffers
-/// about as many.
-const FRAMES_DROPPED_MAX: usize = 4_096;
+impl<S, B> Service<Call<B>> for LimitBody<S>
+where
+    S: Service<Call<Body>, Error = Status, Future: Send> + Clone + Send + 'static,
+    B: HttpBody<Data = Bytes, Error: Into<BoxError> + Send> + Send + Unpin + 'static,
+{
+    type Response = S::Response;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<S::Response, Status>>;
 
-/// The head of a gRPC message: a flag, and the length as 4 bytes.
-const HEAD_BYTES: usize = 5;
-
-/// A request body whose messages count for the [`MemoryLimit`](super::memory_limit::MemoryLimit).
-#[derive(Debug)]
-pub(crate) struct LimitedBody<B: Body<Data = Bytes> + Unpin> {
-    body: B,
-    client: Arc<ClientMemory>,
-    memory: HeldMemory,
-    message: IncompleteMessage,
-    /// The largest size of `message` so far.
-    largest: usize,
-    /// Whether a message has arrived.
-    has_begun: bool,
-    /// The end of [`FIRST_MESSAGE_TIMEOUT`], while the replica waits for the first message.
-    timeout: Option<Pin<Box<Sleep>>>,
-}
-
-/// The received part of a message.
-#[derive(Debug, Default)]
-struct IncompleteMessage {
-    head: [u8; HEAD_BYTES],
-    received: usize,
-}
-
-impl<B: Body<Data = Bytes> + Unpin> LimitedBody<B> {
-    pub(crate) fn new(body: B, client: &Arc<ClientMemory>) -> Self {
-        LimitedBody {
-            body,
-            client: Arc::clone(client),
-            memory: client.hold(0),
-            message: IncompleteMessage::default(),
-            largest: 0,
-            has_begun: false,
-            timeout: None,
-        }
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.0.poll_ready(context)
     }
 
-    /// Counts the bytes that the request uses now.
-    fn count(&mut self) {
-        let waiting = if self.has_begun { 0 } else { WAITING_BYTES };
-        self.memory.set(self.largest.max(waiting));
-    }
-}
-
-impl IncompleteMessage {
-    /// The size of the message with its head. `None`: the head is incomplete.
-    fn size(&self) -> Option<usize> {
-        let [_, length @ ..] = self.head;
-        let length = u32::from_be_bytes(length) as usize;
-        (self.received >= HEAD_BYTES).then(|| length.saturating_add(HEAD_BYTES))
-    }
-
-    /// Adds received bytes. Returns the largest size that the message had meanwhile.
-    fn receive(&mut self, mut data: &[u8]) -> usize {
-        let mut largest = 0;
-        while !data.is_empty() {
-            let missing = match self.size() {
-                Some(size) => size - self.received,
-                None => HEAD_BYTES - self.received,
+    fn call(&mut self, call: Call<B>) -> Self::Future {
+        // Only this instance of the service is known to be ready.
+        let clone = self.0.clone();
+        let mut inner = mem::replace(&mut self.0, clone);
+        let (connection, method) = (call.connection, call.method);
+        let (head, body) = call.request.into_parts();
+        Box::pin(async move {
+            let request = Request::from_parts(head, limit(body, method.kind).await?);
+            let call = Call {
+                connection,
+                method,
+                request,
             };
-            let (part, rest) = data.split_at(missing.min(data.len()));
-            if let Some(head) = self.head.get_mut(self.received..self.received + part.len()) {
-                head.copy_from_slice(part);
-            }
-            self.received += part.len();
-            largest = largest.max(self.received);
-            if self.size() == Some(self.received) {
-                self.received = 0;
-            }
-            data = rest;
-        }
-        largest
+            inner.call(call).await
+        })
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Into<tonic::codegen::StdError>> + Unpin> Body for LimitedBody<B> {
-    type Data = Bytes;
-    type Error = tonic::codegen::StdError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let this = &mut *self;
-        let polled = Pin::new(&mut this.body).poll_frame(context);
-        if polled.is_pending() && !this.has_begun {
-            if this.timeout.is_none() {
-                this.count();
-            }
-            let timeout =
-                (this.timeout).get_or_insert_with(|| Box::pin(sleep(FIRST_MESSAGE_TIMEOUT)));
-            if timeout.as_mut().poll(context).is_ready() {
-                let message = format!(
-                    "no complete message of this request arrived within {} s; try again",
-                    FIRST_MESSAGE_TIMEOUT.as_secs()
-                );
-                return Poll::Ready(Some(Err(Status::unavailable(message).into())));
-            }
+async fn limit<B>(body: B, kind: Kind) -> Result<Body, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
+{
+    let bytes_max = match kind {
+        Kind::Lookup | Kind::LongRead | Kind::WaitForAcks => READ_REQUEST_BYTES_MAX,
+        Kind::Change => REQUEST_BYTES_MAX,
+        Kind::Page => return Ok(Body::empty()),
+        // The decoder of the stream limits each message.
+        Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer => {
+            return Ok(Body::new(body));
         }
-        if let Poll::Ready(Some(Ok(frame))) = &polled
-            && let Some(data) = frame.data_ref()
-        {
-            this.client.remove_frame(frame_memory(data.len()));
-            let before = this.message.received;
-            this.largest = this.largest.max(this.message.receive(data));
-            if this.message.received < before + data.len() {
-                this.has_begun = true;
-                this.timeout = None;
-            }
-            this.count();
-        }
-        polled.map(|frame| frame.map(|frame| frame.map_err(Into::into)))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    };
+    Ok(Body::new(Full::new(read(body, bytes_max).await?)))
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Drop for LimitedBody<B> {
-    /// Subtracts what has arrived and was not read. Otherwise a client with many refused requests
-    /// would lose its connection.
-    fn drop(&mut self) {
-        let mut context = Context::from_waker(Waker::noop());
-        // More can arrive meanwhile.
-        for _ in 0..FRAMES_DROPPED_MAX {
-            let polled = Pin::new(&mut self.body).poll_frame(&mut context);
-            let Poll::Ready(Some(Ok(frame))) = polled else {
-                return;
-            };
-            let length = frame.data_ref().map_or(0, Bytes::len);
-            self.client.remove_frame(frame_memory(length));
+/// Returns the message of a request, in its gRPC frame.
+async fn read<B>(mut body: B, bytes_max: usize) -> Result<Bytes, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
+{
+    let mut received = Vec::new();
+    let read_all = async {
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            received.extend_from_slice(&frame.into_data().unwrap_or_default());
+            if received.len() > FRAME_HEAD_BYTES + bytes_max {
+                return Err(Status::from(Refusal::TooLarge(bytes_max)));
+            }
+            check_one_message(&received)?;
         }
+        Ok(())
+    };
+    let in_time = timeout(REQUEST_TIMEOUT, read_all).await;
+    in_time.map_err(|_| Refusal::Incomplete)??;
+    // The first byte marks a compressed message, which tonic refuses.
+    if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+        decoded_size::check(message, &REQUEST)?;
+    }
+    Ok(received.into())
+}
+
+fn check_one_message(received: &[u8]) -> Result<(), Status> {
+    match received.split_first_chunk::<FRAME_HEAD_BYTES>() {
+        Some(([_, length @ ..], rest)) if rest.len() > u32::from_be_bytes(*length) as usize => Err(
+            Status::invalid_argument("the request has more than one message"),
+        ),
+        _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::{StreamExt, stream};
-    use http_body_util::{BodyExt, StreamBody};
-    use tokio::time::timeout;
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tonic::Code;
 
     use super::*;
 
-    /// A body that sends these parts.
-    fn body(
-        client: &Arc<ClientMemory>,
-        parts: &[&[u8]],
-    ) -> LimitedBody<impl Body<Data = Bytes, Error = Status> + Unpin + use<>> {
-        // As the connection does.
-        client.add_frames(
-            parts.len(),
-            parts.iter().map(|part| frame_memory(part.len())).sum(),
-        );
-        let frames = parts
-            .iter()
-            .map(|part| Ok(Frame::data(Bytes::copy_from_slice(part))));
-        LimitedBody::new(
-            StreamBody::new(stream::iter(frames.collect::<Vec<_>>())),
-            client,
-        )
+    /// A gRPC frame with this number of empty fields.
+    fn frame(fields: usize) -> Vec<u8> {
+        let length = u32::try_from(2 * fields).expect("small").to_be_bytes();
+        [&[0][..], &length, &b"\x0a\x00".repeat(fields)].concat()
     }
 
-    #[tokio::test]
-    async fn largest_message_counts_until_the_stream_ends() {
-        let client = Arc::default();
-        let parts: [&[u8]; 4] = [b"\0\0", b"\0\0\x03ab", b"c\0\0\0\0\0\0\0\0\0\x02a", b"b"];
-        let mut body = body(&client, &parts);
-        for (waiting, used) in [(3, WAITING_BYTES), (2, WAITING_BYTES), (1, 8), (0, 8)] {
-            body.frame().await.expect("a frame").expect("no error");
-            assert_eq!(client.bytes(), used + waiting * frame_memory(1));
-        }
-        drop(body);
-        assert_eq!(client.bytes(), 0);
-    }
-
-    #[tokio::test]
-    async fn unread_request_does_not_count_when_it_ends() {
-        let client = Arc::default();
-        drop(body(&client, &[b"\0\0\0\0\x01", b"a"]));
-        assert_eq!(client.bytes(), 0);
+    async fn code(sent: Vec<u8>, ends: bool, bytes_max: usize) -> Code {
+        let frames = stream::iter([Ok::<_, Status>(Frame::data(Bytes::from(sent)))]);
+        let frames = frames.chain(stream::pending().take(usize::from(!ends)));
+        let read = read(StreamBody::new(frames), bytes_max).await;
+        read.map_or_else(|status| status.code(), |_| Code::Ok)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_first_message_has_a_time_limit() {
-        let waits = async |sent: &'static [u8]| {
-            let frame = Ok::<_, Status>(Frame::data(Bytes::from_static(sent)));
-            let frames = stream::iter([frame]).chain(stream::pending());
-            let mut body = LimitedBody::new(StreamBody::new(frames), &Arc::default());
-            body.frame().await.expect("a frame").expect("no error");
-            timeout(FIRST_MESSAGE_TIMEOUT * 2, body.frame()).await
-        };
-        let refused = waits(b"\0\0\0\0\x02a").await.expect("a limit");
-        let error = refused.expect("a frame").expect_err("too late");
-        assert!(error.to_string().contains("within 10 s"), "{error}");
-        waits(b"\0\0\0\0\0").await.expect_err("no limit");
+    async fn request_must_be_one_small_message_and_end() {
+        assert_eq!(code(frame(5), true, 10).await, Code::Ok);
+        assert_eq!(code(frame(5), false, 10).await, Code::Unavailable);
+        assert_eq!(code(frame(5), true, 9).await, Code::OutOfRange);
+        let two = frame(0).repeat(2);
+        assert_eq!(code(two, true, 10).await, Code::InvalidArgument);
+    }
+
+    #[tokio::test]
+    async fn request_with_too_many_fields_is_refused_before_it_is_decoded() {
+        assert_eq!(code(frame(1_000), true, 1 << 20).await, Code::Ok);
+        let refused = code(frame(10_000), true, 1 << 20).await;
+        assert_eq!(refused, Code::ResourceExhausted);
     }
 }

@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_registry::name::{InstanceId, ServiceName};
@@ -17,10 +16,8 @@ use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::credentials::{self, Loaded};
 use trimtab_tls::{Certificate, Credentials, Identity, Role};
 
-use crate::admission::client_memory::{ClientMemory, HeldMemory};
-use crate::admission::identity_limits::IdentityLimits;
 use crate::audit::{Audit, ClientRequest};
-use crate::auth::access::{Access, Subject, action, allows, issue_command};
+use crate::auth::access::{Access, Subject, allows, issue_command};
 use crate::auth::tls_settings::TlsSettings;
 
 /// The use of connections between replicas.
@@ -37,13 +34,6 @@ const RECONNECT_MAX: u64 = 3_600;
 
 /// Maximum number of uses that are kept. A process can register thousands of instances.
 const USES_MAX: usize = 4;
-
-/// Maximum number of subscriptions of all streams of a connection: services that are watched, and
-/// names of xDS resources.
-const SUBSCRIPTIONS_MAX: usize = 32_768;
-
-/// Memory of a subscription, in bytes.
-pub(crate) const SUBSCRIPTION_BYTES: usize = 1 << 10;
 
 /// Each request has it as an extension.
 #[derive(Debug)]
@@ -70,26 +60,6 @@ pub struct ClientConnection {
     /// An instance of the client that serves a certificate that is due for renewal, and the end of
     /// that certificate.
     served: Mutex<Option<(String, u64)>>,
-    /// One permit, for reads that take long.
-    pub reads: Arc<Semaphore>,
-    pub(crate) memory: Arc<ClientMemory>,
-    /// `None`: it is a replica, or uses no TLS.
-    pub(crate) limits: Option<Arc<IdentityLimits>>,
-    /// The subscriptions that are still possible.
-    subscriptions: Arc<Semaphore>,
-}
-
-/// Subscriptions of a connection. They end when it is dropped.
-#[derive(Debug)]
-pub struct Subscriptions {
-    permits: OwnedSemaphorePermit,
-    _memory: HeldMemory,
-}
-
-impl Subscriptions {
-    pub fn count(&self) -> usize {
-        self.permits.num_permits()
-    }
 }
 
 impl ClientConnection {
@@ -107,10 +77,6 @@ impl ClientConnection {
             first_use: OnceLock::new(),
             uses: Mutex::default(),
             served: Mutex::default(),
-            reads: Arc::new(Semaphore::new(1)),
-            memory: Arc::default(),
-            limits: None,
-            subscriptions: Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX)),
         }
     }
 
@@ -157,24 +123,6 @@ impl ClientConnection {
         }
     }
 
-    /// Counts `count` subscriptions until they end.
-    ///
-    /// # Errors
-    /// RESOURCE_EXHAUSTED.
-    pub fn subscribe(&self, count: usize) -> Result<Subscriptions, Status> {
-        let permits = u32::try_from(count).unwrap_or(u32::MAX);
-        let permits = Arc::clone(&self.subscriptions).try_acquire_many_owned(permits);
-        let permits = permits.map_err(|_| {
-            Status::resource_exhausted(format!(
-                "a connection has at most {SUBSCRIPTIONS_MAX} subscriptions; open another connection"
-            ))
-        })?;
-        Ok(Subscriptions {
-            permits,
-            _memory: self.memory.hold(count * SUBSCRIPTION_BYTES),
-        })
-    }
-
     /// Callers and instances that use the connection, or else the first request. Empty before that.
     pub fn uses(&self) -> Vec<String> {
         let uses = self.uses.lock();
@@ -204,12 +152,17 @@ impl ClientConnection {
         Some(&self.certificate.as_ref()?.identity)
     }
 
-    /// Whether the client is an operator or a replica, or may be one.
-    pub fn has_priority(&self) -> bool {
+    /// Whether it has proven that it is an operator or a replica.
+    pub fn is_privileged(&self) -> bool {
         matches!(
             self.subject,
-            Subject::PlainText | Subject::Role(Role::Operator(_) | Role::Replica(_))
+            Subject::Role(Role::Operator(_) | Role::Replica(_))
         )
+    }
+
+    /// Whether it is known to be neither an operator nor a replica. Without TLS, it may be one.
+    pub fn is_tenant(&self) -> bool {
+        !self.is_privileged() && self.subject != Subject::PlainText
     }
 
     /// Whether it has proven that it is a replica.
@@ -272,9 +225,11 @@ impl ClientConnection {
         certificate.is_some_and(|certificate| self.accepted_at >= certificate.renewal_due())
     }
 
+    /// Checks that the client has this access. `action` is what a user does to send `request`.
+    ///
     /// # Errors
     /// PERMISSION_DENIED. The message names the identity and the next command.
-    pub fn require(&self, access: Access, request: &str) -> Result<(), Status> {
+    pub fn require(&self, access: Access, request: &str, action: &str) -> Result<(), Status> {
         self.first_use.get_or_init(|| match access {
             Access::Replicate => REPLICA.to_owned(),
             _ => format!("request {request}"),
@@ -290,7 +245,7 @@ impl ClientConnection {
         if self.subject == Subject::Stranger || access == Access::Replicate {
             self.leave_soon();
         }
-        let (name, action) = (self.name(), action(request));
+        let name = self.name();
         Err(self.refusal(
             request,
             None,

@@ -30,6 +30,15 @@ pub struct TlsSettings {
 #[derive(Clone, Debug, Default)]
 pub struct Dialer(pub Option<Arc<TlsSettings>>);
 
+impl TlsSettings {
+    /// Refuses these identities and those of the settings. Accepts all others.
+    pub(crate) fn set_revoked<'a>(&self, identities: impl Iterator<Item = &'a str>) {
+        let always = self.revoked.iter().cloned();
+        let revoked = identities.map(Into::into).chain(always).collect();
+        self.credentials.set_revoked(revoked);
+    }
+}
+
 impl Dialer {
     /// A channel that connects when it is used. `id` is the replica that must be at the endpoint; 0
     /// if it is not known.

@@ -22,8 +22,8 @@ use trimtab_proto::internal::v1::{
 };
 
 use crate::api::grpc::health::HealthService;
-use crate::net::connection_limit::{ConnectionLimit, Port};
-use crate::net::listener;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
 use crate::raft::other_clusters::OtherMember;
 
 /// How long open requests may delay the hand-over of the listener.
@@ -42,7 +42,7 @@ impl BootstrapServer {
     /// with UNAVAILABLE.
     pub(super) fn open(
         listener: TcpListener,
-        connection_limit: &ConnectionLimit,
+        acceptor: &Acceptor,
         answer: IdentifyResponse,
     ) -> Self {
         let closing = CancellationToken::new();
@@ -60,10 +60,9 @@ impl BootstrapServer {
         let routes = Routes::new(PeerServer::new(asked))
             .add_service(HealthServer::new(HealthService::Bootstrapping))
             .into_axum_router();
-        let server = tokio::spawn(listener::serve(
+        let server = tokio::spawn(acceptor.clone().serve(
             listener,
             Port::Main,
-            connection_limit.clone(),
             Routes::from(routes.fallback(unavailable)),
             Handle::current(),
             closing.clone(),

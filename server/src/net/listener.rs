@@ -1,235 +1,212 @@
-//! Serves gRPC on the connections of one port.
-//!
-//! A connection can end without a failed request: its client opens another one for new requests,
-//! and those in progress are answered.
+//! Accepts the connections of a port, and follows each one until it is closed.
 
-use std::convert::Infallible;
-use std::pin::pin;
+use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::serve::Listener;
-use http::{Request, Response};
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use tonic::Status;
-use tonic::body::Body;
+use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use tower::Service as _;
 use trimtab_tls::accept::ServerStream;
 
-use crate::admission::gate;
-use crate::admission::identity_limits::IdentityLimits;
-use crate::admission::request_body::{LimitedBody, WAITING_BYTES};
-use crate::admission::unary_request;
-use crate::auth::access::{is_long_read, unary_bytes_max};
+use crate::admission::connection::Admission;
+use crate::admission::limits::{PING_INTERVAL, TCP_KEEPALIVE_TIME};
+use crate::admission::refusal::Close;
+use crate::audit::Audit;
 use crate::auth::client_connection::ClientConnection;
-use crate::net::connection::{Connection, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
-use crate::net::connection_limit::{ConnectionLimit, Port};
+use crate::auth::open_connections::{Entry, OpenConnections};
+use crate::auth::tls_settings::TlsSettings;
+use crate::net::connection_limit::ConnectionLimit;
+use crate::net::eviction_pool::Permit;
+use crate::net::handshake::handshake;
+use crate::net::http::Http;
+use crate::net::port::Port;
+use crate::net::slow_clients;
 
-/// Maximum number of streams on a connection. A proxy may multiplex many callers.
-const STREAMS_PER_CONNECTION_MAX: u32 = 4_096;
-
-/// Maximum number of xDS streams on a connection. A client needs one, or one for each type of
-/// resources.
-const XDS_STREAMS_PER_CONNECTION_MAX: u32 = 100;
-
-/// Maximum size of small messages that wait to be sent on a stream, in bytes. A large one is added
-/// as a whole.
-const SEND_BUFFER_BYTES: usize = 64 << 10;
-
-/// Begins the paths of the requests between replicas.
-const PEER_PATH: &str = "/trimtab.internal.v1.Peer/";
-
-/// Answers the requests of one connection.
-struct Handler {
-    client: Arc<ClientConnection>,
-    routes: Routes,
-    connection_limit: ConnectionLimit,
-    main_runtime: Handle,
+/// What all ports of a replica share. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Acceptor {
+    pub(crate) limit: Arc<ConnectionLimit>,
+    pub(crate) admission: Arc<Admission>,
+    /// `None`: connections have no TLS.
+    pub(crate) tls: Option<Arc<TlsSettings>>,
+    pub(crate) connections: OpenConnections,
+    pub(crate) audit: Audit,
 }
 
-/// Spawns a task for each stream of a connection.
-#[derive(Clone)]
-struct Executor(Option<Arc<IdentityLimits>>);
-
-/// Accepts connections until `closing`. Returns when all of them have ended. Connections of other
-/// replicas are served on `raft_runtime`, all others on the current runtime. Without TLS, no client
-/// is known as a replica.
-pub(crate) async fn serve(
-    listener: TcpListener,
-    port: Port,
-    connection_limit: ConnectionLimit,
-    routes: Routes,
+/// One port.
+struct Listener {
+    acceptor: Acceptor,
+    http: Http,
     raft_runtime: Handle,
-    closing: CancellationToken,
-) {
-    let mut listener = connection_limit.limit(listener, port);
-    let routes = routes.prepare();
-    // The connections also end when this future is dropped.
-    let ending = closing.child_token();
-    let _end = ending.clone().drop_guard();
-    let connections = TaskTracker::new();
-    let main_runtime = Handle::current();
-    while let Some((connection, _)) = closing.run_until_cancelled(listener.accept()).await {
-        let client = connection.client();
-        let runtime = if client.is_replica() {
-            &raft_runtime
-        } else {
-            &main_runtime
-        };
-        let handler = Handler {
-            client,
-            routes: routes.clone(),
-            connection_limit: connection_limit.clone(),
-            main_runtime: main_runtime.clone(),
-        };
-        let serving = serve_connection(connection, port, handler, ending.clone());
-        connections.spawn_on(serving, runtime);
-    }
-    drop(listener);
-    connections.close();
-    connections.wait().await;
+    tasks: TaskTracker,
 }
 
-async fn serve_connection(
-    mut connection: Connection<ServerStream>,
-    port: Port,
-    handler: Handler,
-    ending: CancellationToken,
-) {
-    let client = Arc::clone(&handler.client);
-    if !client.is_replica() {
-        connection.count_requests();
-    } else if let Err(error) = connection.move_to_current_runtime() {
-        tracing::warn!(%error, "cannot serve the connection of a replica");
-        return;
-    }
-    let mut http2 = http2::Builder::new(Executor(client.limits.clone()));
-    http2
-        .timer(TokioTimer::new())
-        .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .max_concurrent_streams(match port {
-            Port::Xds => XDS_STREAMS_PER_CONNECTION_MAX,
-            Port::Main | Port::Metrics => STREAMS_PER_CONNECTION_MAX,
+/// The permits of one connection.
+#[derive(Default)]
+struct Permits {
+    _socket: Option<OwnedSemaphorePermit>,
+    /// Until the handshake is done.
+    handshake: Option<Permit>,
+    /// `None`: no other connection can replace this one.
+    evictable: Option<Permit>,
+}
+
+impl Acceptor {
+    /// Accepts connections until `closing`. Returns when all of them have ended. Connections of
+    /// other replicas run on `raft_runtime`. Without TLS, no client is known as a replica.
+    pub(crate) async fn serve(
+        self,
+        mut sockets: TcpListener,
+        port: Port,
+        routes: Routes,
+        raft_runtime: Handle,
+        closing: CancellationToken,
+    ) {
+        // The connections also end when this future is dropped.
+        let ending = closing.child_token();
+        let _end = ending.clone().drop_guard();
+        let listener = Arc::new(Listener {
+            acceptor: self,
+            http: Http {
+                port,
+                routes: routes.prepare(),
+                main_runtime: Handle::current(),
+                ending,
+            },
+            raft_runtime,
+            tasks: TaskTracker::new(),
         });
-    let handler = Arc::new(handler);
-    let service = service_fn(move |request| Arc::clone(&handler).answer(request));
-    let mut served = pin!(http2.serve_connection(TokioIo::new(connection), service));
-    tokio::select! {
-        ended = served.as_mut() => return log_error(ended),
-        () = client.leaving.cancelled() => {}
-        () = ending.cancelled() => {}
+        let accepting = listener.accept(&mut sockets);
+        closing.run_until_cancelled(accepting).await;
+        drop(sockets);
+        listener.tasks.close();
+        listener.tasks.wait().await;
     }
-    served.as_mut().graceful_shutdown();
-    log_error(served.await);
 }
 
-impl Handler {
-    async fn answer(
+impl Listener {
+    async fn accept(self: &Arc<Self>, sockets: &mut TcpListener) {
+        loop {
+            // It waits before it tries again when there are no file descriptors.
+            let (socket, from) = axum::serve::Listener::accept(sockets).await;
+            let Some(permits) = self.acquire(from).await else {
+                self.count(Close::Limit);
+                continue;
+            };
+            // These fail only for a connection that is closed already.
+            let _ = socket.set_nodelay(true);
+            let keepalive = TcpKeepalive::new().with_time(TCP_KEEPALIVE_TIME);
+            let _ =
+                SockRef::from(&socket).set_tcp_keepalive(&keepalive.with_interval(PING_INTERVAL));
+            let listener = Arc::clone(self);
+            self.tasks.spawn(async move {
+                let opening = listener.open(socket, from, permits);
+                if let Some(Err(close)) = listener.http.ending.run_until_cancelled(opening).await {
+                    listener.count(close);
+                }
+            });
+        }
+    }
+
+    async fn acquire(&self, from: SocketAddr) -> Option<Permits> {
+        let (limit, host) = (&self.acceptor.limit, from.ip().to_canonical());
+        let mut permits = Permits::default();
+        if self.http.port == Port::Metrics {
+            permits.evictable = Some(limit.acquire_metrics(host).await?);
+            return Some(permits);
+        }
+        permits._socket = Some(limit.acquire_socket(host).await?);
+        if self.acceptor.tls.is_some() {
+            let is_under_pressure = self.acceptor.admission.is_under_pressure();
+            permits.handshake = Some(limit.acquire_handshake(host, is_under_pressure).await?);
+        }
+        Some(permits)
+    }
+
+    /// Finds out who the client is. If it may stay, starts the task that serves it.
+    async fn open(
+        self: &Arc<Self>,
+        socket: TcpStream,
+        from: SocketAddr,
+        mut permits: Permits,
+    ) -> Result<(), Close> {
+        let (acceptor, port) = (&self.acceptor, self.http.port);
+        let (socket, entry) = match &acceptor.tls {
+            None => {
+                let client = ClientConnection::plain_text(from);
+                (Either::Right(socket), acceptor.connections.add(client))
+            }
+            Some(tls) => {
+                let before = tls.credentials.current();
+                let (socket, client) = tokio::select! {
+                    biased;
+                    () = evicted(&mut permits.handshake) => return Err(Close::HandshakeEvicted),
+                    () = evicted(&mut permits.evictable) => return Err(Close::Evicted),
+                    done = handshake(socket, from, port, tls, &acceptor.audit) => {
+                        done.ok_or(Close::HandshakeFailed)?
+                    }
+                };
+                permits.handshake = None;
+                // Before it was listed, the client may have been revoked, or its CA removed.
+                let entry = acceptor.connections.add(client);
+                let now = tls.credentials.current();
+                let is_trusted = Arc::ptr_eq(&before, &now) || entry.client.is_accepted_by(&now);
+                if !is_trusted || entry.client.is_revoked(&tls.credentials) {
+                    return Err(Close::Certificate);
+                }
+                (socket, entry)
+            }
+        };
+        if port == Port::Metrics {
+            entry.client.add_use(|| "metrics".to_owned());
+        } else if entry.client.is_tenant() {
+            let permit = acceptor.limit.acquire_tenant(&entry.client).await;
+            permits.evictable = Some(permit.ok_or(Close::Limit)?);
+        }
+        let runtime = if entry.client.is_replica() {
+            &self.raft_runtime
+        } else {
+            &self.http.main_runtime
+        };
+        let serving = Arc::clone(self).serve(Box::new(socket), entry, permits);
+        self.tasks.spawn_on(serving, runtime);
+        Ok(())
+    }
+
+    /// The socket is boxed, because otherwise the task would have room for it several times.
+    async fn serve(
         self: Arc<Self>,
-        mut request: Request<Incoming>,
-    ) -> Result<Response<Body>, Infallible> {
-        request.extensions_mut().insert(Arc::clone(&self.client));
-        if self.client.is_replica() {
-            return self.answer_replica(request).await;
+        socket: Box<ServerStream>,
+        mut entry: Entry,
+        mut permits: Permits,
+    ) {
+        let connection = self.acceptor.admission.connect(Arc::clone(&entry.client));
+        let close = tokio::select! {
+            () = self.http.serve(socket, &connection) => return,
+            () = entry.closed() => Close::Certificate,
+            () = evicted(&mut permits.evictable) => Close::Evicted,
+            () = slow_clients::must_be_cut_off(&connection) => Close::Slow,
+        };
+        if close != Close::Certificate {
+            connection.record_lost_callers();
         }
-        let answered = self.answer_client(request).await;
-        let response = answered.unwrap_or_else(Status::into_http);
-        let memory_limit = self.connection_limit.memory();
-        Ok(memory_limit.limit(&self.client.memory, response))
+        self.count(close);
     }
 
-    /// Without limits, because Raft messages are larger than those of clients.
-    async fn answer_replica(
-        &self,
-        request: Request<Incoming>,
-    ) -> Result<Response<Body>, Infallible> {
-        let (head, body) = request.into_parts();
-        if let Err(status) = gate::check(&head, &self.client) {
-            return Ok(status.into_http());
-        }
-        let peer_request = head.uri.path().strip_prefix(PEER_PATH);
-        let (is_raft, is_unary) = (peer_request == Some("Raft"), peer_request.is_some());
-        let response = self.routes.clone().call(Request::from_parts(head, body));
-        if is_raft {
-            response.await
-        } else {
-            // Raft messages must not wait for other requests of replicas, which may take long.
-            answer_on(&self.main_runtime, response, is_unary).await
-        }
-    }
-
-    async fn answer_client(&self, request: Request<Incoming>) -> Result<Response<Body>, Status> {
-        let memory = &self.client.memory;
-        let (head, body) = request.into_parts();
-        let body = LimitedBody::new(body, memory);
-        gate::check(&head, &self.client)?;
-        let mut held = memory.hold(WAITING_BYTES);
-        let body = match unary_bytes_max(head.uri.path()) {
-            None => Body::new(body),
-            Some(bytes_max) => {
-                let message = unary_request::read(body, bytes_max).await?;
-                held.set(WAITING_BYTES + message.len());
-                Body::new(Full::new(message))
-            }
-        };
-        let _turn = if is_long_read(head.uri.path()) {
-            self.connection_limit.reads().wait(&self.client).await
-        } else {
-            None
-        };
-        let request = Request::from_parts(head, body);
-        let Ok(response) = self.routes.clone().call(request).await;
-        Ok(response)
+    fn count(&self, close: Close) {
+        self.acceptor.admission.refusals.count_close(close);
     }
 }
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, stream: F) {
-        match self.0.clone() {
-            None => tokio::spawn(stream),
-            Some(limits) => {
-                // Otherwise the task would have room for the stream three times.
-                let stream = Box::pin(stream);
-                tokio::spawn(async move { limits.run(stream).await })
-            }
-        };
-    }
-}
-
-/// Runs a request on another runtime. A unary response is also encoded there.
-async fn answer_on(
-    runtime: &Handle,
-    response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
-    is_unary: bool,
-) -> Result<Response<Body>, Infallible> {
-    let answered = runtime.spawn(async move {
-        let (head, body) = response.await?.into_parts();
-        let body = if is_unary {
-            match body.collect().await {
-                Ok(encoded) => Body::new(encoded),
-                Err(status) => return Ok(status.into_http()),
-            }
-        } else {
-            body
-        };
-        Ok(Response::from_parts(head, body))
-    });
-    let answered = AbortOnDropHandle::new(answered).await;
-    answered.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
-}
-
-fn log_error(ended: hyper::Result<()>) {
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a connection has failed");
+async fn evicted(permit: &mut Option<Permit>) {
+    match permit {
+        Some(permit) => permit.evicted().await,
+        None => pending().await,
     }
 }

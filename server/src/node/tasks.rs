@@ -16,7 +16,9 @@ use crate::callers::ack_collector::{AckCollector, CONTACT_INTERVAL};
 use crate::callers::callers_file::{self, KeptCallers};
 use crate::callers::connected::callers::CallersByService;
 use crate::callers::lost_callers::Loss;
+use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::status::ConsensusStatus;
+use crate::raft::transport::Peers;
 use crate::replica::context::Context;
 
 /// Longer than an election takes.
@@ -134,7 +136,7 @@ pub(super) async fn poll_replicas(collector: Arc<AckCollector>) {
 /// Makes clients leave connections that are too old for their certificates, or whose CA is no
 /// longer trusted.
 pub(super) async fn end_old_connections(context: Context) {
-    let tls = context.connection_limit.tls();
+    let tls = context.tls.as_deref();
     let loaded = || tls.map(|tls| tls.credentials.current());
     let mut before = loaded();
     loop {
@@ -142,10 +144,7 @@ pub(super) async fn end_old_connections(context: Context) {
         if let (Some(before), Some(now)) = (&before, &now)
             && !now.trusts_all_cas_of(before)
         {
-            let (clients, now) = (
-                context.connection_limit.clients().clients(),
-                Arc::clone(now),
-            );
+            let (clients, now) = (context.connections.clients(), Arc::clone(now));
             // To verify thousands of certificates takes a second.
             let _ = spawn_blocking(move || {
                 let refused = clients.iter().filter(|client| !client.is_accepted_by(&now));
@@ -154,8 +153,7 @@ pub(super) async fn end_old_connections(context: Context) {
             .await;
         }
         before = now;
-        let clients = context.connection_limit.clients();
-        clients.end_old(credentials::now());
+        context.connections.end_old(credentials::now());
         sleep(END_CONNECTIONS_INTERVAL).await;
     }
 }
@@ -176,11 +174,10 @@ pub(super) async fn log_certificate_alarms(context: Context) {
 }
 
 /// Reserves connections for the hosts of the other replicas, which may change.
-pub(super) async fn reserve_for_replicas(context: Context) {
-    let peers = &context.peers;
+pub(super) async fn reserve_for_replicas(peers: Peers, limit: Arc<ConnectionLimit>) {
     loop {
         for address in peers.ids().into_iter().filter_map(|id| peers.address(id)) {
-            context.connection_limit.reserve_for_address(&address).await;
+            limit.reserve_for_address(&address).await;
         }
         sleep(RESERVE_INTERVAL).await;
     }

@@ -12,18 +12,21 @@ use tonic::Status;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::view::ServiceView;
 
+use crate::audit::Audit;
 use crate::auth::client_connection::ClientConnection;
+use crate::auth::open_connections::OpenConnections;
+use crate::auth::tls_settings::TlsSettings;
 use crate::callers::ack_collector::AckCollector;
 use crate::callers::connected::Callers;
 use crate::config::Listeners;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
-use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::handle::Handle;
 use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::transport::Peers;
 use crate::replica::errors::from_rejection;
+use crate::replica::memory_pressure::MemoryPressure;
 use crate::replica::quota::Quota;
 use crate::replica::server_state::ServerState;
 use crate::views::store::Views;
@@ -70,8 +73,13 @@ pub struct Context {
     pub listeners: Listeners,
     /// DNS responses by outcome.
     pub dns_responses: ResponseCounts,
-    /// Limit of open connections.
-    pub connection_limit: ConnectionLimit,
+    /// `None`: connections have no TLS.
+    pub tls: Option<Arc<TlsSettings>>,
+    pub audit: Audit,
+    pub connections: OpenConnections,
+    /// Depends on the limit of open files.
+    pub connections_max: usize,
+    pub memory_pressure: watch::Receiver<MemoryPressure>,
     /// Whether other machines can connect without TLS, and then have all rights.
     pub accepts_plain_text: bool,
     /// Cancelled when the replica stops. Ends all streams.

@@ -10,7 +10,7 @@ use crate::raft::error::{DeliverError, ProposeError};
 use crate::raft::snapshot_receiver::TransferError;
 
 /// Trailer with the time to wait before a retry. gRPC clients with a retry policy obey it.
-const PUSHBACK: &str = "grpc-retry-pushback-ms";
+pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
 /// A full queue drains well within this time.
 const RETRY_AFTER_MS: &str = "200";
@@ -44,6 +44,13 @@ pub(crate) fn not_ready(mut status: Status) -> Status {
     status
 }
 
+/// Adds the trailer that tells the client when to try again.
+pub(crate) fn with_pushback(mut status: Status) -> Status {
+    let after = MetadataValue::from_static(RETRY_AFTER_MS);
+    status.metadata_mut().insert(PUSHBACK, after);
+    status
+}
+
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {
         let code = match &error {
@@ -59,12 +66,9 @@ impl From<ProposeError> for Status {
             ProposeError::Unreadable(_) => Code::Internal,
             ProposeError::Members(refused) => from_change_error(refused),
         };
-        let mut status = Status::new(code, error.to_string());
-        if matches!(error, ProposeError::Overloaded { .. }) {
-            let after = MetadataValue::from_static(RETRY_AFTER_MS);
-            status.metadata_mut().insert(PUSHBACK, after);
-        }
+        let status = Status::new(code, error.to_string());
         match error {
+            ProposeError::Overloaded { .. } => with_pushback(status),
             ProposeError::Members(ChangeError::Behind { .. }) => not_ready(status),
             _ => status,
         }

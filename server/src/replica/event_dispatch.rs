@@ -13,10 +13,11 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
 use crate::audit::Audit;
+use crate::auth::open_connections::OpenConnections;
+use crate::auth::tls_settings::TlsSettings;
 use crate::callers::connected::Callers;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
-use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::apply_listener::ApplyListener;
 use crate::raft::status::ConsensusStatus;
 use crate::views::store::Views;
@@ -30,17 +31,21 @@ pub struct EventDispatcher {
     pub callers: Arc<Callers>,
     pub keepalives: Arc<KeepaliveStreams>,
     pub lessor: Arc<LessorTask>,
-    /// Refuses revoked identities.
-    pub connection_limit: ConnectionLimit,
+    /// `None`: connections have no TLS.
+    pub tls: Option<Arc<TlsSettings>>,
+    pub connections: OpenConnections,
     /// The start of this replica. `callers` counts time from then.
     pub started: Instant,
     pub published: Revision,
 }
 
 impl EventDispatcher {
+    /// Closes the connections of revoked identities, and refuses new ones.
     fn refuse_revoked(&self, registry: &Registry) {
-        let revoked = registry.revoked().keys();
-        self.connection_limit.revoke(revoked.map(Identity::as_str));
+        let Some(tls) = &self.tls else { return };
+        tls.set_revoked(registry.revoked().keys().map(Identity::as_str));
+        self.connections
+            .close(|client| client.is_revoked(&tls.credentials));
     }
 
     /// Removes load reports of groups that ended, and notes a change of the route.

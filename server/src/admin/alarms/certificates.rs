@@ -40,7 +40,7 @@ pub(in crate::admin) fn summary() -> Alarm {
 
 /// Alarms about the certificate files of this replica.
 pub(crate) fn of_own_files(context: &Context) -> Vec<Alarm> {
-    let Some(tls) = context.connection_limit.tls() else {
+    let Some(tls) = context.tls.as_deref() else {
         return Vec::new();
     };
     let (id, now) = (context.id, credentials::now());

@@ -5,6 +5,7 @@ use trimtab_proto::v1::{Alarm, AlarmKind};
 use super::{alarm, certificates, command, of_replica, other_clusters};
 use crate::raft::status::ConsensusStatus;
 use crate::replica::context::Context;
+use crate::replica::memory_pressure::MemoryPressure;
 use crate::replica::quota::QUOTA_BYTES;
 
 /// Part of the size quota, in percent, from which there is an alarm.
@@ -14,6 +15,7 @@ const QUOTA_ALARM_PERCENT: u64 = 80;
 pub(crate) fn local(context: &Context) -> Vec<Alarm> {
     let diverged = diverged(&context.handle.status().borrow());
     let alarms = diverged.into_iter().chain(other_clusters::alarm(context));
+    let alarms = alarms.chain(overloaded(context));
     alarms.chain(certificates::of_own_files(context)).collect()
 }
 
@@ -24,6 +26,7 @@ pub(in crate::admin) fn for_services(context: &Context, possibly_stale: bool) ->
         possibly_stale.then(|| stale(context.id)),
         diverged(&consensus),
         other_clusters::alarm(context),
+        overloaded(context),
         near_quota(consensus.snapshot_bytes),
     ];
     alarms.into_iter().flatten().collect()
@@ -51,6 +54,18 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
     Some(Alarm {
         advice: advice.to_owned(),
         ..alarm(AlarmKind::LogsDiverged, message)
+    })
+}
+
+fn overloaded(context: &Context) -> Option<Alarm> {
+    let id = context.id;
+    (*context.memory_pressure.borrow() >= MemoryPressure::High).then(|| {
+        let message = format!("replica {id} is near its memory limit, and refuses new callers");
+        Alarm {
+            advice: "Give it more memory, or add replicas. To see its clients".to_owned(),
+            action: command("trimtab auth callers"),
+            ..of_replica(id, AlarmKind::Overloaded, message)
+        }
     })
 }
 

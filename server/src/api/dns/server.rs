@@ -16,6 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 use trimtab_registry::name::ServiceName;
 
+use crate::admission::refusal::Refusals;
 use crate::api::dns::cached_responses::{CachedResponses, TTL};
 use crate::api::dns::records::ServiceRecords;
 use crate::api::dns::response::{Response, Zone};
@@ -27,9 +28,6 @@ use crate::replica::context::Context;
 /// Maximum size of a UDP response that most networks deliver unfragmented (DNS Flag Day 2020). A
 /// client that needs more records retries over TCP.
 const DATAGRAM_BYTES_MAX: u16 = 1_232;
-
-/// Maximum number of TCP connections.
-const CONNECTIONS_MAX: usize = 64;
 
 /// Interval at which expired responses are detected.
 const EXPIRE_INTERVAL: Duration = Duration::from_millis(100);
@@ -70,7 +68,7 @@ impl DnsServer {
         self.address
     }
 
-    pub async fn serve(self, context: Context) {
+    pub(crate) async fn serve(self, context: Context, refusals: Refusals) {
         let address = Some(self.address.ip()).filter(|ip| !ip.is_unspecified());
         let stop = context.stop.clone();
         let handler = Arc::new(Handler {
@@ -79,7 +77,6 @@ impl DnsServer {
             resolvers: Mutex::default(),
             building: Mutex::default(),
         });
-        let connection_limit = handler.context.connection_limit.separate(CONNECTIONS_MAX);
         let answer = |size_max: SizeMax| {
             let handler = Arc::clone(&handler);
             move |query: &[u8], from| handler.answer(query, from, size_max)
@@ -90,7 +87,7 @@ impl DnsServer {
         tokio::select! {
             () = stop.cancelled() => {}
             () = handler.expire_responses() => {}
-            () = tcp::serve(self.tcp, connection_limit, answer(|_| u16::MAX)) => {}
+            () = tcp::serve(self.tcp, refusals, answer(|_| u16::MAX)) => {}
             () = self.udp.serve(answer(datagram)) => {}
         }
     }

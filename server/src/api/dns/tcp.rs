@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use axum::serve::Listener;
 use futures_util::StreamExt;
 use hickory_server::net::DnsStreamHandle;
 use hickory_server::net::runtime::iocompat::AsyncIoTokioAsStd;
@@ -13,7 +14,9 @@ use hickory_server::server::TimeoutStream;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use crate::net::connection_limit::ConnectionLimit;
+use crate::admission::limits::DNS_CONNECTIONS_MAX;
+use crate::admission::refusal::{Close, Refusals};
+use crate::net::eviction_pool::{EvictionPool, Owner};
 
 /// Time after which an idle connection is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -25,17 +28,20 @@ const RESPONSES_QUEUED_MAX: usize = 16;
 /// one.
 pub(super) async fn serve(
     mut listener: TcpListener,
-    connection_limit: ConnectionLimit,
+    refusals: Refusals,
     answer: impl Fn(&[u8], IpAddr) -> Option<Vec<u8>> + Clone + Send + 'static,
 ) {
     let mut connections = JoinSet::new();
+    let pool = EvictionPool::new(DNS_CONNECTIONS_MAX);
     loop {
-        let (socket, from, open) = connection_limit.accept(&mut listener).await;
+        // It waits before it tries again when there are no file descriptors.
+        let (socket, from) = Listener::accept(&mut listener).await;
         while connections.try_join_next().is_some() {}
-        let Some((place, ended)) = connection_limit.place(from.ip()) else {
+        let Some(mut permit) = pool.acquire(Owner::Host(from.ip())).await else {
+            refusals.count_close(Close::Limit);
             continue;
         };
-        let answer = answer.clone();
+        let (answer, refusals) = (answer.clone(), refusals.clone());
         let answered = async move {
             let socket = AsyncIoTokioAsStd(socket);
             let (queries, mut responses) =
@@ -51,12 +57,10 @@ pub(super) async fn serve(
             }
         };
         connections.spawn(async move {
-            let _open = open;
             tokio::select! {
                 () = answered => {}
-                _ = ended => {}
+                () = permit.evicted() => refusals.count_close(Close::Evicted),
             }
-            drop(place);
         });
     }
 }

@@ -5,12 +5,11 @@
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context as Wakes, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Extensions, Request, Response};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
@@ -25,6 +24,8 @@ use trimtab_proto::v1::{
 use trimtab_registry::instance::Status as InstanceStatus;
 use trimtab_registry::name::ServiceName;
 
+use crate::admission::limits::READ_REQUEST_BYTES_MAX;
+use crate::admission::quota::{Permit, Resource};
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
 use crate::api::grpc::watch_session::Session;
 use crate::auth::client_connection::ClientConnection;
@@ -42,20 +43,15 @@ const STALE_FIELD: [u8; 2] = [3 << 3, 1];
 #[derive(Clone, Debug)]
 pub struct DiscoveryService {
     context: Context,
-    /// Maximum size of a request, in bytes.
-    request_bytes_max: usize,
 }
 
 impl DiscoveryService {
-    pub fn new(context: Context, request_bytes_max: usize) -> DiscoveryService {
-        DiscoveryService {
-            context,
-            request_bytes_max,
-        }
+    pub fn new(context: Context) -> DiscoveryService {
+        DiscoveryService { context }
     }
 
     async fn resolve(self, body: Body) -> Result<Bytes, Status> {
-        let request: ResolveRequest = read_request(body, self.request_bytes_max).await?;
+        let request: ResolveRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
         let service = ServiceName::parse_ignoring_case(&request.service).map_err(from_invalid)?;
         self.context.require_caught_up()?;
         self.context.require_settled()?;
@@ -93,24 +89,21 @@ impl DiscoveryService {
         })
     }
 
-    async fn watch(
-        self,
-        client: Arc<ClientConnection>,
-        body: Body,
-    ) -> Result<Response<Body>, Status> {
+    async fn watch(self, extensions: Extensions, body: Body) -> Result<Response<Body>, Status> {
+        let client = ClientConnection::of(&extensions)?;
+        let permit = Permit::for_stream(&extensions, Resource::Subscriptions);
         self.context.require_caught_up()?;
         self.context.require_settled()?;
         let is_current = !self.context.possibly_stale() && {
             let caught_up = timeout(CATCH_UP_TIMEOUT, self.context.handle.read_barrier());
             matches!(caught_up.await, Ok(Ok(_)))
         };
-        let bytes_max = self.request_bytes_max;
-        let session = Session::new(self.context, client, body, bytes_max, is_current);
+        let session = Session::new(self.context, client, body, permit, is_current);
         Ok(response(session))
     }
 
     async fn list_services(self, body: Body) -> Result<Bytes, Status> {
-        let request: ListServicesRequest = read_request(body, self.request_bytes_max).await?;
+        let request: ListServicesRequest = read_request(body, READ_REQUEST_BYTES_MAX).await?;
         self.context.require_caught_up()?;
         let limit = match request.limit {
             0 => SERVICES_PER_PAGE_MAX,
@@ -134,11 +127,8 @@ impl DiscoveryService {
         let answered = match method {
             Some("Resolve") => self.resolve(body).await,
             Some("Watch") => {
-                return match ClientConnection::of(&head.extensions) {
-                    Ok(client) => self.watch(client, body).await,
-                    Err(status) => Err(status),
-                }
-                .unwrap_or_else(Status::into_http);
+                let watching = self.watch(head.extensions, body).await;
+                return watching.unwrap_or_else(Status::into_http);
             }
             Some("ListServices") => self.list_services(body).await,
             _ => Err(Status::unimplemented(format!(

@@ -13,12 +13,11 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::admin::revocation::RevokedUpdates;
-use crate::admission::client_memory::HeldMemory;
-use crate::admission::lease_limit::{LeaseLimit, RENEWED_MAX};
+use crate::admission::quota::Permit;
 use crate::api::grpc::lease_cache::LeaseCache;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
-use crate::lease::keepalive::{NoLeader, StreamId};
+use crate::lease::keepalive::StreamId;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
 
@@ -31,13 +30,11 @@ const REQUESTS_TOGETHER_MAX: usize = 1_024;
 pub(super) struct Session {
     context: Context,
     client: Arc<ClientConnection>,
-    /// `None`: there is no limit.
-    limit: Option<LeaseLimit>,
+    /// For the leases of the stream.
+    permit: Permit,
     requests: Streaming<KeepaliveRequest>,
     /// Answers that wait to be sent, one for each request.
     answers: VecDeque<Result<KeepaliveResponse, Status>>,
-    /// The requests that are being renewed, and their answers.
-    memory: HeldMemory,
     id: StreamId,
     leases: LeaseCache,
     /// The number of `leases` that the leader has confirmed. The others come after them.
@@ -55,14 +52,6 @@ pub(super) struct Session {
     has_new_drains: bool,
     revoked: RevokedUpdates,
     ended: bool,
-}
-
-/// The memory of a request while its leases are renewed, in bytes.
-fn memory_of(request: &KeepaliveRequest) -> usize {
-    let names = request.leases.iter();
-    let names = names.map(|lease| lease.service.capacity() + lease.instance_id.capacity());
-    let each = size_of::<LeaseRef>() + size_of::<LeaseKey>();
-    size_of::<KeepaliveResponse>() + request.leases.capacity() * each + names.sum::<usize>()
 }
 
 impl Drop for Session {
@@ -85,7 +74,7 @@ impl Session {
     pub(super) fn new(
         context: Context,
         client: Arc<ClientConnection>,
-        limit: Option<LeaseLimit>,
+        permit: Permit,
         requests: Streaming<KeepaliveRequest>,
     ) -> Session {
         Session {
@@ -97,10 +86,9 @@ impl Session {
             sent_drained: None,
             has_new_drains: true,
             revoked: RevokedUpdates::new(&context),
-            memory: client.memory.hold(0),
             context,
             client,
-            limit,
+            permit,
             requests,
             answers: VecDeque::new(),
             leases: LeaseCache::default(),
@@ -118,7 +106,6 @@ impl Session {
                 self.ended = answer.is_err();
                 return Some(answer);
             }
-            self.memory.set(0);
             if self.ended {
                 return None;
             }
@@ -178,12 +165,9 @@ impl Session {
     /// ends.
     async fn renew(&mut self, mut requests: Vec<KeepaliveRequest>) {
         let count = requests.iter().map(|request| request.leases.len()).sum();
-        self.memory.set(requests.iter().map(memory_of).sum());
         // Counted before their names are read, which takes milliseconds.
-        if let Some(limit) = &mut self.limit
-            && let Err(status) = limit.hold(self.leases.len().max(count))
-        {
-            return self.answers.push_back(Err(status));
+        if let Err(refusal) = self.permit.resize(self.leases.len().max(count)) {
+            return self.answers.push_back(Err(refusal.into()));
         }
         let mut keys = Vec::new();
         let mut invalid = None;
@@ -197,7 +181,15 @@ impl Session {
             requests.truncate(number);
         }
         if !requests.is_empty() {
-            match self.renew_at_leader(keys).await {
+            let renewed = if keys.is_empty() {
+                Ok(Vec::new())
+            } else {
+                self.context
+                    .keepalives
+                    .renew(&self.context.handle, keys)
+                    .await
+            };
+            match renewed {
                 Ok(lost) => self.answer_all(requests, &lost),
                 Err(error) => {
                     let status = Status::unavailable(error.to_string());
@@ -208,28 +200,6 @@ impl Session {
         match invalid {
             None => self.confirmed = self.leases.len(),
             Some((_, status)) => self.answers.push_back(Err(status)),
-        }
-    }
-
-    /// Returns the leases that are lost.
-    async fn renew_at_leader(&self, mut keys: Vec<LeaseKey>) -> Result<Vec<LeaseKey>, NoLeader> {
-        if keys.is_empty() {
-            return Ok(Vec::new());
-        }
-        let Context {
-            keepalives, handle, ..
-        } = &self.context;
-        let Some(limit) = &self.limit else {
-            return keepalives.renew(handle, keys).await;
-        };
-        let mut lost = Vec::new();
-        loop {
-            let part = keys.split_off(keys.len().saturating_sub(RENEWED_MAX));
-            let _permit = limit.renew(part.len()).await;
-            lost.extend(keepalives.renew(handle, part).await?);
-            if keys.is_empty() {
-                return Ok(lost);
-            }
         }
     }
 
@@ -269,9 +239,7 @@ impl Session {
                  stream"
             )));
         }
-        if let Some(limit) = &mut self.limit {
-            limit.hold(self.leases.len().max(keys.len()))?;
-        }
+        self.permit.resize(self.leases.len().max(keys.len()))?;
         let ends = request.served_certificate_ends;
         let serving = keys.get(begin).filter(|_| ends != 0);
         let served = serving.map(|key| (format!("{}/{}", key.service, key.instance), ends));
@@ -297,10 +265,8 @@ impl Session {
         if !lost.is_empty() {
             self.told_to_retire.shrink_to_fit();
         }
-        if let Some(limit) = &mut self.limit {
-            // It cannot fail, because there are fewer.
-            let _ = limit.hold(self.leases.len());
-        }
+        // It cannot fail, because there are fewer.
+        let _ = self.permit.resize(self.leases.len());
         let lost: HashSet<_> = lost
             .iter()
             .map(|key| (key.service.as_str(), key.instance.as_str(), key.lease.0))
@@ -323,7 +289,7 @@ impl Session {
 
     /// An answer with the id of the cluster and new routes.
     fn answer(&mut self) -> KeepaliveResponse {
-        let tls = self.context.connection_limit.tls();
+        let tls = self.context.tls.as_deref();
         // A replica that has started may lack the newest revocations.
         let has_all = self.context.handle.status().borrow().caught_up;
         KeepaliveResponse {

@@ -26,6 +26,7 @@ use crate::admin::clients;
 use crate::admin::cluster_status::own_status;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
+use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::error::DeliverError;
 use crate::raft::handle::sender::NamedSender;
 use crate::raft::other_clusters::OtherMember;
@@ -38,13 +39,22 @@ use crate::replica::errors::from_invalid;
 pub struct PeerService {
     context: Context,
     closing: CancellationToken,
+    connection_limit: Arc<ConnectionLimit>,
 }
 
 impl PeerService {
     /// Creates the service. `closing` ends it later than the client services, because a leadership
     /// transfer needs it.
-    pub fn new(context: Context, closing: CancellationToken) -> PeerService {
-        PeerService { context, closing }
+    pub(crate) fn new(
+        context: Context,
+        closing: CancellationToken,
+        connection_limit: Arc<ConnectionLimit>,
+    ) -> PeerService {
+        PeerService {
+            context,
+            closing,
+            connection_limit,
+        }
     }
 
     fn check_cluster(&self, found: u64) -> Result<(), Status> {
@@ -91,7 +101,7 @@ impl Peer for PeerService {
             }
             handle.step(batch)?;
             if let Some(host) = host.take() {
-                self.context.connection_limit.reserve_for_host(host);
+                self.connection_limit.reserve_for_host(host);
             }
         }
     }

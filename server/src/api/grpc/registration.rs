@@ -5,7 +5,6 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use prost::Message;
 use tokio::task::coop::consume_budget;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1::register_batch_result::Result as Said;
@@ -21,8 +20,7 @@ use trimtab_registry::name::{Address, InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admission::lease_limit::LeaseLimit;
-use crate::admission::registration_limit::{Permit, RegistrationLimit};
+use crate::admission::quota::{Permit, Resource};
 use crate::api::grpc::keepalive_stream::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::auth::own_hosts::OwnHosts;
@@ -43,15 +41,11 @@ const RENEWALS_PER_TTL: u32 = 3;
 #[derive(Debug)]
 pub struct RegistrationService {
     context: Context,
-    limit: RegistrationLimit,
 }
 
 impl RegistrationService {
     pub fn new(context: Context) -> RegistrationService {
-        RegistrationService {
-            context,
-            limit: RegistrationLimit::default(),
-        }
+        RegistrationService { context }
     }
 
     /// Refuses a request early when too many are in progress.
@@ -172,19 +166,6 @@ impl RegistrationService {
         })
     }
 
-    /// Waits until the client may propose changes of these sizes, in bytes. Without TLS, clients
-    /// are not limited.
-    async fn permit(
-        &self,
-        client: &ClientConnection,
-        sizes: impl Iterator<Item = usize>,
-    ) -> Result<Option<Permit>, Status> {
-        match client.identity() {
-            Some(identity) => Ok(Some(self.limit.wait(identity.as_str(), sizes).await?)),
-            None => Ok(None),
-        }
-    }
-
     async fn propose(&self, command: Command) -> Result<Outcome, Status> {
         Ok(self.context.handle.propose(command).await?)
     }
@@ -233,8 +214,6 @@ impl Registration for RegistrationService {
         let request = request.into_inner();
         self.room_for(count(std::slice::from_ref(&request))?)?;
         let own_hosts = OwnHosts::of(&client, &addresses(std::slice::from_ref(&request))).await;
-        let sizes = iter::once(request.encoded_len());
-        let _permit = self.permit(&client, sizes).await?;
         self.catch_up_for(&client).await?;
         let command = self.command(&client, &own_hosts, request)?;
         let ttl = command.first.ttl;
@@ -258,8 +237,6 @@ impl Registration for RegistrationService {
             }
         }
         let own_hosts = OwnHosts::of(&client, &addresses(&requests)).await;
-        let sizes = requests.iter().map(Message::encoded_len);
-        let _permit = self.permit(&client, sizes).await?;
         self.catch_up_for(&client).await?;
         let mut commands = Vec::with_capacity(requests.len());
         // The TTL of each valid request, or the error.
@@ -303,9 +280,9 @@ impl Registration for RegistrationService {
         request: Request<Streaming<KeepaliveRequest>>,
     ) -> Result<Response<KeepaliveStream>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let limit = LeaseLimit::new(&self.limit, &client);
+        let permit = Permit::for_stream(request.extensions(), Resource::Leases);
         let requests = request.into_inner();
-        let session = Session::new(self.context.clone(), client, limit, requests);
+        let session = Session::new(self.context.clone(), client, permit, requests);
         let responses = stream::unfold(session, |mut session| async move {
             let next = session.next().await?;
             Some((next, session))
@@ -323,7 +300,6 @@ impl Registration for RegistrationService {
         let command = convert::set_status(request, self.context.now_ms()).map_err(from_invalid)?;
         client.require_service(&command.lease.service)?;
         self.require_own_host(&client, &command.lease).await?;
-        let _permit = self.permit(&client, iter::once(0)).await?;
         match self.propose(Command::SetStatus(command)).await? {
             Outcome::StatusSet { revision } => Ok(Response::new(SetStatusResponse {
                 revision: revision.0,
@@ -345,7 +321,6 @@ impl Registration for RegistrationService {
         let lease = convert::lease_key(&lease).map_err(from_invalid)?;
         client.require_service(&lease.service)?;
         self.require_own_host(&client, &lease).await?;
-        let _permit = self.permit(&client, iter::once(0)).await?;
         let command = Command::Deregister(Deregister {
             lease,
             at_ms: self.context.now_ms(),

@@ -16,10 +16,6 @@ use trimtab_proto::v1::{
 use crate::admin::Admin;
 use crate::auth::client_connection::ClientConnection;
 
-/// A stream of acks counts as this number of subscriptions. Each round of it is a request to all
-/// replicas.
-const ACKS_SUBSCRIPTIONS: usize = 512;
-
 #[derive(Debug)]
 pub(crate) struct RoutingService {
     admin: Admin,
@@ -125,11 +121,7 @@ impl Routing for RoutingService {
     type AcksStream = AcksStream;
 
     async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksStream>, Status> {
-        let client = ClientConnection::of(request.extensions())?;
-        let subscriptions = client.subscribe(ACKS_SUBSCRIPTIONS)?;
-        let acks = self
-            .admin
-            .acks(request.into_inner(), client, subscriptions)?;
+        let acks = self.admin.acks(request.into_inner())?;
         Ok(Response::new(Box::pin(acks)))
     }
 }

@@ -15,6 +15,8 @@ use tonic::{Status, Streaming};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 
 use crate::admin::revocation::RevokedUpdates;
+use crate::admission::limits::REQUEST_BYTES_MAX;
+use crate::admission::quota::Permit;
 use crate::api::grpc::encoded_messages::{trailers, watch_requests};
 use crate::api::grpc::watch_stream::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
@@ -33,14 +35,16 @@ const LEAVE_WITHIN_MIN: Duration = Duration::from_millis(100);
 const LEAVE_WITHIN_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum number of requests of one stream that are handled before other tasks can run.
-const REQUESTS_PER_TURN: usize = 128;
+const REQUESTS_PER_POLL: usize = 128;
 
 /// A watch stream as the body of its response. It is dropped when the caller disconnects.
 pub(super) struct Session {
     context: Context,
     requests: Streaming<WatchRequest>,
     stream: WatchStream,
-    _place: Subscription,
+    /// For the subscriptions of the stream.
+    permit: Permit,
+    _server_state: Subscription,
     /// Returns when the caller must leave this connection.
     leaving: Pin<Box<WaitForCancellationFutureOwned>>,
     /// Answers that wait to be sent: at most those to the requests of one poll.
@@ -67,7 +71,7 @@ impl Session {
         context: Context,
         client: Arc<ClientConnection>,
         body: Body,
-        bytes_max: usize,
+        permit: Permit,
         is_current: bool,
     ) -> Session {
         let leaving = Box::pin(client.leaving.clone().cancelled_owned());
@@ -82,14 +86,15 @@ impl Session {
         };
         let stream = WatchStream::new(replica, client, views, callers);
         Session {
-            _place: context.server_state.subscribe(stream.notifier()),
+            _server_state: context.server_state.subscribe(stream.notifier()),
             stream,
+            permit,
             leaving,
             revoked: RevokedUpdates::new(&context),
             sent_cut_off: context.server_state.has_no_leader(),
             context,
             has_sent: false,
-            requests: watch_requests(body, bytes_max),
+            requests: watch_requests(body, REQUEST_BYTES_MAX),
             answers: VecDeque::new(),
             ending: None,
             ended: false,
@@ -98,7 +103,7 @@ impl Session {
 
     /// Handles requests. Returns whether there may be more.
     fn handle_requests(&mut self, wakes: &mut Wakes<'_>) -> bool {
-        for _ in 0..REQUESTS_PER_TURN {
+        for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(wakes) {
                 Poll::Pending => return false,
                 Poll::Ready(Some(Ok(request))) => request,
@@ -115,6 +120,10 @@ impl Session {
             let handled = self
                 .stream
                 .handle_request(self.context.started.elapsed(), request);
+            let handled = handled.and_then(|answer| {
+                self.permit.resize(self.stream.subscriptions())?;
+                Ok(answer)
+            });
             match handled {
                 Ok(answer) => self.answers.extend(answer.map(Update::own)),
                 Err(status) => {

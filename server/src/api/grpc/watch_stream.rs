@@ -18,9 +18,7 @@ use trimtab_registry::printable::chosen_name;
 use trimtab_registry::rejection::Invalid;
 use trimtab_tls::Identity;
 
-use crate::admission::client_memory::HeldMemory;
-use crate::auth::client_connection::{ClientConnection, Subscriptions};
-use crate::callers::connected::in_flight::GROUP_BYTES;
+use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
 use crate::load::reports::{REPORT_INTERVAL, ReportLimit};
 use crate::replica::errors::from_invalid;
@@ -63,13 +61,11 @@ pub struct WatchStream {
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
     report_limit: ReportLimit,
-    in_flight_memory: HeldMemory,
 }
 
 #[derive(Debug)]
 struct WatchedService {
     subscription: Subscription,
-    _counted: Subscriptions,
     takes_deltas: bool,
     /// The view that the caller had when it subscribed, until the first answer.
     known_view: Option<Subscribe>,
@@ -102,7 +98,6 @@ impl WatchStream {
         callers: Arc<Callers>,
     ) -> WatchStream {
         WatchStream {
-            in_flight_memory: client.memory.hold(0),
             replica,
             client,
             views,
@@ -122,6 +117,10 @@ impl WatchStream {
     /// Whether the caller has got its first answer.
     pub(super) fn is_welcomed(&self) -> bool {
         self.connection.is_some()
+    }
+
+    pub(super) fn subscriptions(&self) -> usize {
+        self.services.len()
     }
 
     pub fn stream_broke(&mut self, now: Duration) {
@@ -248,12 +247,10 @@ impl WatchStream {
         match self.services.get_mut(&service) {
             Some(watched) => watched.begin(request),
             None => {
-                let counted = self.client.subscribe(1)?;
                 self.callers.subscribe(connection, service.clone());
                 let subscription = self.views.subscribe(&service, &self.notifier);
                 let watched = WatchedService {
                     subscription,
-                    _counted: counted,
                     takes_deltas: request.takes_deltas,
                     known_view: Some(request),
                     sent_revision: None,
@@ -325,8 +322,7 @@ impl WatchStream {
         let identity = self.client.identity().map(Identity::as_str);
         self.callers.report(now, identity, loads);
         self.callers.report_errors(now, errors);
-        let groups = self.callers.set_in_flight(connection, in_flight);
-        self.in_flight_memory.set(groups * GROUP_BYTES);
+        self.callers.set_in_flight(connection, in_flight);
         Ok(())
     }
 }
@@ -422,50 +418,5 @@ impl Update {
     pub fn arrived(self, possibly_stale: bool) -> Option<WatchResponse> {
         let frame = self.framed(possibly_stale);
         WatchResponse::decode(frame.slice(convert::FRAME_HEAD_BYTES..)).ok()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tonic::Code;
-
-    use super::*;
-
-    #[test]
-    fn streams_of_a_connection_share_a_limit_of_subscriptions() {
-        let address = ([127, 0, 0, 1], 1).into();
-        let client = Arc::new(ClientConnection::plain_text(address));
-        let (views, callers) = (Views::new(), Arc::new(Callers::default()));
-        let subscribe = |stream: &mut WatchStream, number: usize| {
-            let service = format!("s{number}");
-            let subscribe = Subscribe {
-                service,
-                ..Subscribe::default()
-            };
-            let kind = Some(watch_request::Kind::Subscribe(subscribe));
-            stream.handle_request(Duration::ZERO, WatchRequest { kind })
-        };
-        let open = |subscriptions: usize| {
-            let (client, views) = (Arc::clone(&client), Arc::clone(&views));
-            let callers = Arc::clone(&callers);
-            let mut stream = WatchStream::new(ReplicaInfo::default(), client, views, callers);
-            let hello = Hello {
-                caller_id: "w".to_owned(),
-                ..Hello::default()
-            };
-            let kind = Some(watch_request::Kind::Hello(hello));
-            let welcomed = stream.handle_request(Duration::ZERO, WatchRequest { kind });
-            welcomed.expect("welcomed");
-            for number in 0..subscriptions {
-                subscribe(&mut stream, number).expect("subscribed");
-            }
-            stream
-        };
-        let mut streams: Vec<_> = (0..32).map(|_| open(SUBSCRIPTIONS_MAX)).collect();
-        let mut last = open(0);
-        let refused = subscribe(&mut last, 0).expect_err("too many");
-        assert_eq!(refused.code(), Code::ResourceExhausted);
-        streams.pop();
-        subscribe(&mut last, 0).expect("there is room again");
     }
 }

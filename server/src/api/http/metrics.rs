@@ -6,34 +6,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::ConnectInfo;
-use axum::extract::connect_info::Connected;
-use axum::http::header::{CONNECTION, CONTENT_TYPE};
-use axum::http::{HeaderName, StatusCode};
-use axum::middleware::map_response;
-use axum::response::Response;
+use axum::http::HeaderName;
+use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
-use axum::serve::IncomingStream;
 use prometheus_client::encoding::text;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::time::sleep;
-use tracing::{info, warn};
+use tonic::service::Routes;
+use tracing::info;
 use trimtab_proto::v1::{Alarm, ReplicaRole, ReplicaStatus};
 
 use crate::admin::cluster_status::{alarms_of, own_status};
-use crate::auth::access::Access;
-use crate::auth::client_connection::ClientConnection;
+use crate::admission::refusal::Refusals;
 use crate::callers::connected::CallerStats;
-use crate::net::connection_limit::{LimitedListener, Port};
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
 use crate::replica::context::{Context, ResponseCounts};
 
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-
-const CONNECTIONS_MAX: usize = 32;
 
 /// A stopping replica waits for open requests at most this time.
 const STOP_WITHIN: Duration = Duration::from_secs(2);
@@ -44,66 +39,50 @@ type Label = [(&'static str, &'static str); 1];
 pub async fn serve(
     listener: TcpListener,
     address: SocketAddr,
+    acceptor: Acceptor,
     context: Context,
     dropped_log_lines: Arc<AtomicU64>,
 ) {
     let stop = context.stop.clone();
-    let limit = context.connection_limit.separate(CONNECTIONS_MAX);
-    let handler = get(move |ConnectInfo(Client(client))| async move {
-        client.require(Access::Read, "metrics").map_err(|status| {
-            let message = format!("{}\n", status.message());
-            (StatusCode::FORBIDDEN, message)
-        })?;
-        let dropped_log_lines = dropped_log_lines.load(Ordering::Relaxed);
-        Ok::<_, (StatusCode, String)>(respond(context.clone(), dropped_log_lines).await)
-    });
+    let refusals = acceptor.admission.refusals.clone();
+    let handler =
+        get(move || respond(context, refusals, dropped_log_lines.load(Ordering::Relaxed)));
     info!(%address, "serving metrics");
-    let listener = limit.limit(listener, Port::Metrics);
-    // Idle connections would use up the limit.
-    let close = map_response(async |response: Response| ([(CONNECTION, "close")], response));
-    let service = Router::new().route("/metrics", handler).layer(close);
-    let service = service.into_make_service_with_connect_info::<Client>();
-    let served =
-        axum::serve(listener, service).with_graceful_shutdown(stop.clone().cancelled_owned());
+    let routes = Routes::from(Router::new().route("/metrics", handler));
+    let served = acceptor.serve(
+        listener,
+        Port::Metrics,
+        routes,
+        Handle::current(),
+        stop.clone(),
+    );
     let has_stopped = async {
         stop.cancelled().await;
         sleep(STOP_WITHIN).await;
     };
     tokio::select! {
-        result = served => {
-            if let Err(error) = result {
-                warn!(%error, "the metrics listener has failed");
-            }
-        }
+        () = served => {}
         () = has_stopped => {}
-    }
-}
-
-/// The client that reads metrics.
-#[derive(Clone)]
-struct Client(Arc<ClientConnection>);
-
-impl Connected<IncomingStream<'_, LimitedListener>> for Client {
-    fn connect_info(stream: IncomingStream<'_, LimitedListener>) -> Client {
-        Client(stream.io().client())
     }
 }
 
 async fn respond(
     context: Context,
+    refusals: Refusals,
     dropped_log_lines: u64,
 ) -> ([(HeaderName, &'static str); 1], String) {
     let status = own_status(&context).await;
     let caller_stats = context.callers.caller_stats();
     let dropped_lines = [
         ("log", dropped_log_lines),
-        ("audit", context.connection_limit.audit().dropped_lines()),
+        ("audit", context.audit.dropped_lines()),
     ];
     let encoded = exposition(
         &status,
         &alarms_of(&context, std::slice::from_ref(&status)),
         &caller_stats,
         &context.dns_responses,
+        &refusals,
         &dropped_lines,
     );
     ([(CONTENT_TYPE, OPEN_METRICS)], encoded)
@@ -115,6 +94,7 @@ fn exposition(
     alarms: &[Alarm],
     caller_stats: &CallerStats,
     dns_responses: &ResponseCounts,
+    refusals: &Refusals,
     dropped_lines: &[(&'static str, u64)],
 ) -> String {
     let mut registry = Registry::with_prefix("trimtab");
@@ -226,6 +206,8 @@ fn exposition(
     let help = "Responses that xDS callers rejected";
     registry.register("refusals", help, ConstCounter::new(caller_stats.refusals));
     registry.register("dns_answers", "Answers by DNS", dns_responses.clone());
+    let help = "Requests that the replica refused, and connections that it closed";
+    registry.register("refused", help, refusals.0.clone());
     let dropped = Family::<Label, Counter>::default();
     for &(output, count) in dropped_lines {
         dropped.get_or_create(&[("output", output)]).inc_by(count);
@@ -295,7 +277,14 @@ mod tests {
             severity: Severity::Error.into(),
             ..Alarm::default()
         };
-        let encoded = exposition(&status, &[alarm], &caller_stats, &answers, &[("log", 7)]);
+        let encoded = exposition(
+            &status,
+            &[alarm],
+            &caller_stats,
+            &answers,
+            &Refusals::default(),
+            &[("log", 7)],
+        );
         for line in [
             "trimtab_leads 1",
             "trimtab_caught_up 0",

@@ -14,8 +14,8 @@ use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_proto::xds::load_stats::v3::LoadStatsRequest;
 
 use crate::admission::decoded_size::{CheckedDecoder, Shape};
+use crate::admission::limits::REQUEST_BYTES_MAX;
 use crate::api::grpc::encoded_messages::{response, trailers};
-use crate::auth::access::REQUEST_BYTES_MAX;
 use crate::convert;
 
 const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> Shape {

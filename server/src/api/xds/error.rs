@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::admission::refusal::Refusal;
+
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum XdsError {
     #[error("node.metadata: {0} {1}")]
@@ -12,8 +14,8 @@ pub enum XdsError {
         max: usize,
         hint: &'static str,
     },
-    #[error("{0}")]
-    Connection(String),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
     /// A request could not be read.
     #[error("{1}")]
     Request(tonic::Code, String),

@@ -31,10 +31,11 @@ use tracing::{info, warn};
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
+use crate::admission::quota::{Permit, Resource};
 use crate::api::xds::snapshot_cache::SnapshotCache;
 use crate::auth::client_connection::ClientConnection;
-use crate::net::connection_limit::Port;
-use crate::net::listener;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
 use crate::replica::context::Context;
 
 /// Length of the accept queue. Many clients may connect at once.
@@ -76,7 +77,7 @@ impl XdsServer {
         self.address
     }
 
-    pub async fn run(self, context: Context) {
+    pub async fn run(self, acceptor: Acceptor, context: Context) {
         let (address, stop) = (self.address, context.stop.clone());
         let mut no_leader = context.no_leader.clone();
         let mut bound = Some(self);
@@ -90,7 +91,7 @@ impl XdsServer {
                 Ok(listener) => {
                     info!(%address, "xDS clients can connect");
                     context.ack_collector.resume();
-                    open(listener, &context).await;
+                    open(listener, acceptor.clone(), &context).await;
                 }
                 Err(error) => {
                     warn!(%address, %error, "cannot listen for xDS clients; trying again");
@@ -142,7 +143,7 @@ async fn should_close(context: &Context) {
 }
 
 /// Serves until the port should close.
-async fn open(listener: TcpListener, context: &Context) {
+async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
     let closing = CancellationToken::new();
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
@@ -160,9 +161,8 @@ async fn open(listener: TcpListener, context: &Context) {
         ready(Ok(answered.unwrap_or_else(Status::into_http)))
     });
     let routes = Routes::from(Router::new().fallback_service(answer));
-    let limit = context.connection_limit.clone();
     let runtime = Handle::current();
-    let server = listener::serve(listener, Port::Xds, limit, routes, runtime, closing.clone());
+    let server = acceptor.serve(listener, Port::Xds, routes, runtime, closing.clone());
     let mut server = tokio::spawn(server);
     tokio::select! {
         _ = &mut server => return,
@@ -201,7 +201,8 @@ impl Service {
         let (head, body) = request.into_parts();
         match head.uri.path().rsplit('/').next() {
             Some("StreamAggregatedResources") => {
-                let session = Session::new(shared, client, codec::discovery_requests(body));
+                let permit = Permit::for_stream(&head.extensions, Resource::Subscriptions);
+                let session = Session::new(shared, client, permit, codec::discovery_requests(body));
                 Ok(codec::responses(session.responses().take_until(until)))
             }
             Some("StreamLoadStats") => {

@@ -17,20 +17,21 @@ use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 use trimtab_registry::name::ServiceName;
 
 use super::stream::{Action, Stream};
+use crate::admission::quota::Permit;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
-use crate::auth::client_connection::{ClientConnection, Subscriptions};
+use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
 use crate::sparse_map;
 use crate::views::notifier::Notifier;
 use crate::views::store::{Subscription, Views};
 
-/// Maximum number of changed services that are read before other streams have a turn.
-const CHANGES_PER_TURN: usize = 64;
+/// Maximum number of changed services that are read before other tasks run.
+const CHANGES_PER_POLL: usize = 64;
 
 /// Maximum number of requests handled before other tasks run. One request can subscribe to 1,024
 /// services.
-const REQUESTS_PER_TURN: usize = 4;
+const REQUESTS_PER_POLL: usize = 4;
 
 /// How often a stream that cannot send reads the changes of its services.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -54,8 +55,8 @@ pub(super) struct Session {
     stream: Stream,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, Subscription>,
-    /// The services and resources of the stream.
-    subscriptions: Option<Subscriptions>,
+    /// For the services and resources of the stream.
+    permit: Permit,
     /// Services with host names, to be updated after each round of lookups.
     with_host_names: BTreeSet<ServiceName>,
     lookups: WatchStream<u64>,
@@ -88,6 +89,7 @@ impl Session {
     pub(super) fn new(
         shared: SharedState,
         client: Arc<ClientConnection>,
+        permit: Permit,
         requests: Streaming<DiscoveryRequest>,
     ) -> Session {
         let new_until = shared.new_until.unwrap_or(shared.started);
@@ -101,7 +103,7 @@ impl Session {
             requests,
             notifier: Arc::default(),
             services: HashMap::new(),
-            subscriptions: None,
+            permit,
             service_list: None,
             connection: None,
             has_ended: false,
@@ -157,7 +159,7 @@ impl Session {
 
     /// Handles requests. Returns whether there may be more, or `None` if the client disconnected.
     fn handle_requests(&mut self, context: &mut Context<'_>) -> Result<Option<bool>, XdsError> {
-        for _ in 0..REQUESTS_PER_TURN {
+        for _ in 0..REQUESTS_PER_POLL {
             let request = match Pin::new(&mut self.requests).poll_next(context) {
                 Poll::Pending => return Ok(Some(false)),
                 Poll::Ready(Some(Ok(request))) => request,
@@ -179,16 +181,7 @@ impl Session {
     }
 
     fn count_subscriptions(&mut self) -> Result<(), XdsError> {
-        let count = self.stream.subscriptions();
-        let counted = self.subscriptions.as_ref();
-        if counted.is_none_or(|counted| counted.count() != count) {
-            self.subscriptions = None;
-            let subscribed = self.client.subscribe(count);
-            self.subscriptions = Some(
-                subscribed.map_err(|refused| XdsError::Connection(refused.message().to_owned()))?,
-            );
-        }
-        Ok(())
+        Ok(self.permit.resize(self.stream.subscriptions())?)
     }
 
     fn connect(&mut self) {
@@ -260,7 +253,7 @@ impl Session {
         let has_certificate =
             (self.stream.client()).is_some_and(|client| client.certificates.is_some());
         // Services can change faster than their snapshots are built.
-        for _ in 0..CHANGES_PER_TURN {
+        for _ in 0..CHANGES_PER_POLL {
             let Some(service) = self.notifier.pop() else {
                 break;
             };
@@ -335,9 +328,8 @@ impl Session {
                 let status = match &error {
                     XdsError::Request(code, message) => Status::new(*code, message),
                     XdsError::Metadata(..) => Status::invalid_argument(error.to_string()),
-                    XdsError::TooMany { .. } | XdsError::Connection(_) => {
-                        Status::resource_exhausted(error.to_string())
-                    }
+                    XdsError::Refused(refusal) => Status::from(*refusal),
+                    XdsError::TooMany { .. } => Status::resource_exhausted(error.to_string()),
                 };
                 Poll::Ready(Some(Err(status)))
             }

@@ -23,12 +23,12 @@ use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 use trimtab_registry::name::ServiceName;
 
 use super::names::{self, EDGE_ROUTE, Type};
+use crate::admission::limits::SUBSCRIPTION_BYTES;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::node_info::ClientInfo;
 use crate::api::xds::service_state::{Route, ServiceState};
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::{AckResult, TypeSubscription};
-use crate::auth::client_connection::SUBSCRIPTION_BYTES;
 
 mod pending_resources;
 

@@ -12,9 +12,6 @@ use crate::sparse_map;
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
 pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
 
-/// Memory of an entry of [`CallsByGroup`], in bytes.
-pub const GROUP_BYTES: usize = 256;
-
 impl Callers {
     /// An xDS client opened a stream of load reports. It does not count as a caller: its other
     /// stream does.
@@ -32,10 +29,10 @@ impl Callers {
         &self,
         connection: ConnectionId,
         calls: Vec<((ServiceName, GroupName), u64)>,
-    ) -> usize {
+    ) {
         let table = &mut *self.lock();
         let Some(caller) = table.callers.get_mut(&connection) else {
-            return 0;
+            return;
         };
         for (group, calls) in calls {
             let key = (group.0.clone(), connection);
@@ -49,7 +46,6 @@ impl Callers {
             }
         }
         sparse_map::shrink(&mut caller.in_flight);
-        caller.in_flight.len()
     }
 
     /// Replaces the calls in flight of an xDS client.

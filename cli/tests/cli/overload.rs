@@ -1,0 +1,315 @@
+//! A replica with little memory, and clients that want too much of it.
+
+use std::io::{Read as _, Write as _};
+use std::time::Duration;
+
+use rustix::process::{Resource, getrlimit, setrlimit};
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_stream::StreamExt as _;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
+use trimtab_proto::internal::v1::IdentifyRequest;
+use trimtab_proto::internal::v1::peer_client::PeerClient;
+use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use trimtab_proto::v1::registration_client::RegistrationClient;
+use trimtab_proto::v1::routing_client::RoutingClient;
+use trimtab_proto::v1::{
+    AcksRequest, Instance, KeepaliveRequest, LeaseRef, RegisterBatchRequest, RegisterRequest,
+    WatchRequest,
+};
+use trimtab_tests::certificates::Certificates;
+use trimtab_tests::eventually::eventually;
+use trimtab_tests::process::Process;
+use trimtab_tests::watch_stream::Watch;
+use trimtab_tls::Expected;
+use trimtab_tls::connect::Connector;
+
+use crate::process::{Done, trimtab};
+
+/// A replica with TLS. It also accepts plain text, so that the metrics are easy to read.
+struct Replica {
+    process: Process,
+    ready: Value,
+    certificates: Certificates,
+    _data: TempDir,
+}
+
+impl Replica {
+    fn start(memory_mib: usize) -> Replica {
+        let (data, certificates) = (tempfile::tempdir().unwrap(), Certificates::default());
+        let mut command = trimtab(&["serve", "--allow-plain-text", "--output", "json"]);
+        for port in ["--listen", "--xds", "--metrics"] {
+            command.args([port, "127.0.0.1:0"]);
+        }
+        command.arg("--memory-limit").arg(memory_mib.to_string());
+        command.arg("--data-dir").arg(data.path());
+        command.arg("--tls").arg(certificates.of("replica/1"));
+        let process = Process::start_with_lines("replica", command);
+        Replica {
+            ready: serde_json::from_str(&process.line()).unwrap(),
+            process,
+            certificates,
+            _data: data,
+        }
+    }
+
+    fn address(&self, port: &str) -> &str {
+        self.ready[port].as_str().unwrap()
+    }
+
+    fn endpoint(&self) -> Endpoint {
+        Endpoint::from_shared(format!("http://{}", self.address("address"))).unwrap()
+    }
+
+    fn connector(&self, role: &str) -> Connector {
+        let credentials = self.certificates.credentials(role);
+        Connector::new(credentials, Expected::HostName, false)
+    }
+
+    /// A new connection.
+    fn channel(&self, role: &str) -> Channel {
+        let connector = self.connector(role);
+        self.endpoint().connect_with_connector_lazy(connector)
+    }
+
+    /// A caller that has the view of `catalog`.
+    async fn caller(&self, role: &str, id: &str) -> Watch {
+        let (mut watch, _) = Watch::open_with(DiscoveryClient::new(self.channel(role)), id).await;
+        watch.subscribe("catalog", None).await;
+        watch.next().await;
+        watch
+    }
+
+    async fn run_as_operator(&self, arguments: &[&str]) -> Done {
+        let mut command = trimtab(arguments);
+        command.args(["--endpoints", self.address("address")]);
+        command
+            .arg("--tls")
+            .arg(self.certificates.of("operator/ann"));
+        let output = spawn_blocking(move || command.output()).await;
+        Done::of(output.unwrap().unwrap())
+    }
+
+    /// A line of `/proc/PID/status`, in MiB.
+    fn memory(&self, key: &str) -> usize {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+        let mut words = status.split_whitespace().skip_while(|word| *word != key);
+        words.nth(1).unwrap().parse::<usize>().unwrap() >> 10
+    }
+
+    fn metrics(&self) -> String {
+        let mut stream = std::net::TcpStream::connect(self.address("metrics")).unwrap();
+        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\n\r\n";
+        stream.write_all(request).unwrap();
+        let mut metrics = String::new();
+        stream.read_to_string(&mut metrics).unwrap();
+        metrics
+    }
+
+    fn assert_counted(&self, reason: &str) {
+        let (metrics, name) = (
+            self.metrics(),
+            format!("refused_total{{reason=\"{reason}\"}}"),
+        );
+        assert!(metrics.contains(&name), "no {name} in\n{metrics}");
+    }
+
+    /// Registers an instance of `catalog`.
+    async fn register(&self, group: &str, port: u16) -> LeaseRef {
+        let mut client = RegistrationClient::new(self.channel("service/catalog"));
+        let registered = client.register(instance("catalog", group, port)).await;
+        LeaseRef {
+            service: "catalog".to_owned(),
+            instance_id: port.to_string(),
+            lease: registered.unwrap().into_inner().lease,
+        }
+    }
+
+    /// Registers instances with large metadata, until the replica uses this much memory.
+    async fn fill_to(&self, memory_mib: usize) {
+        let mut client = RegistrationClient::new(self.channel("operator/ann"));
+        for batch in 1..200 {
+            if self.memory("RssAnon:") > memory_mib {
+                return;
+            }
+            let requests = (batch * 200..(batch + 1) * 200).map(|port| {
+                let mut request = instance(&format!("large-{batch}"), "v1", port);
+                // Equal values would be stored only once.
+                let pairs = (0..8).map(|key| (key.to_string(), format!("{key}{port:0499}")));
+                request.instance.as_mut().unwrap().metadata = pairs.collect();
+                request
+            });
+            let requests = requests.collect();
+            let registered = client.register_batch(RegisterBatchRequest { requests });
+            registered.await.unwrap();
+        }
+        panic!("the instances do not fill the memory");
+    }
+}
+
+/// An instance whose lease lasts longer than a test.
+fn instance(service: &str, group: &str, port: u16) -> RegisterRequest {
+    RegisterRequest {
+        service: service.to_owned(),
+        instance: Some(Instance {
+            id: port.to_string(),
+            group: group.to_owned(),
+            address: format!("127.0.0.1:{port}"),
+            ..Instance::default()
+        }),
+        ttl: Some(Duration::from_secs(600).try_into().unwrap()),
+        ..RegisterRequest::default()
+    }
+}
+
+/// Opens a watch stream, and closes it at once.
+async fn try_to_watch(channel: Channel) -> Result<(), Status> {
+    let requests = tokio_stream::empty::<WatchRequest>();
+    DiscoveryClient::new(channel)
+        .watch(requests)
+        .await
+        .map(drop)
+}
+
+/// 64,000 bytes of a ClientHello that announces 65,000, in four TLS records.
+fn unfinished_client_hello() -> Vec<u8> {
+    let mut message = vec![0; 64_000];
+    message[..4].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
+    let record = |part: &[u8]| [&[0x16, 3, 1, 0x3e, 0x80], part].concat();
+    message.chunks(16_000).flat_map(record).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_caller() {
+    const LIMIT_MIB: usize = 128;
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).unwrap();
+    let replica = Replica::start(LIMIT_MIB);
+    let mut caller = replica.caller("service/cart", "cart-1").await;
+    let before = replica.memory("VmHWM:");
+
+    // 190 MB in all.
+    let (hello, mut flood) = (unfinished_client_hello(), Vec::new());
+    for port in ["address", "xds"].repeat(1_500) {
+        let connect = async || TcpStream::connect(replica.address(port)).await.ok();
+        let mut socket = eventually("the port", connect, Option::is_some)
+            .await
+            .unwrap();
+        // The replica may have closed it already.
+        let _ = socket.write_all(&hello).await;
+        flood.push(socket);
+    }
+
+    replica.register("v1", 1).await;
+    caller.next_view().await;
+    let growth = replica.memory("VmHWM:") - before;
+    assert!(growth < LIMIT_MIB / 2, "{growth} MiB");
+    replica.assert_counted("handshake_evicted");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_near_its_memory_limit_refuses_only_new_callers() {
+    let replica = Replica::start(64);
+    let lease = replica.register("v1", 1).await;
+    replica.register("v2", 2).await;
+    let mut old_caller = replica.caller("service/cart", "cart-1").await;
+    // Far above the limit, because a part of the memory is freed again.
+    replica.fill_to(100).await;
+
+    let new_caller = replica.channel("service/cart");
+    let try_again = async || try_to_watch(new_caller.clone()).await;
+    let refused = eventually("a refusal", try_again, Result::is_err).await;
+    assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+    let plain_text = replica.endpoint().connect_lazy();
+    try_to_watch(plain_text).await.unwrap_err();
+    replica.assert_counted("overload");
+    assert!(replica.metrics().contains("alarms{kind=\"overloaded\""));
+    let status = replica.run_as_operator(&["cluster", "status"]).await;
+    assert!(
+        status.stdout.contains("is near its memory limit"),
+        "{}",
+        status.stdout
+    );
+
+    // Each of these has a new connection.
+    try_to_watch(replica.channel("operator/ann")).await.unwrap();
+    let mut peer = PeerClient::new(replica.channel("replica/2"));
+    let identify = IdentifyRequest {
+        replica_id: 2,
+        disk_id: 2,
+    };
+    peer.identify(identify).await.unwrap();
+    let keepalive = KeepaliveRequest {
+        leases: vec![lease],
+        ..KeepaliveRequest::default()
+    };
+    let keepalives = tokio_stream::once(keepalive).chain(tokio_stream::pending());
+    let mut instance = RegistrationClient::new(replica.channel("service/catalog"));
+    let mut answers = instance.keepalive(keepalives).await.unwrap().into_inner();
+    assert_eq!(answers.message().await.unwrap().unwrap().lost, []);
+
+    // The old caller follows the change. The refused one does not, so `--wait` must fail.
+    let retries = AbortOnDropHandle::new(tokio::spawn(async move {
+        while try_to_watch(new_caller.clone()).await.is_err() {
+            sleep(Duration::from_millis(200)).await;
+        }
+    }));
+    let switch = ["switch", "catalog", "v2"];
+    let switched = replica.run_as_operator(&switch).await;
+    assert_eq!(switched.code, Some(0), "{}", switched.stderr);
+    let (update, _) = old_caller.next_view().await;
+    old_caller.confirm("catalog", update.revision).await;
+    let wait = |timeout| [&switch[..], &["--wait", "--timeout", timeout]].concat();
+    let waited = replica.run_as_operator(&wait("2s")).await;
+    assert_ne!(waited.code, Some(0), "{}", waited.stdout);
+    drop(retries);
+    let waited = replica.run_as_operator(&wait("60s")).await;
+    assert_eq!(waited.code, Some(0), "{}", waited.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn identity_that_leaks_streams_is_refused_on_all_its_connections_and_others_are_not() {
+    let replica = Replica::start(64);
+    let mut caller = replica.caller("service/cart", "cart-1").await;
+    // The replica can send nothing on these streams, so they cost no processor time.
+    let stalled = replica.endpoint().initial_stream_window_size(0);
+    let leaking = stalled.connect_with_connector_lazy(replica.connector("service/cart"));
+    let request = AcksRequest {
+        services: vec!["catalog".to_owned()],
+        revision: u64::MAX,
+    };
+    let (mut client, mut leaked) = (RoutingClient::new(leaking), Vec::new());
+    while let Ok(stream) = client.acks(request.clone()).await {
+        leaked.push(stream);
+        assert!(leaked.len() < 1_000, "there is no limit");
+    }
+    let acks_of = async |role| {
+        RoutingClient::new(replica.channel(role))
+            .acks(request.clone())
+            .await
+    };
+    let refused = acks_of("service/cart").await.unwrap_err();
+    assert!(refused.message().contains("one identity"), "{refused}");
+    replica.assert_counted("subscription_quota");
+    acks_of("service/web").await.unwrap();
+
+    // Less than one stream of acks is left of the quota.
+    for number in 0..56 {
+        caller.subscribe(&format!("s{number}"), None).await;
+    }
+    let refused = eventually(
+        "a refusal",
+        async || caller.next_result().await,
+        Result::is_err,
+    )
+    .await;
+    assert_eq!(refused.unwrap_err().code(), Code::ResourceExhausted);
+}

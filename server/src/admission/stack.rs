@@ -1,0 +1,44 @@
+//! The layers that each request passes, in their order. gRPC, xDS and HTTP use the same stack.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use tonic::service::Routes;
+use tower::{Service, ServiceBuilder};
+
+use crate::admission::authorize::authorize;
+use crate::admission::connection::Connection;
+use crate::admission::filter::Filter;
+use crate::admission::overload::refuse_new_callers;
+use crate::admission::request_body::LimitBody;
+use crate::admission::respond::{ErrorFormat, Respond};
+use crate::admission::response_body::ResponseBody;
+use crate::admission::throttle_identity::ThrottleIdentity;
+
+/// The service for the requests of one connection.
+pub(crate) fn stack(
+    connection: Arc<Connection>,
+    format: ErrorFormat,
+    routes: Routes,
+) -> impl Service<
+    Request<Incoming>,
+    Response = Response<ResponseBody>,
+    Error = Infallible,
+    Future: Send + 'static,
+> + Clone
++ Send
++ Sync
++ 'static {
+    ServiceBuilder::new()
+        // Finds the method and opens the span. Turns errors into responses, and counts refusals.
+        .layer_fn(|inner| Respond::new(inner, Arc::clone(&connection), format))
+        // Nothing is read for a client that may not send the request.
+        .layer_fn(|inner| Filter::new(inner, authorize))
+        .layer_fn(|inner| Filter::new(inner, refuse_new_callers))
+        // Before the quota, because the weight of a request depends on its size.
+        .layer_fn(LimitBody)
+        .layer_fn(ThrottleIdentity)
+        .service(routes)
+}

@@ -1,0 +1,181 @@
+//! A fixed number of permits for connections. When all are in use, the owner that has most loses
+//! its oldest one. This is the only rule by which one connection replaces another.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::timeout;
+use trimtab_tls::Identity;
+
+use crate::admission::limits::EVICTION_TIMEOUT;
+
+#[derive(Debug)]
+pub(crate) struct EvictionPool {
+    permits: Arc<Semaphore>,
+    holders: Arc<Mutex<Holders>>,
+}
+
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub(crate) enum Owner {
+    Host(IpAddr),
+    /// `None` stands for all clients without a certificate.
+    Identity(Option<Identity>),
+}
+
+/// Drop it, and close the connection, when [`Permit::evicted`] returns.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    owner: Owner,
+    number: u64,
+    holders: Arc<Mutex<Holders>>,
+    evicted: oneshot::Receiver<()>,
+    _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug, Default)]
+struct Holders {
+    next: u64,
+    /// The oldest first. To drop a sender evicts its holder.
+    by_owner: HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
+}
+
+impl EvictionPool {
+    pub(crate) fn new(size: usize) -> EvictionPool {
+        EvictionPool {
+            permits: Arc::new(Semaphore::new(size)),
+            holders: Arc::default(),
+        }
+    }
+
+    /// For short connections: the new one is more likely to be of use than an old one.
+    pub(crate) async fn acquire(&self, owner: Owner) -> Option<Permit> {
+        self.acquire_evicting_above(owner, 0).await
+    }
+
+    /// For long connections: an owner gets the permit only of one that keeps at least as many. So
+    /// clients do not replace each other again and again.
+    pub(super) async fn acquire_fair_share(&self, owner: Owner) -> Option<Permit> {
+        let held = self.holders.lock().by_owner.get(&owner).map(BTreeMap::len);
+        let with_new = held.unwrap_or(0) + 1;
+        self.acquire_evicting_above(owner, with_new).await
+    }
+
+    /// Evicts one holder. Returns whether there was one.
+    pub(super) fn evict(&self) -> bool {
+        self.evict_above(0)
+    }
+
+    /// The number of holders that are not evicted.
+    pub(super) fn held(&self) -> usize {
+        let holders = self.holders.lock();
+        holders.by_owner.values().map(BTreeMap::len).sum()
+    }
+
+    async fn acquire_evicting_above(&self, owner: Owner, held: usize) -> Option<Permit> {
+        let permit = match Arc::clone(&self.permits).try_acquire_owned() {
+            Ok(permit) => permit,
+            Err(_) if self.evict_above(held) => wait_for_evicted(&self.permits).await?,
+            Err(_) => return None,
+        };
+        let (evict, evicted) = oneshot::channel();
+        let mut holders = self.holders.lock();
+        let number = holders.next;
+        holders.next += 1;
+        let of_owner = holders.by_owner.entry(owner.clone()).or_default();
+        of_owner.insert(number, evict);
+        Some(Permit {
+            owner,
+            number,
+            holders: Arc::clone(&self.holders),
+            evicted,
+            _permit: permit,
+        })
+    }
+
+    /// Evicts the oldest holder of the owner with most permits, if that has more than `held`.
+    fn evict_above(&self, held: usize) -> bool {
+        let mut holders = self.holders.lock();
+        let owners = holders.by_owner.values_mut();
+        let most = owners
+            .filter(|of_owner| of_owner.len() > held)
+            .max_by_key(|of_owner| (of_owner.len(), Reverse(of_owner.keys().next().copied())));
+        most.and_then(BTreeMap::pop_first).is_some()
+    }
+}
+
+impl Permit {
+    /// Returns when a new connection needs the permit.
+    pub(crate) async fn evicted(&mut self) {
+        if !self.evicted.is_terminated() {
+            // Nothing is ever sent.
+            let _ = (&mut self.evicted).await;
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let by_owner = &mut self.holders.lock().by_owner;
+        if let Some(of_owner) = by_owner.get_mut(&self.owner) {
+            of_owner.remove(&self.number);
+            if of_owner.is_empty() {
+                by_owner.remove(&self.owner);
+            }
+        }
+    }
+}
+
+/// Waits until an evicted connection has closed. So its memory and its socket are free first.
+pub(super) async fn wait_for_evicted(permits: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
+    let acquired = timeout(EVICTION_TIMEOUT, Arc::clone(permits).acquire_owned());
+    acquired.await.ok()?.ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    fn host(last: u8) -> Owner {
+        Owner::Host([127, 0, 0, last].into())
+    }
+
+    /// A pool that these hosts fill. Each task returns its index when it is evicted.
+    async fn filled_by(hosts: &[u8]) -> (EvictionPool, JoinSet<usize>) {
+        let (pool, mut holders) = (EvictionPool::new(hosts.len()), JoinSet::new());
+        for (index, last) in hosts.iter().enumerate() {
+            let mut permit = pool.acquire(host(*last)).await.expect("free");
+            holders.spawn(async move {
+                permit.evicted().await;
+                index
+            });
+        }
+        (pool, holders)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn owner_with_most_permits_loses_its_oldest() {
+        let (pool, mut holders) = filled_by(&[1, 2, 2, 3]).await;
+        let mut new = Vec::new();
+        for (last, expected) in [(4, 1), (5, 0), (6, 2), (7, 3)] {
+            new.push(pool.acquire(host(last)).await.expect("a permit"));
+            let evicted = holders.join_next().await.expect("a holder");
+            assert_eq!(evicted.expect("no panic"), expected);
+        }
+        drop(new);
+        assert!(pool.holders.lock().by_owner.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn owner_gets_no_more_than_a_fair_share_of_a_full_pool() {
+        let (pool, _holders) = filled_by(&[1, 1, 1]).await;
+        assert!(pool.acquire_fair_share(host(1)).await.is_none());
+        let _first = pool.acquire_fair_share(host(2)).await.expect("a permit");
+        assert!(pool.acquire_fair_share(host(2)).await.is_none());
+    }
+}

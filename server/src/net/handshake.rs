@@ -1,0 +1,54 @@
+//! The TLS handshake of a new connection, which tells who its client is.
+
+use std::net::SocketAddr;
+
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_util::either::Either;
+use tracing::debug;
+use trimtab_tls::accept::{AcceptOptions, RefusedClient, ServerStream, accept, client_chain};
+
+use crate::admission::limits::HANDSHAKE_TIMEOUT;
+use crate::audit::{Audit, ClientRequest};
+use crate::auth::client_connection::ClientConnection;
+use crate::auth::tls_settings::TlsSettings;
+use crate::net::port::Port;
+
+/// `None`: it failed, or took too long.
+pub(super) async fn handshake(
+    socket: TcpStream,
+    from: SocketAddr,
+    port: Port,
+    tls: &TlsSettings,
+    audit: &Audit,
+) -> Option<(ServerStream, ClientConnection)> {
+    let options = AcceptOptions {
+        protocol: match port {
+            Port::Main | Port::Xds => "h2",
+            Port::Metrics => "http/1.1",
+        },
+        allow_anonymous: tls.allow_anonymous && port != Port::Main,
+        allow_plain_text: tls.allow_plain_text,
+    };
+    let accepted = timeout(HANDSHAKE_TIMEOUT, accept(socket, &tls.credentials, options));
+    match accepted.await.ok()? {
+        Ok((socket @ Either::Left(_), certificate)) => {
+            let chain = client_chain(&socket);
+            let client = ClientConnection::over_tls(from, certificate, chain, tls, audit.clone());
+            Some((socket, client))
+        }
+        Ok((socket, _)) => Some((socket, ClientConnection::plain_text(from))),
+        Err(error) => {
+            debug!(%from, %error, "TLS handshake failed");
+            let refused = error.get_ref()?.downcast_ref::<RefusedClient>()?;
+            audit.request(|| ClientRequest {
+                identity: refused.identity.to_string(),
+                is_refused: true,
+                request: "connection".to_owned(),
+                service: None,
+                address: from,
+            });
+            None
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Speaks HTTP/2 or HTTP/1.1 on one connection, and passes its requests to the admission layers.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::future::Either;
+use hyper::server::conn::{http1, http2};
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::runtime::Handle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use tower::ServiceExt as _;
+use tracing::{debug, warn};
+use trimtab_tls::accept::ServerStream;
+
+use crate::admission::connection::Connection;
+use crate::admission::limits::{
+    PING_INTERVAL, RECEIVE_WINDOW_BYTES, SEND_BUFFER_BYTES, STREAMS_MAX, UNRESPONSIVE_TIMEOUT,
+    XDS_STREAMS_MAX,
+};
+use crate::admission::quota::Quota;
+use crate::admission::respond::ErrorFormat;
+use crate::admission::stack::stack;
+use crate::net::port::Port;
+use crate::net::raft_runtime;
+use crate::net::socket::Socket;
+
+/// The HTTP server of one port.
+pub(super) struct Http {
+    pub(super) port: Port,
+    pub(super) routes: Routes,
+    pub(super) main_runtime: Handle,
+    /// Cancelled when the port closes.
+    pub(super) ending: CancellationToken,
+}
+
+/// Spawns a task for each stream of a connection.
+#[derive(Clone)]
+struct Executor(Option<Arc<Quota>>);
+
+impl Http {
+    /// Returns when the connection has ended.
+    pub(super) async fn serve(&self, mut socket: Box<ServerStream>, connection: &Arc<Connection>) {
+        let mut routes = self.routes.clone();
+        if connection.client.is_replica() {
+            if let Err(error) = raft_runtime::adopt(&mut socket) {
+                return warn!(%error, "cannot serve the connection of a replica");
+            }
+            routes = raft_runtime::answer_elsewhere(routes, self.main_runtime.clone());
+        }
+        let socket = TokioIo::new(Socket::new(socket, connection.admission.refusals.clone()));
+        let (format, streams_max) = match self.port {
+            Port::Main => (ErrorFormat::Grpc, Some(STREAMS_MAX)),
+            Port::Xds => (ErrorFormat::Grpc, Some(XDS_STREAMS_MAX)),
+            Port::Metrics => (ErrorFormat::Http, None),
+        };
+        let stack = stack(Arc::clone(connection), format, routes);
+        let service = service_fn(move |request| stack.clone().oneshot(request));
+        let served = match streams_max {
+            Some(streams_max) => Either::Left(
+                http2::Builder::new(Executor(connection.quota.clone()))
+                    .timer(TokioTimer::new())
+                    .keep_alive_interval(PING_INTERVAL)
+                    .keep_alive_timeout(UNRESPONSIVE_TIMEOUT)
+                    .initial_connection_window_size(RECEIVE_WINDOW_BYTES)
+                    .max_send_buf_size(SEND_BUFFER_BYTES)
+                    .max_concurrent_streams(streams_max)
+                    .serve_connection(socket, service),
+            ),
+            // Idle connections would use up the few permits of the port.
+            None => Either::Right(
+                http1::Builder::new()
+                    .keep_alive(false)
+                    .serve_connection(socket, service),
+            ),
+        };
+        let mut served = pin!(served);
+        tokio::select! {
+            ended = served.as_mut() => return log_error(ended),
+            () = connection.client.leaving.cancelled() => {}
+            () = self.ending.cancelled() => {}
+        }
+        // The client opens another connection for new requests. Those in progress are answered.
+        match served.as_mut().as_pin_mut() {
+            Either::Left(http2) => http2.graceful_shutdown(),
+            Either::Right(http1) => http1.graceful_shutdown(),
+        }
+        log_error(served.await);
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executor {
+    fn execute(&self, stream: F) {
+        match self.0.clone() {
+            None => tokio::spawn(stream),
+            Some(quota) => {
+                // Otherwise the task would have room for the stream three times.
+                let stream = Box::pin(stream);
+                tokio::spawn(async move { quota.run_task(stream).await })
+            }
+        };
+    }
+}
+
+fn log_error(ended: hyper::Result<()>) {
+    if let Err(error) = ended {
+        debug!(%error, "a connection has failed");
+    }
+}

@@ -1,0 +1,73 @@
+//! Serves Raft messages on a runtime of their own, so that they wait for no other request.
+
+use std::convert::Infallible;
+use std::io;
+
+use axum::Router;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use socket2::SockRef;
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio_util::either::Either;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tower::{Service as _, service_fn};
+use tracing::Instrument as _;
+use trimtab_tls::accept::ServerStream;
+
+/// Begins the paths of the requests between replicas.
+const PEER_PATH: &str = "/trimtab.internal.v1.Peer/";
+
+/// Moves a socket to the current runtime. Otherwise its events would wait for the runtime that
+/// accepted it.
+pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
+    let socket = match socket {
+        Either::Left(tls) => tls.get_mut().0,
+        Either::Right(socket) => socket,
+    };
+    let copy = SockRef::from(&*socket).try_clone()?;
+    *socket = TcpStream::from_std(copy.into())?;
+    Ok(())
+}
+
+/// Returns routes that run all requests except Raft messages on `runtime`, as they may take long.
+pub(super) fn answer_elsewhere(routes: Routes, runtime: Handle) -> Routes {
+    let answer = service_fn(move |request: Request<axum::body::Body>| {
+        let peer_method = request.uri().path().strip_prefix(PEER_PATH);
+        let (is_raft, is_unary) = (peer_method == Some("Raft"), peer_method.is_some());
+        let (response, runtime) = (routes.clone().call(request), runtime.clone());
+        async move {
+            if is_raft {
+                response.await
+            } else {
+                answer_on(&runtime, response, is_unary).await
+            }
+        }
+    });
+    Routes::from(Router::new().fallback_service(answer))
+}
+
+/// Runs a request on another runtime. A unary response is also encoded there.
+async fn answer_on(
+    runtime: &Handle,
+    response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+    is_unary: bool,
+) -> Result<Response<Body>, Infallible> {
+    let answer = async move {
+        let (head, body) = response.await?.into_parts();
+        let body = if is_unary {
+            match body.collect().await {
+                Ok(encoded) => Body::new(encoded),
+                Err(status) => return Ok(status.into_http()),
+            }
+        } else {
+            body
+        };
+        Ok(Response::from_parts(head, body))
+    };
+    let answered = AbortOnDropHandle::new(runtime.spawn(answer.in_current_span())).await;
+    answered.unwrap_or_else(|error| Ok(Status::internal(error.to_string()).into_http()))
+}

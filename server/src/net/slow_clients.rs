@@ -1,0 +1,110 @@
+//! Cuts off callers and other clients that do not read their responses.
+//!
+//! A slow caller normally keeps its connection, and skips to the newest view. It loses the
+//! connection if it reads nothing for minutes, or if its responses need memory that is short.
+
+use std::future::pending;
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::admission::connection::Connection;
+use crate::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
+use crate::replica::memory_pressure::MemoryPressure;
+
+/// Fails the writes of a socket that takes no bytes. The ping of HTTP/2 does not close such a
+/// connection, because it first sends the reason.
+#[derive(Debug)]
+pub(super) struct UnresponsiveTimeout {
+    /// Set while the socket is full.
+    blocked: Option<Pin<Box<Sleep>>>,
+    last_read: Instant,
+}
+
+/// Returns when memory is critical, and the client has had too many unsent responses for a while.
+/// So an idle connection is never closed.
+pub(super) async fn must_be_cut_off(connection: &Connection) {
+    let mut pressure = connection.admission.pressure.clone();
+    let is_critical = |pressure: &MemoryPressure| *pressure == MemoryPressure::Critical;
+    while pressure.wait_for(is_critical).await.is_ok() {
+        let was_slow = connection.unsent.is_excessive();
+        sleep(CATCH_UP_TIMEOUT).await;
+        if was_slow && connection.unsent.is_excessive() {
+            return;
+        }
+    }
+    // The memory of the process is not known.
+    pending().await
+}
+
+impl UnresponsiveTimeout {
+    pub(super) fn new() -> Self {
+        UnresponsiveTimeout {
+            blocked: None,
+            last_read: Instant::now(),
+        }
+    }
+
+    pub(super) fn record_read(&mut self) {
+        self.last_read = Instant::now();
+    }
+
+    /// Returns the result of a write, or an error if the socket has been full for too long.
+    pub(super) fn limit<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if written.is_ready() {
+            self.blocked = None;
+            return written;
+        }
+        let new_timeout = || Box::pin(sleep(UNRESPONSIVE_TIMEOUT));
+        let blocked = self.blocked.get_or_insert_with(new_timeout);
+        ready!(blocked.as_mut().poll(context));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Whether a write or a ping has timed out. hyper reports no error for a ping.
+    pub(super) fn has_expired(&self) -> bool {
+        let is_blocked = self
+            .blocked
+            .as_ref()
+            .is_some_and(|blocked| blocked.is_elapsed());
+        is_blocked || self.last_read.elapsed() >= UNRESPONSIVE_TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use tokio::sync::watch;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::admission::connection::Admission;
+    use crate::admission::limits::UNSENT_BYTES_MAX;
+    use crate::auth::client_connection::ClientConnection;
+
+    #[tokio::test(start_paused = true)]
+    async fn client_is_cut_off_only_if_it_is_slow_and_memory_is_critical() {
+        let (pressure, receiver) = watch::channel(MemoryPressure::Critical);
+        let admission = Arc::new(Admission::new(None, receiver, Arc::default()));
+        let client = ClientConnection::plain_text(([127, 0, 0, 1], 1).into());
+        let connection = admission.connect(Arc::new(client));
+        let is_cut_off = async || {
+            let cut_off = timeout(10 * CATCH_UP_TIMEOUT, must_be_cut_off(&connection));
+            cut_off.await.is_ok()
+        };
+        assert!(!is_cut_off().await);
+        let _unread = connection
+            .unsent
+            .count(vec![0; UNSENT_BYTES_MAX + 1].into());
+        assert!(is_cut_off().await);
+        pressure.send_replace(MemoryPressure::High);
+        assert!(!is_cut_off().await);
+    }
+}
