@@ -10,7 +10,7 @@
 
 mod authorize;
 pub(crate) mod connection;
-pub(crate) mod decoded_size;
+pub mod decoded_size;
 mod filter;
 pub(crate) mod limits;
 mod methods;

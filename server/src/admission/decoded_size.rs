@@ -21,11 +21,11 @@ const BUFFER_BYTES: usize = 128;
 
 /// The parts of a message type that can take much memory.
 #[derive(Debug)]
-pub(crate) struct Shape {
+pub struct Shape {
     /// Memory of one field, in bytes, roughly.
-    pub(crate) field_bytes: usize,
+    pub field_bytes: usize,
     /// The numbers and shapes of the fields that contain repeated messages.
-    pub(crate) nested: &'static [(u32, &'static Shape)],
+    pub nested: &'static [(u32, &'static Shape)],
 }
 
 /// Decodes the messages of a stream after [`check`].
@@ -33,7 +33,7 @@ pub(crate) struct CheckedDecoder<T>(&'static Shape, PhantomData<T>);
 
 /// # Errors
 /// RESOURCE_EXHAUSTED: the message has too many fields. INVALID_ARGUMENT: it cannot be decoded.
-pub(crate) fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
+pub fn check(message: &[u8], shape: &Shape) -> Result<(), Status> {
     let mut bytes = 0;
     match (
         add(&mut bytes, message, shape, 0),

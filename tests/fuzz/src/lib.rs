@@ -11,6 +11,8 @@
 
 pub mod certificate;
 pub mod command;
+pub mod connection_opening;
+pub mod decoded_size;
 #[path = "../../../server/src/raft/storage/testing.rs"]
 mod disk;
 pub mod dns_query;

@@ -11,6 +11,8 @@ use trimtab_fuzz::*;
 const TARGETS: &[Target] = &[
     certificate::TARGET,
     command::TARGET,
+    connection_opening::TARGET,
+    decoded_size::TARGET,
     dns_query::TARGET,
     log_segment::TARGET,
     snapshot::TARGET,
