@@ -13,7 +13,6 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
-use tonic_health::pb::health_server::HealthServer;
 use tracing::{info, warn};
 use trimtab_proto::internal::v1::peer_server::PeerServer;
 use trimtab_proto::v1::cluster_server::ClusterServer;
@@ -470,7 +469,7 @@ async fn serve(
     let admin = Admin::new(context.clone());
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
-    let health = HealthServer::new(HealthService::Member(Box::new(context.clone())));
+    let health = HealthService::Member(Box::new(context.clone())).into_server();
     let raft_runtime = context.peers.raft_runtime().clone();
     let peer = PeerServer::new(PeerService::new(
         context,

@@ -12,7 +12,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use tonic_health::pb::health_server::HealthServer;
 use trimtab_proto::internal::v1::peer_server::{Peer, PeerServer};
 use trimtab_proto::internal::v1::{
     CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
@@ -58,7 +57,7 @@ impl BootstrapServer {
             async move { status.into_http::<tonic::body::Body>() }
         };
         let routes = Routes::new(PeerServer::new(asked))
-            .add_service(HealthServer::new(HealthService::Bootstrapping))
+            .add_service(HealthService::Bootstrapping.into_server())
             .into_axum_router();
         let server = tokio::spawn(acceptor.clone().serve(
             listener,

@@ -10,10 +10,13 @@ use futures_util::stream::{self, BoxStream};
 use tokio::time::sleep;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
-use tonic_health::pb::health_server::Health;
+use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use crate::replica::context::Context;
+
+/// Maximum size of a request, in bytes. `Watch` keeps its request until the stream ends.
+const REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// How often `Watch` looks for a change.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,6 +29,10 @@ pub(crate) enum HealthService {
 }
 
 impl HealthService {
+    pub(crate) fn into_server(self) -> HealthServer<Self> {
+        HealthServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
     /// The result of the check with this name. The protocol calls the name a service.
     fn status(&self, check: &str) -> ServingStatus {
         let ready = match self {
