@@ -1,7 +1,10 @@
-//! The callers that are connected, their acks, and their calls in flight.
+//! Who follows routes: the connected callers, their acks and calls in flight, and lost callers.
 
 pub mod ack_collector;
 pub mod callers_file;
 pub mod cluster_acks;
 pub mod connected;
+pub mod counts;
+pub mod loss;
 pub mod lost_callers;
+pub mod poller;

@@ -42,9 +42,10 @@ use crate::bootstrap::marker_files::MarkerFiles;
 use crate::bootstrap::removed_member;
 use crate::bootstrap::{Bootstrapped, bootstrap, configured_peers, step_back};
 use crate::callers::ack_collector::AckCollector;
-use crate::callers::callers_file::{self, KeptCallers};
+use crate::callers::callers_file;
 use crate::callers::connected::Callers;
 use crate::callers::lost_callers::LostCallers;
+use crate::callers::poller::Poller;
 use crate::config::Config;
 use crate::config::Listeners;
 use crate::controllers::cluster_version;
@@ -53,6 +54,8 @@ use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::lease::retirement;
+use crate::load::disruptions::Disruptions;
+use crate::load::reports::Reports;
 use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
@@ -75,8 +78,8 @@ use crate::views::store::Views;
 mod tasks;
 
 use self::tasks::{
-    detect_no_leader, end_old_connections, follow_callers, log_certificate_alarms, poll_replicas,
-    reserve_for_replicas, save_callers, stop_when_removed, write_callers,
+    detect_no_leader, end_old_connections, log_certificate_alarms, reserve_for_replicas,
+    save_callers, stop_when_removed,
 };
 
 /// How long open requests may take to end at shutdown.
@@ -229,6 +232,8 @@ impl Node {
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
         let peers = Peers::new(own, config.members.clone(), raft_runtime.handle().clone())?;
         let views = Views::new();
+        let reports = Arc::new(Reports::default());
+        let disruptions = Arc::new(Disruptions::default());
         let lessor = Arc::new(LessorTask::new(config.leases));
         let (sender, forwarder) = forward::forwarder();
         let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
@@ -245,7 +250,8 @@ impl Node {
         let dispatcher = EventDispatcher {
             audit: audit.clone(),
             views: Arc::clone(&views),
-            callers: Arc::clone(&callers),
+            reports: Arc::clone(&reports),
+            disruptions: Arc::clone(&disruptions),
             keepalives: Arc::clone(&keepalives),
             lessor: Arc::clone(&lessor),
             tls: config.tls.clone(),
@@ -259,13 +265,25 @@ impl Node {
             ..ReplicaConfig::new(storage.identity(), rand::random())
         };
         let handle = start::start(replica_config, storage, peers.clone(), dispatcher)?;
-        let (watched, others) = (Arc::clone(&callers), peers.clone());
         let lost = if was_down {
-            LostCallers::after_restart(callers_file::read(&config.data_dir))
+            LostCallers::after_restart(config.id, callers_file::read(&config.data_dir))
         } else {
-            LostCallers::default()
+            LostCallers::new(config.id)
         };
-        let ack_collector = AckCollector::new(handle.status(), started, lost, watched, others);
+        let poller = Poller::new(
+            handle.status(),
+            started,
+            lost,
+            Arc::clone(&callers),
+            peers.clone(),
+        );
+        let poller = Arc::new(poller);
+        let ack_collector = AckCollector::new(
+            started,
+            Arc::clone(&callers),
+            Arc::clone(&poller),
+            peers.clone(),
+        );
         let (no_leader_sender, no_leader) = watch::channel(false);
         let context = Context {
             id: config.id,
@@ -280,6 +298,9 @@ impl Node {
             callers,
             keepalives,
             lessor,
+            reports,
+            disruptions,
+            poller,
             ack_collector: Arc::new(ack_collector),
             no_leader,
             server_state: Arc::default(),
@@ -302,12 +323,11 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 16] = [
+        let background: [BoxFuture<'static, ()>; 15] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
-            Box::pin(poll_replicas(Arc::clone(collector))),
-            Box::pin(follow_callers(Arc::clone(collector))),
+            Box::pin(Arc::clone(&context.poller).run(settles_at)),
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
@@ -412,10 +432,8 @@ impl Node {
     /// Raft, then closes the listener.
     pub async fn shutdown(self) {
         info!("stopping");
-        let callers = KeptCallers {
-            are_complete: true,
-            losses: self.context.ack_collector.leave(),
-        };
+        self.context.poller.stopping();
+        let losses = self.context.poller.to_keep();
         self.context.stop.cancel();
         self.context.handle.shutdown().await;
         self.closing.cancel();
@@ -425,7 +443,7 @@ impl Node {
             abort.abort();
         }
         self.tasks.wait().await;
-        write_callers(&self.data_dir, &callers);
+        callers_file::write(&self.data_dir, &losses);
         self.context.audit.flush().await;
     }
 }

@@ -100,7 +100,13 @@ impl Stage {
         let views = Views::new();
         let client = Arc::new(ClientConnection::plain_text(([127, 0, 0, 1], 1).into()));
         let replica = ReplicaInfo::default();
-        let mut watching = WatchStream::new(replica, client, Arc::clone(&views), Arc::default());
+        let mut watching = WatchStream::new(
+            replica,
+            client,
+            Arc::clone(&views),
+            Arc::default(),
+            Arc::default(),
+        );
         let hello = Hello {
             caller_id: "w1".to_owned(),
             ..Hello::default()

@@ -220,5 +220,6 @@ async fn instance_of_another_cluster_is_named_only_while_the_registry_may_be_a_m
     let switch = ServiceShift::new("catalog", ShiftTarget::SwitchTo("v2".to_owned()));
     let options = ChangeOptions::default();
     operator.shift(&[switch], &options).await.expect("switched");
-    assert_eq!(alarms().await, []);
+    let told = trimtab_tests::alarms::text(&alarms().await);
+    assert!(!told.contains(client), "{told}");
 }

@@ -21,6 +21,7 @@ use trimtab_proto::xds::load_stats::v3::{
 };
 use trimtab_proto::xds::v1::RouteConfiguration;
 use trimtab_server::api::xds::names::Type;
+use trimtab_server::callers::callers_file;
 use trimtab_server::replica::context::NEW_FOR;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
@@ -259,8 +260,12 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let mut stays = Ads::open(cluster.xds_address(2)).await;
     stays.begin("catalog/v1").await;
     let operator = cluster.operator_of(2);
-    // Now each replica knows the callers of the other replicas.
-    operator.describe("catalog").await.expect("described");
+    let kept = async || callers_file::read(&cluster.data_dir(1));
+    eventually("replica 1 to know both callers", kept, |losses| {
+        let mut counts = losses.iter().flat_map(|loss| loss.expected.iter());
+        counts.any(|(_, _, count)| count == 2)
+    })
+    .await;
     cluster.stop(1).await;
     cluster.start_again(1).await;
     cluster.all_ready().await;
@@ -301,8 +306,10 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let mut back = Ads::open(cluster.xds_address(3)).await;
     back.begin("catalog/v2").await;
     while !next().await.complete {}
-    let torn_down = operator.teardown(&teardown, &options).await;
-    torn_down.expect("all callers follow");
+    // `back` may be a new process, and `late` may still call the group.
+    let refused = operator.teardown(&teardown, &options).await;
+    let words = refused.expect_err("the time is not over").to_string();
+    assert!(words.contains("cannot be told from new ones"), "{words}");
 }
 
 /// A stream of load reports. The test sends its messages.

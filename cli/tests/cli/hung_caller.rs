@@ -36,7 +36,7 @@ fn caller(registry: &Registry, name: &str) -> Process {
 
 /// An xDS client that hangs: its connection is open, but its runtime does not run after this
 /// function.
-fn hung_xds_client(registry: &Registry, node_id: &str) -> Runtime {
+pub(crate) fn hung_xds_client(address: &str, node_id: &str) -> Runtime {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let request = |kind: &str| DiscoveryRequest {
         node: Some(Node {
@@ -49,7 +49,7 @@ fn hung_xds_client(registry: &Registry, node_id: &str) -> Runtime {
         ..DiscoveryRequest::default()
     };
     runtime.block_on(async {
-        let url = format!("http://{}", registry.ready("xds"));
+        let url = format!("http://{address}");
         let client = AggregatedDiscoveryServiceClient::connect(url).await;
         let (requests, receiver) = tokio::sync::mpsc::channel(4);
         let first = request("listener.v3.Listener");
@@ -73,7 +73,7 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
     let _well = caller(&registry, "web-2");
-    let hung_xds = hung_xds_client(&registry, "edge-9");
+    let hung_xds = hung_xds_client(registry.ready("xds"), "edge-9");
     registry.until(&["status", "catalog"], |status| status["callers"] == 3);
 
     hung.signal(Signal::STOP);

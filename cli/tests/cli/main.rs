@@ -27,6 +27,7 @@ mod golden;
 mod help;
 mod hung_caller;
 mod hung_replica;
+mod lost_callers;
 mod members;
 mod names;
 mod one_endpoint;

@@ -68,114 +68,137 @@ pub struct ForwardKeepalivesResponse {
     #[prost(message, repeated, tag = "1")]
     pub lost: ::prost::alloc::vec::Vec<super::super::v1::LeaseRef>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CollectAcksRequest {
-    #[prost(string, repeated, tag = "1")]
-    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(fixed64, tag = "2")]
-    pub cluster_id: u64,
-    #[prost(uint64, tag = "3")]
-    pub when_confirmed: u64,
-    #[prost(uint64, repeated, tag = "4")]
-    pub route_revisions: ::prost::alloc::vec::Vec<u64>,
-    #[prost(message, optional, tag = "5")]
-    pub known_callers: ::core::option::Option<CallersVersion>,
-    #[prost(bool, tag = "6")]
-    pub when_callers_change: bool,
-}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallersVersion {
+pub struct PollRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(fixed64, tag = "2")]
+    pub known_run: u64,
+    #[prost(uint64, tag = "3")]
+    pub known_version: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PollResponse {
     #[prost(fixed64, tag = "1")]
     pub run: u64,
     #[prost(uint64, tag = "2")]
-    pub number: u64,
+    pub version: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub counts: ::prost::alloc::vec::Vec<OriginCounts>,
+    #[prost(uint64, repeated, tag = "4")]
+    pub quorum: ::prost::alloc::vec::Vec<u64>,
+    #[prost(bool, tag = "5")]
+    pub is_stopping: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CallerList {
-    #[prost(btree_map = "string, message", tag = "1")]
-    pub services: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ServiceCallers,
-    >,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CallerListUpdate {
-    #[prost(message, optional, tag = "1")]
-    pub version: ::core::option::Option<CallersVersion>,
-    #[prost(uint64, tag = "2")]
-    pub since: u64,
-    #[prost(btree_map = "string, message", tag = "3")]
-    pub added: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ServiceCallers,
-    >,
-    #[prost(btree_map = "string, message", tag = "4")]
-    pub removed: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ServiceCallers,
-    >,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ServiceCallers {
-    #[prost(fixed64, repeated, tag = "1")]
-    pub ids: ::prost::alloc::vec::Vec<u64>,
+pub struct OriginCounts {
+    #[prost(string, tag = "1")]
+    pub origin: ::prost::alloc::string::String,
     #[prost(btree_map = "string, uint32", tag = "2")]
-    pub stock: ::prost::alloc::collections::BTreeMap<
+    pub services: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         u32,
     >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LostCallers {
-    #[prost(message, optional, tag = "1")]
+pub struct Loss {
+    #[prost(uint64, tag = "1")]
+    pub replica: u64,
+    #[prost(enumeration = "LossCause", tag = "2")]
+    pub cause: i32,
+    #[prost(bool, tag = "3")]
+    pub is_outage: bool,
+    #[prost(message, optional, tag = "4")]
     pub age: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "2")]
-    pub callers: ::core::option::Option<CallerList>,
+    #[prost(message, repeated, tag = "5")]
+    pub expected: ::prost::alloc::vec::Vec<OriginCounts>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallersFile {
-    #[prost(bool, tag = "1")]
-    pub are_complete: bool,
-    #[prost(message, repeated, tag = "2")]
-    pub losses: ::prost::alloc::vec::Vec<LostCallers>,
+    #[prost(message, repeated, tag = "1")]
+    pub losses: ::prost::alloc::vec::Vec<Loss>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcksRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(string, repeated, tag = "2")]
+    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "3")]
+    pub when_confirmed: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    pub route_revisions: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CollectAcksResponse {
+pub struct AcksResponse {
     #[prost(message, repeated, tag = "1")]
     pub acks: ::prost::alloc::vec::Vec<CallerAck>,
     #[prost(message, repeated, tag = "2")]
-    pub loads: ::prost::alloc::vec::Vec<super::super::v1::GroupLoad>,
-    #[prost(bool, tag = "4")]
-    pub has_unknown_callers: bool,
+    pub in_flight: ::prost::alloc::vec::Vec<CallsInFlight>,
+    #[prost(message, repeated, tag = "3")]
+    pub counts: ::prost::alloc::vec::Vec<CallerCount>,
+    #[prost(message, repeated, tag = "4")]
+    pub connected: ::prost::alloc::vec::Vec<OriginCounts>,
     #[prost(message, repeated, tag = "5")]
-    pub mass_expiries: ::prost::alloc::vec::Vec<super::super::v1::MassExpiry>,
+    pub losses: ::prost::alloc::vec::Vec<Loss>,
     #[prost(uint64, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<u64>,
-    #[prost(message, repeated, tag = "7")]
-    pub in_flight: ::prost::alloc::vec::Vec<CallsInFlight>,
-    #[prost(message, repeated, tag = "8")]
-    pub lost_callers: ::prost::alloc::vec::Vec<LostCallers>,
-    #[prost(message, optional, tag = "9")]
-    pub stock_callers: ::core::option::Option<CallerList>,
-    #[prost(message, optional, tag = "10")]
-    pub caller_list: ::core::option::Option<CallerListUpdate>,
-    #[prost(message, repeated, tag = "11")]
-    pub callers: ::prost::alloc::vec::Vec<CallerCount>,
-    #[prost(message, repeated, tag = "12")]
-    pub instance_errors: ::prost::alloc::vec::Vec<super::super::v1::InstanceErrors>,
-    #[prost(bool, tag = "13")]
-    pub has_certificate_alarm: bool,
-    #[prost(message, repeated, tag = "14")]
-    pub caller_loads: ::prost::alloc::vec::Vec<CallerLoad>,
-    #[prost(uint64, repeated, tag = "15")]
-    pub quorum: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CallerLoad {
+pub struct LoadRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(string, repeated, tag = "2")]
+    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub totals: ::prost::alloc::vec::Vec<LoadTotals>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LoadTotals {
     #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub instance_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
     pub identity: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "2")]
-    pub load: ::core::option::Option<super::super::v1::GroupLoad>,
+    #[prost(message, optional, tag = "5")]
+    pub totals: ::core::option::Option<CallTotals>,
+    #[prost(message, optional, tag = "6")]
+    pub before_window: ::core::option::Option<CallTotals>,
+    #[prost(message, optional, tag = "7")]
+    pub last_call_age: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallTotals {
+    #[prost(uint64, tag = "1")]
+    pub calls: u64,
+    #[prost(uint64, tag = "2")]
+    pub errors: u64,
+    #[prost(uint64, tag = "3")]
+    pub latency_micros: u64,
+    #[prost(uint64, repeated, tag = "4")]
+    pub latency_buckets: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AlarmsRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(string, repeated, tag = "2")]
+    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "3")]
+    pub with_certificates: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AlarmsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub mass_expiries: ::prost::alloc::vec::Vec<super::super::v1::MassExpiry>,
+    #[prost(bool, tag = "2")]
+    pub has_certificate_alarm: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerCount {
@@ -280,6 +303,44 @@ pub struct ListOwnClientsResponse {
     pub clients: ::prost::alloc::vec::Vec<super::super::v1::ConnectedClient>,
     #[prost(uint64, tag = "2")]
     pub omitted: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LossCause {
+    Unspecified = 0,
+    Hung = 1,
+    Stopped = 2,
+    XdsPortClosed = 3,
+    Shed = 4,
+    ShedXds = 5,
+}
+impl LossCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LOSS_CAUSE_UNSPECIFIED",
+            Self::Hung => "LOSS_CAUSE_HUNG",
+            Self::Stopped => "LOSS_CAUSE_STOPPED",
+            Self::XdsPortClosed => "LOSS_CAUSE_XDS_PORT_CLOSED",
+            Self::Shed => "LOSS_CAUSE_SHED",
+            Self::ShedXds => "LOSS_CAUSE_SHED_XDS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LOSS_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LOSS_CAUSE_HUNG" => Some(Self::Hung),
+            "LOSS_CAUSE_STOPPED" => Some(Self::Stopped),
+            "LOSS_CAUSE_XDS_PORT_CLOSED" => Some(Self::XdsPortClosed),
+            "LOSS_CAUSE_SHED" => Some(Self::Shed),
+            "LOSS_CAUSE_SHED_XDS" => Some(Self::ShedXds),
+            _ => None,
+        }
+    }
 }
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
@@ -446,13 +507,10 @@ pub mod peer_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        pub async fn collect_acks(
+        pub async fn poll(
             &mut self,
-            request: impl tonic::IntoRequest<super::CollectAcksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CollectAcksResponse>,
-            tonic::Status,
-        > {
+            request: impl tonic::IntoRequest<super::PollRequest>,
+        ) -> std::result::Result<tonic::Response<super::PollResponse>, tonic::Status> {
             self.inner
                 .ready()
                 .await
@@ -463,11 +521,74 @@ pub mod peer_client {
                 })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/trimtab.internal.v1.Peer/CollectAcks",
+                "/trimtab.internal.v1.Peer/Poll",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "CollectAcks"));
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Poll"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn acks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcksRequest>,
+        ) -> std::result::Result<tonic::Response<super::AcksResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.internal.v1.Peer/Acks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Acks"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn load(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.internal.v1.Peer/Load",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Load"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn alarms(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AlarmsRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlarmsResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.internal.v1.Peer/Alarms",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Alarms"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn identify(
@@ -576,13 +697,22 @@ pub mod peer_server {
             tonic::Response<super::ForwardKeepalivesResponse>,
             tonic::Status,
         >;
-        async fn collect_acks(
+        async fn poll(
             &self,
-            request: tonic::Request<super::CollectAcksRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::CollectAcksResponse>,
-            tonic::Status,
-        >;
+            request: tonic::Request<super::PollRequest>,
+        ) -> std::result::Result<tonic::Response<super::PollResponse>, tonic::Status>;
+        async fn acks(
+            &self,
+            request: tonic::Request<super::AcksRequest>,
+        ) -> std::result::Result<tonic::Response<super::AcksResponse>, tonic::Status>;
+        async fn load(
+            &self,
+            request: tonic::Request<super::LoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::LoadResponse>, tonic::Status>;
+        async fn alarms(
+            &self,
+            request: tonic::Request<super::AlarmsRequest>,
+        ) -> std::result::Result<tonic::Response<super::AlarmsResponse>, tonic::Status>;
         async fn identify(
             &self,
             request: tonic::Request<super::IdentifyRequest>,
@@ -819,23 +949,23 @@ pub mod peer_server {
                     };
                     Box::pin(fut)
                 }
-                "/trimtab.internal.v1.Peer/CollectAcks" => {
+                "/trimtab.internal.v1.Peer/Poll" => {
                     #[allow(non_camel_case_types)]
-                    struct CollectAcksSvc<T: Peer>(pub Arc<T>);
-                    impl<T: Peer> tonic::server::UnaryService<super::CollectAcksRequest>
-                    for CollectAcksSvc<T> {
-                        type Response = super::CollectAcksResponse;
+                    struct PollSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::PollRequest>
+                    for PollSvc<T> {
+                        type Response = super::PollResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::CollectAcksRequest>,
+                            request: tonic::Request<super::PollRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Peer>::collect_acks(&inner, request).await
+                                <T as Peer>::poll(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -846,7 +976,136 @@ pub mod peer_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = CollectAcksSvc(inner);
+                        let method = PollSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.internal.v1.Peer/Acks" => {
+                    #[allow(non_camel_case_types)]
+                    struct AcksSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::AcksRequest>
+                    for AcksSvc<T> {
+                        type Response = super::AcksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AcksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::acks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AcksSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.internal.v1.Peer/Load" => {
+                    #[allow(non_camel_case_types)]
+                    struct LoadSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::LoadRequest>
+                    for LoadSvc<T> {
+                        type Response = super::LoadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LoadRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::load(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LoadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.internal.v1.Peer/Alarms" => {
+                    #[allow(non_camel_case_types)]
+                    struct AlarmsSvc<T: Peer>(pub Arc<T>);
+                    impl<T: Peer> tonic::server::UnaryService<super::AlarmsRequest>
+                    for AlarmsSvc<T> {
+                        type Response = super::AlarmsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AlarmsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::alarms(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AlarmsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -77,12 +77,18 @@ impl Following {
     async fn collect(&self) -> Acks {
         let (context, services, revision) = (&self.context, &self.services, self.revision);
         // A replica that has applied the change knows all members.
-        let is_behind = context.handle.status().borrow().applied < revision;
-        let observation = context.ack_collector.collect_when(services, revision).await;
-        Acks {
-            is_behind,
-            ..observation.acks(services, revision)
+        let is_behind = self.is_behind();
+        let callers = context.ack_collector.collect_when(services, revision).await;
+        let mut acks = callers.acks(services, revision);
+        if is_behind {
+            let doubt = "the replica that answers has not applied the change yet";
+            acks.doubts.push(doubt.to_owned());
         }
+        acks
+    }
+
+    fn is_behind(&self) -> bool {
+        self.context.handle.status().borrow().applied < self.revision
     }
 
     async fn next(&mut self) -> Option<Result<AcksResponse, Status>> {
@@ -96,14 +102,14 @@ impl Following {
                 let words = "the replica has no leader; use another one";
                 return Some(Err(Status::unavailable(words)));
             }
-            let began = Instant::now();
+            let (began, was_behind) = (Instant::now(), self.is_behind());
             let acks = self.collect();
             let Some(acks) = self.context.stop.run_until_cancelled(acks).await else {
                 self.ended = true;
                 let words = "the replica is stopping; use another one";
                 return Some(Err(Status::unavailable(words)));
             };
-            let all_follow = acks.laggards.is_empty() && !acks.is_behind;
+            let all_follow = acks.laggards.is_empty() && !was_behind;
             let pause = if all_follow {
                 ROUND_FOR_ABSENT_EVERY
             } else {
@@ -143,7 +149,7 @@ fn message(acks: Acks) -> AcksResponse {
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),
         complete: acks.complete(),
-        warnings: acks.warnings(),
-        absent: acks.absent.count(),
+        warnings: acks.warnings().chain(acks.doubts.iter().cloned()).collect(),
+        absent: acks.absent,
     }
 }

@@ -21,6 +21,7 @@ pub(crate) mod cluster;
 mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
+pub(crate) mod other_replicas;
 pub(crate) mod replica;
 pub(crate) mod route;
 pub(crate) mod service;

@@ -9,7 +9,6 @@ use trimtab_proto::v1::{
     TeardownResponse,
 };
 use trimtab_registry::command::{Command, Shift, Teardown};
-use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::{Effect, Outcome, Routed};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::text::Identity;
@@ -17,6 +16,7 @@ use trimtab_registry::text::Identity;
 use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use crate::admin::{Admin, error_rate_guard};
 use crate::convert;
+use crate::raft::transport::requests::ASK_TIMEOUT;
 use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
 
 /// How long a shift waits for the load reported to other replicas.
@@ -172,18 +172,15 @@ impl Admin {
     /// Finds a release that would get more calls although it clearly fails more of them. Load is
     /// not part of the replicated state, so `apply` cannot check this.
     async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
-        let routes = shift.shifts.iter().map(|shift| (shift.service.clone(), 0));
-        let routes: Vec<(ServiceName, u64)> = routes.collect();
-        let observation = self
-            .context
-            .ack_collector
-            .summary(&routes, LOADS_WITHIN)
-            .await;
-        let silent = observation.silent.iter().map(|replica| {
+        let services = shift.shifts.iter().map(|shift| shift.service.clone());
+        let load = self.load(&services.collect::<Vec<_>>(), LOADS_WITHIN).await;
+        let silent = load.unreachable.iter();
+        let silent = silent.filter(|replica| self.context.poller.was_serving(**replica));
+        let silent = silent.map(|replica| {
             format!("replica {replica} did not answer: failed calls that its callers reported are not known")
         });
         let silent = silent.collect();
-        if !error_rate_guard::may_refuse(&observation) {
+        if !error_rate_guard::may_refuse(&load) {
             return Ok((None, silent));
         }
         // A dry run returns the resulting weights, also for an even share, and detects repeated
@@ -192,7 +189,7 @@ impl Admin {
         plan.change.force = true;
         match self.decide(Command::Shift(plan), true).await? {
             Outcome::Shifted(planned) if planned.effect == Effect::Changed => {
-                let failures = error_rate_guard::find(&planned.changes, &observation);
+                let failures = error_rate_guard::find(&planned.changes, &load);
                 Ok((failures, silent))
             }
             _ => Ok((None, silent)),
@@ -226,8 +223,10 @@ impl Admin {
         };
         let mut services = vec![teardown.service.clone()];
         services.extend(teardown.service.of_group(&teardown.group));
-        let observation = self.context.ack_collector.collect(&services).await;
-        guard.check(&observation).map_err(|in_use| match in_use {
+        // In this order, so that a call that ends meanwhile is in flight or in the load.
+        let callers = self.context.ack_collector.collect(&services).await;
+        let load = self.load(&services, ASK_TIMEOUT).await;
+        guard.check(&callers, &load).map_err(|in_use| match in_use {
             InUse::ForNow(reason) => not_ready(Status::failed_precondition(reason)),
             InUse::ByName(reason) => Status::failed_precondition(reason),
         })

@@ -135,7 +135,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         dns_address: dns_address.unwrap_or_default(),
         connections: context.connections.count() as u64,
         connections_max: context.connections_max as u64,
-        unanswered_by: context.ack_collector.silent_members(),
+        unanswered_by: context.poller.silent_members(),
         audit_problem: context.audit.problem().unwrap_or_default(),
         certificates: certificates::status(context),
         accepts_plain_text: context.accepts_plain_text,

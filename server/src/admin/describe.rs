@@ -16,13 +16,15 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
-use crate::admin::alarms::{self, mass_expiry};
+use crate::admin::alarms::{self, other_replicas};
 use crate::admin::stored_state::StoredState;
 use crate::admin::{callers_behind, health};
-use crate::callers::cluster_acks::Observation;
+use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
-use crate::load::group_load::Load;
+use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
+use crate::load::group_load::{LOAD_WINDOW, Load};
+use crate::raft::transport::requests::ASK_TIMEOUT;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
 
@@ -39,13 +41,15 @@ impl Admin {
         let possibly_stale = self.context.possibly_stale();
         let view = self.context.applied_view(&service)?;
         let services = std::slice::from_ref(&service);
-        let observation = self.context.ack_collector.collect(services).await;
-        let mut mass_expiries = mass_expiry::own_of(&self.context, services);
-        mass_expiries.extend_from_slice(&observation.mass_expiries);
+        let (callers, load, facts) = tokio::join!(
+            self.context.ack_collector.collect(services),
+            self.load(services, ASK_TIMEOUT),
+            other_replicas::collect(&self.context, services, false),
+        );
         let stored = self.stored(&service).await;
         let _describing = self.describing.lock().await;
-        let details = ServiceDetails::new(&self.context, &service, stored, mass_expiries);
-        let mut described = health::sum_up(describe(&view, &observation, &details));
+        let details = ServiceDetails::new(&self.context, &service, stored, facts.mass_expiries);
+        let mut described = health::sum_up(describe(&view, &callers, load.of(&service), &details));
         described.alarms.splice(
             0..0,
             alarms::replica::for_services(&self.context, possibly_stale),
@@ -60,6 +64,17 @@ impl Admin {
             drained: details.stored.drained,
             ..described
         })
+    }
+
+    /// The recent calls to some services, from the replicas that answer `within` this time.
+    pub(super) async fn load(&self, services: &[ServiceName], within: Duration) -> ClusterLoad {
+        let Context {
+            reports,
+            started,
+            peers,
+            ..
+        } = &self.context;
+        ClusterLoad::collect(reports, *started, peers, services, within).await
     }
 
     /// The parts of a service's state that are not in its view.
@@ -101,10 +116,10 @@ impl ServiceDetails {
     ) -> ServiceDetails {
         let now = context.started.elapsed();
         ServiceDetails {
-            window: context.ack_collector.window(),
-            settles_within: context.callers.settles_within(now, service),
+            window: now.min(LOAD_WINDOW),
+            settles_within: context.disruptions.settles_within(now, service),
             registers_within: context.registers_within(),
-            loss: (context.callers.loss(now, service))
+            loss: (context.disruptions.loss(now, service))
                 .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
             is_cut_off: context.possibly_stale(),
             mass_expiries,
@@ -117,25 +132,23 @@ impl ServiceDetails {
 
 fn describe(
     view: &ServiceView,
-    observation: &Observation,
+    cluster: &ClusterAcks,
+    load: &ServiceLoad,
     details: &ServiceDetails,
 ) -> DescribeResponse {
     let service = std::slice::from_ref(&view.service);
-    let acks = observation.acks(service, view.route_revision.0);
+    let acks = cluster.acks(service, view.route_revision.0);
     let callers = CallerCount {
         callers: acks.callers,
         confirmed: acks.confirmed(),
     };
-    let mut described = overview(view, observation, details, callers);
+    let mut described = overview(view, load, details, callers);
     for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
-        let in_flight = observation.in_flight(&view.service, group);
+        let in_flight = cluster.in_flight(&view.service, group);
         let calls = in_flight.iter().map(|(_, calls)| *calls);
         status.in_flight = calls.fold(0, u64::saturating_add);
     }
-    let none = BTreeMap::new();
-    let errors = observation.instance_errors.get(&view.service);
-    let errors = errors.unwrap_or(&none);
-    let stock = stock_callers(&view.service, observation);
+    let stock = stock_callers(&view.service, cluster);
     let behind = callers_behind::list(&acks, &details.stored.changes);
     described.alarms.extend(alarms::callers::rejections(&stock));
     described
@@ -143,13 +156,15 @@ fn describe(
         .extend(alarms::callers::late(&behind, details.now_ms));
     // Without a quorum one alarm about it is enough.
     if !details.is_cut_off {
-        described.warnings = acks.warnings();
+        described.warnings = acks.warnings().collect();
+        let unknown = alarms::callers::unknown(acks.doubts.clone());
+        described.alarms.extend(unknown);
     }
     DescribeResponse {
         instances: view
             .instances
             .iter()
-            .map(|instance| detail(instance, errors))
+            .map(|instance| detail(instance, &load.instance_errors))
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),
         callers_behind: callers_behind::messages(&behind),
@@ -166,12 +181,11 @@ fn describe(
 /// Describes a service without its instances and callers.
 pub(crate) fn overview(
     view: &ServiceView,
-    observation: &Observation,
+    load: &ServiceLoad,
     details: &ServiceDetails,
     callers: CallerCount,
 ) -> DescribeResponse {
-    let none = BTreeMap::new();
-    let loads = observation.loads.get(&view.service).unwrap_or(&none);
+    let loads = &load.groups;
     let load_of = |group: &GroupName| {
         let load = loads.get(&Some(group.clone()));
         load.copied().unwrap_or_default()
@@ -205,7 +219,7 @@ pub(crate) fn overview(
     });
     let groups: Vec<GroupStatus> = groups.collect();
     let has_callers = callers.callers > 0;
-    let alarms = alarms::service::alarms(view, &groups, observation, details, has_callers);
+    let alarms = alarms::service::alarms(view, &groups, load, details, has_callers);
     DescribeResponse {
         service: view.service.to_string(),
         revision: view.revision.0,
@@ -226,9 +240,9 @@ pub(crate) fn overview(
 }
 
 /// Callers that use xDS or DNS: first those that rejected a response, then the furthest behind.
-fn stock_callers<'a>(service: &ServiceName, observation: &'a Observation) -> Vec<&'a CallerAck> {
+fn stock_callers<'a>(service: &ServiceName, cluster: &'a ClusterAcks) -> Vec<&'a CallerAck> {
     let stock = |caller: &&CallerAck| !caller.kind.is_empty();
-    let mut callers: Vec<&CallerAck> = observation.callers_of(service).filter(stock).collect();
+    let mut callers: Vec<&CallerAck> = cluster.callers_of(service).filter(stock).collect();
     let is_named = |caller: &CallerAck| !caller.caller_id.is_empty();
     callers.sort_by_key(|caller| {
         (
@@ -333,7 +347,7 @@ mod tests {
 
     #[test]
     fn stock_callers_with_rejections_come_first() {
-        let mut observation = Observation::default();
+        let mut cluster = ClusterAcks::default();
         let grpc = "gRPC Go 1.80";
         for caller in [
             caller("a", "", 1, ""),
@@ -341,10 +355,15 @@ mod tests {
             caller("c", grpc, 3, ""),
             caller("d", grpc, 7, "no such policy"),
         ] {
-            observation.add_ack(caller);
+            cluster.add_ack(caller);
         }
         let view = Catalog::with(&[("v1", 1)]).view();
-        let described = describe(&view, &observation, &ServiceDetails::default());
+        let described = describe(
+            &view,
+            &cluster,
+            &ServiceLoad::default(),
+            &ServiceDetails::default(),
+        );
         let ids = described
             .stock_callers
             .iter()
@@ -358,13 +377,18 @@ mod tests {
 
     #[test]
     fn number_of_stock_callers_is_limited() {
-        let mut observation = Observation::default();
+        let mut cluster = ClusterAcks::default();
         for number in 0..150 {
             let caller = caller(&number.to_string(), "envoy 1.40", 1, "");
-            observation.add_ack(caller);
+            cluster.add_ack(caller);
         }
         let view = Catalog::with(&[("v1", 1)]).view();
-        let described = describe(&view, &observation, &ServiceDetails::default());
+        let described = describe(
+            &view,
+            &cluster,
+            &ServiceLoad::default(),
+            &ServiceDetails::default(),
+        );
         assert_eq!(described.stock_callers.len(), STOCK_CALLERS_MAX);
         assert_eq!(described.stock_callers_total, 150);
     }

@@ -1,7 +1,6 @@
-//! Describes many services with one request to each replica.
+//! Describes many services at once.
 
 use std::collections::{BTreeMap, HashMap};
-use std::time::Duration;
 
 use tonic::Status;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
@@ -14,15 +13,13 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
-use crate::admin::alarms::{self, certificates, mass_expiry};
+use crate::admin::alarms::{self, certificates, other_replicas};
 use crate::admin::describe::{ServiceDetails, group_status, overview};
 use crate::admin::health;
 use crate::admin::stored_state::StoredState;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
-
-/// Timeout of requests to other replicas.
-const WITHIN: Duration = Duration::from_secs(2);
+use crate::raft::transport::requests::ASK_TIMEOUT;
 
 type Tallies = BTreeMap<GroupName, Tally>;
 
@@ -56,18 +53,15 @@ impl Admin {
         let read = move |registry: &Registry| rows(registry, &request, now_ms);
         let (rows, more) = context.handle.read(read).await?;
 
-        let routes = rows
-            .iter()
-            .map(|row| (row.name.clone(), row.route_revision));
-        let routes: Vec<_> = routes.collect();
-        let observation = context.ack_collector.summary(&routes, WITHIN).await;
-        let names: Vec<_> = routes.into_iter().map(|(name, _)| name).collect();
+        let names: Vec<_> = rows.iter().map(|row| row.name.clone()).collect();
+        let revisions = rows.iter().map(|row| row.route_revision).collect();
+        let (cluster, load, facts) = tokio::join!(
+            context.ack_collector.count(&names, revisions),
+            self.load(&names, ASK_TIMEOUT),
+            other_replicas::collect(context, &names, true),
+        );
         let mut mass_expiries: HashMap<String, Vec<MassExpiry>> = HashMap::new();
-        let own = mass_expiry::own_of(context, &names);
-        for mass_expiry in own
-            .into_iter()
-            .chain(observation.mass_expiries.iter().cloned())
-        {
+        for mass_expiry in facts.mass_expiries {
             mass_expiries
                 .entry(mass_expiry.service.clone())
                 .or_default()
@@ -80,7 +74,7 @@ impl Admin {
                  stored,
                  ..
              }| {
-                let callers = observation.counts.get(&name).copied().unwrap_or_default();
+                let callers = cluster.count(&name);
                 health::sum_up(match state {
                     State::Unrouted(revision, groups) => {
                         unrouted(&name, revision, &groups, &stored, callers)
@@ -89,7 +83,7 @@ impl Admin {
                         let late = alarms::callers::late_by_count(&name, callers, &stored.changes);
                         let mass_expiries = mass_expiries.remove(name.as_str()).unwrap_or_default();
                         let details = ServiceDetails::new(context, &name, stored, mass_expiries);
-                        let mut described = overview(&view, &observation, &details, callers);
+                        let mut described = overview(&view, load.of(&name), &details, callers);
                         described.alarms.extend(late);
                         described
                     }
@@ -100,9 +94,11 @@ impl Admin {
         let mut alarms = alarms::replica::for_services(context, possibly_stale);
         // Without a quorum one alarm about it is enough.
         if !possibly_stale {
-            alarms.extend(alarms::callers::unknown(&observation.acks(&[], 0)));
+            let acks = cluster.acks(&[], 0);
+            let reasons = acks.warnings().chain(acks.doubts.clone());
+            alarms.extend(alarms::callers::unknown(reasons));
         }
-        if observation.has_certificate_alarm || certificates::has_alarm(context) {
+        if facts.has_certificate_alarm {
             alarms.push(certificates::summary());
         }
         alarms::sort(&mut alarms);

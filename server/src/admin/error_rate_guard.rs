@@ -6,15 +6,14 @@ use std::sync::Arc;
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
 
-use crate::callers::cluster_acks::Observation;
 use crate::load::canary_analysis::{failed_part, fails_less};
-use crate::load::group_load::Load;
-use crate::load::reports::Called;
+use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
+use crate::load::group_load::{Called, Load};
 
 /// Whether any release clearly fails more calls than another one of its service. If not, [`find`]
 /// allows all changes.
-pub(crate) fn may_refuse(observation: &Observation) -> bool {
-    let mut samples = (observation.loads.keys()).flat_map(|service| observation.samples(service));
+pub(crate) fn may_refuse(load: &ClusterLoad) -> bool {
+    let mut samples = load.services().flat_map(ServiceLoad::samples);
     samples.any(|loads| {
         let named = || loads.iter().filter(|(called, _)| called.is_some());
         named().any(|(_, load)| fails_less(load, named()).is_some())
@@ -23,10 +22,10 @@ pub(crate) fn may_refuse(observation: &Observation) -> bool {
 
 /// Compares releases that gain weight with those that lose weight. Returns the first that clearly
 /// fails more calls, with the numbers.
-pub(crate) fn find(changes: &[Arc<RouteChange>], observation: &Observation) -> Option<String> {
+pub(crate) fn find(changes: &[Arc<RouteChange>], load: &ClusterLoad) -> Option<String> {
     changes.iter().find_map(|change| {
         let check = |loads: &_| find_in(change, loads).into_iter().collect();
-        let (mut findings, source) = observation.findings(&change.service, check);
+        let (mut findings, source) = load.of(&change.service).findings(check);
         let finding: String = findings.pop()?;
         Some(match source {
             Some(source) => format!("{finding}. {source}"),

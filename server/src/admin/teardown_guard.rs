@@ -5,7 +5,9 @@ use std::time::Duration;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::printable::quoted;
 
-use crate::callers::cluster_acks::Observation;
+use crate::callers::cluster_acks::ClusterAcks;
+use crate::callers::loss::Returned;
+use crate::load::cluster_load::ClusterLoad;
 
 /// Default for `TeardownRequest.quiet`.
 pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);
@@ -35,9 +37,14 @@ pub(crate) enum InUse {
 
 impl TeardownCheck<'_> {
     /// Returns warnings if the teardown is allowed.
-    pub(crate) fn check(&self, observation: &Observation) -> Result<Vec<String>, InUse> {
+    pub(crate) fn check(
+        &self,
+        callers: &ClusterAcks,
+        load: &ClusterLoad,
+    ) -> Result<Vec<String>, InUse> {
         let (service, group) = (self.service, self.group);
-        let acks = observation.acks(std::slice::from_ref(self.service), self.route_revision);
+        let services = std::slice::from_ref(service);
+        let acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
         if let Some(laggard) = acks.laggards.first() {
             return Err(InUse::ForNow(format!(
                 "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them, or use --force",
@@ -52,11 +59,11 @@ impl TeardownCheck<'_> {
         if !acks.complete() {
             return Err(InUse::ForNow(format!(
                 "callers of service {service} that are not connected now may still call group {group}: {}. Try again later, or use --force",
-                acks.warnings().join("; ")
+                acks.doubts.join("; ")
             )));
         }
         let by_name = service.of_group(group);
-        let by_name = by_name.iter().flat_map(|name| observation.callers_of(name));
+        let by_name = by_name.iter().flat_map(|name| callers.callers_of(name));
         let by_name: Vec<_> = by_name.collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
@@ -66,7 +73,7 @@ impl TeardownCheck<'_> {
                 caller.replica,
             )));
         }
-        let in_flight = calls_in_flight(&observation.in_flight(service, group));
+        let in_flight = calls_in_flight(&callers.in_flight(service, group));
         if let Some(in_flight) = &in_flight
             && self.end_streams_after.is_zero()
         {
@@ -74,8 +81,12 @@ impl TeardownCheck<'_> {
                 "group {group} of service {service} has {in_flight}. Wait until they end, or let the registry wait: trimtab teardown {service} {group} --end-streams-after 10m"
             )));
         }
-        let load = observation.loads.get(service);
-        let load = load.and_then(|loads| loads.get(&Some(group.clone())));
+        if let Some(replica) = (load.unreachable.iter()).find(|id| !acks.written_off.contains(id)) {
+            return Err(InUse::ForNow(format!(
+                "replica {replica} did not say when group {group} of service {service} was last called. Try again, or use --force"
+            )));
+        }
+        let load = load.of(service).groups.get(&Some(group.clone()));
         if let Some(age) = load.and_then(|load| load.last_call_age)
             && age < self.quiet
         {
@@ -129,7 +140,7 @@ mod tests {
     fn check(end_streams_after: u64, callers: &[(&str, u64)]) -> Result<Vec<String>, String> {
         let service = ServiceName::parse("catalog").expect("valid");
         let group = GroupName::parse("v1").expect("valid");
-        let mut observation = Observation::default();
+        let mut cluster = ClusterAcks::default();
         for (name, calls) in callers {
             let in_flight = CallsInFlight {
                 caller_id: format!("id-of-{name}"),
@@ -138,7 +149,7 @@ mod tests {
                 group: group.to_string(),
                 calls: *calls,
             };
-            observation.add_in_flight(in_flight);
+            cluster.add_in_flight(in_flight);
         }
         let guard = TeardownCheck {
             service: &service,
@@ -147,10 +158,12 @@ mod tests {
             quiet: QUIET_DEFAULT,
             end_streams_after: Duration::from_secs(end_streams_after),
         };
-        guard.check(&observation).map_err(|in_use| match in_use {
-            InUse::ForNow(reason) => reason,
-            InUse::ByName(reason) => panic!("{reason}"),
-        })
+        guard
+            .check(&cluster, &ClusterLoad::default())
+            .map_err(|in_use| match in_use {
+                InUse::ForNow(reason) => reason,
+                InUse::ByName(reason) => panic!("{reason}"),
+            })
     }
 
     #[test]

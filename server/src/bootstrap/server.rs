@@ -14,9 +14,10 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::internal::v1::peer_server::{Peer, PeerServer};
 use trimtab_proto::internal::v1::{
-    CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
-    IdentifyRequest, IdentifyResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    ListOwnClientsRequest, ListOwnClientsResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
+    AcksRequest, AcksResponse, AlarmsRequest, AlarmsResponse, ForwardKeepalivesRequest,
+    ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
+    InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
+    LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
     ReplicaStatusResponse,
 };
 
@@ -161,10 +162,19 @@ impl Peer for BootstrapPeer {
         Err(not_yet(&self.waiting_for))
     }
 
-    async fn collect_acks(
-        &self,
-        _: Request<CollectAcksRequest>,
-    ) -> Result<Response<CollectAcksResponse>, Status> {
+    async fn poll(&self, _: Request<PollRequest>) -> Result<Response<PollResponse>, Status> {
+        Err(not_yet(&self.waiting_for))
+    }
+
+    async fn acks(&self, _: Request<AcksRequest>) -> Result<Response<AcksResponse>, Status> {
+        Err(not_yet(&self.waiting_for))
+    }
+
+    async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        Err(not_yet(&self.waiting_for))
+    }
+
+    async fn alarms(&self, _: Request<AlarmsRequest>) -> Result<Response<AlarmsResponse>, Status> {
         Err(not_yet(&self.waiting_for))
     }
 

@@ -1,4 +1,4 @@
-//! Keeps the callers of this replica in a file, for the time after a restart.
+//! Keeps the numbers of callers in a file. Otherwise a restart of all replicas would forget them.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -8,7 +8,7 @@ use prost::Message as _;
 use tracing::warn;
 use trimtab_proto::internal::v1::CallersFile;
 
-use crate::callers::lost_callers::Loss;
+use crate::callers::loss::Loss;
 use crate::raft::storage::private_files::replace_file;
 
 /// Name of the file in the data directory.
@@ -16,85 +16,67 @@ pub const FILE_NAME: &str = "callers";
 
 const CHECKSUM_BYTES: usize = 8;
 
-/// Contents of the file.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct KeptCallers {
-    /// Whether the replica stopped in order. After a crash, callers of the last second are missing.
-    pub are_complete: bool,
-    pub losses: Vec<Loss>,
-}
-
-/// Reads the file. Returns `None` if it is missing or damaged.
-pub fn read(directory: &Path) -> Option<KeptCallers> {
+/// Reads the file. The result is empty if the file is missing or damaged.
+pub fn read(directory: &Path) -> Vec<Loss> {
     let path = directory.join(FILE_NAME);
     let read = fs::read(&path).and_then(|bytes| {
         decode(&bytes).ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "it is damaged"))
     });
-    match read {
-        Ok(callers) => Some(callers),
-        Err(error) if error.kind() == ErrorKind::NotFound => None,
-        Err(error) => {
+    read.unwrap_or_else(|error| {
+        if error.kind() != ErrorKind::NotFound {
             warn!(path = %path.display(), %error, "earlier callers are not known");
-            None
         }
+        Vec::new()
+    })
+}
+
+/// Replaces the file. A failure is only logged: the other replicas have the same numbers.
+pub fn write(directory: &Path, losses: &[Loss]) {
+    let losses = losses.iter().map(Into::into).collect();
+    let payload = CallersFile { losses }.encode_to_vec();
+    let mut bytes = trimtab_proto::checksum(&payload).to_le_bytes().to_vec();
+    bytes.extend(payload);
+    if let Err(error) = replace_file(&directory.join(FILE_NAME), &bytes) {
+        warn!(%error, "cannot save the numbers of callers");
     }
 }
 
-/// Replaces the file.
-pub fn write(directory: &Path, callers: &KeptCallers) -> io::Result<()> {
-    let file = CallersFile {
-        are_complete: callers.are_complete,
-        losses: callers.losses.iter().cloned().map(Into::into).collect(),
-    };
-    let payload = file.encode_to_vec();
-    let mut bytes = trimtab_proto::checksum(&payload).to_le_bytes().to_vec();
-    bytes.extend(payload);
-    replace_file(&directory.join(FILE_NAME), &bytes)
-}
-
-fn decode(bytes: &[u8]) -> Option<KeptCallers> {
+fn decode(bytes: &[u8]) -> Option<Vec<Loss>> {
     let (checksum, payload) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
     if u64::from_le_bytes(*checksum) != trimtab_proto::checksum(payload) {
         return None;
     }
     let file = CallersFile::decode(payload).ok()?;
-    Some(KeptCallers {
-        are_complete: file.are_complete,
-        losses: file.losses.into_iter().map(Loss::from).collect(),
-    })
+    Some(file.losses.into_iter().map(Loss::from).collect())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
+    use trimtab_registry::name::ServiceName;
 
     use super::*;
-    use crate::callers::connected::callers::{CallersByService, ServiceCallers};
+    use crate::callers::loss::Cause;
 
     #[test]
-    fn damaged_or_lost_file_differs_from_an_empty_list() {
+    fn file_is_read_whole_or_not_at_all() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(FILE_NAME);
-        assert_eq!(read(directory.path()), None);
-        let callers = ServiceCallers {
-            ids: vec![7, u64::MAX],
-            stock: [("shop (gRPC Go 1.80)".to_owned(), 3)].into(),
+        assert_eq!(read(directory.path()), []);
+        let mut loss = Loss {
+            replica: 2,
+            cause: Cause::Hung,
+            is_outage: true,
+            ..Loss::default()
         };
-        let kept = KeptCallers {
-            are_complete: true,
-            losses: vec![Loss {
-                age: Duration::from_millis(1_500),
-                callers: CallersByService::from([("catalog".to_owned(), callers)]),
-            }],
-        };
-        for kept in [&kept, &KeptCallers::default(), &kept] {
-            write(directory.path(), kept).expect("written");
-            assert_eq!(read(directory.path()).as_ref(), Some(kept));
-        }
+        let catalog = ServiceName::parse("catalog").expect("valid");
+        loss.expected.update(&catalog, &"shop".into(), |_| 3);
+        let losses = [loss];
+        write(directory.path(), &losses);
+        assert_eq!(read(directory.path()), losses);
         let whole = fs::read(&path).expect("readable");
         for length in 0..whole.len() {
             fs::write(&path, &whole[..length]).expect("written");
-            assert_eq!(read(directory.path()), None);
+            assert_eq!(read(directory.path()), []);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The callers of this replica, the revisions that they acknowledged, and their load reports.
+//! The callers that are connected to this replica, and the revisions that they acknowledged.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -11,14 +11,12 @@ use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::ServiceName;
 use trimtab_tls::Identity;
 
-use self::callers::{CallerLog, Listed, hash};
 use self::in_flight::CallsByGroup;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
-use crate::load::reports::Reports;
+use crate::callers::counts::{CallerCounts, Origin};
 use crate::sparse_map;
 
 pub mod acked_revisions;
-pub mod callers;
 pub mod in_flight;
 
 /// A caller whose stream ended counts for this time. Its process may still run and use its last
@@ -64,8 +62,6 @@ pub enum Protocol {
 #[derive(Debug)]
 pub struct Callers {
     table: Mutex<Table>,
-    /// Not in `table`, because the Raft thread must not wait until a long list of callers is built.
-    reports: Mutex<Reports>,
     changed: watch::Sender<u64>,
     /// For each [`Protocol`], whether a caller was refused since [`Callers::take_shed`].
     shed: [AtomicBool; 2],
@@ -74,7 +70,10 @@ pub struct Callers {
 #[derive(Debug, Default)]
 struct Table {
     next_connection: u64,
-    caller_log: CallerLog,
+    /// The subscriptions of `callers`.
+    counts: CallerCounts,
+    /// Increases with each change of `counts`.
+    counts_version: u64,
     callers: HashMap<ConnectionId, Caller>,
     /// xDS clients on their streams of load reports.
     reporters: HashMap<ConnectionId, Caller>,
@@ -116,15 +115,12 @@ impl Table {
                     self.broken_entries
                         .insert(identity, entries - caller.entries());
                 }
-                self.uncount(connection, &caller);
-                if caller.listed.is_listed_when_broken() {
-                    self.unlist(&caller);
-                }
+                self.forget(connection, &caller);
             }
         }
     }
 
-    fn uncount(&mut self, connection: ConnectionId, caller: &Caller) {
+    fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
         for (service, revision) in &caller.confirmed {
             self.acked.remove(service, connection, *revision);
         }
@@ -133,11 +129,15 @@ impl Table {
         }
     }
 
-    /// Removes a caller from the list of callers.
-    fn unlist(&mut self, caller: &Caller) {
+    /// Removes a caller whose stream has ended from `callers`.
+    fn close(&mut self, connection: ConnectionId) -> Option<Caller> {
+        let caller = self.callers.remove(&connection)?;
         for service in caller.confirmed.keys() {
-            self.caller_log.remove(service, &caller.listed);
+            self.counts
+                .update(service, &caller.origin, |count| count.saturating_sub(1));
+            self.counts_version += 1;
         }
+        Some(caller)
     }
 }
 
@@ -148,7 +148,7 @@ struct Caller {
     secret: u64,
     name: String,
     kind: String,
-    listed: Listed,
+    origin: Origin,
     confirmed: HashMap<ServiceName, u64>,
     refusals: HashMap<ServiceName, String>,
     in_flight: CallsByGroup,
@@ -157,7 +157,7 @@ struct Caller {
 impl Caller {
     fn new(id: String, secret: u64, name: String, kind: String) -> Caller {
         Caller {
-            listed: Listed::Id(hash(&id, secret)),
+            origin: Origin::default(),
             id,
             secret,
             name,
@@ -177,7 +177,6 @@ impl Default for Callers {
     fn default() -> Callers {
         Callers {
             table: Mutex::default(),
-            reports: Mutex::default(),
             changed: watch::Sender::new(0),
             shed: Default::default(),
         }
@@ -204,9 +203,8 @@ impl Callers {
         kind: String,
         host: IpAddr,
     ) -> ConnectionId {
-        let listed = Listed::stock(&name, &kind, host);
         self.open(Caller {
-            listed,
+            origin: format!("{name} ({kind}) at {host}").into(),
             ..Caller::new(caller_id, 0, name, kind)
         })
     }
@@ -239,9 +237,8 @@ impl Callers {
 
     pub fn disconnect(&self, connection: ConnectionId) {
         let mut table = self.lock();
-        if let Some(caller) = table.callers.remove(&connection) {
-            table.uncount(connection, &caller);
-            table.unlist(&caller);
+        if let Some(caller) = table.close(connection) {
+            table.forget(connection, &caller);
         }
         drop(table);
         self.notify();
@@ -251,7 +248,7 @@ impl Callers {
     pub fn broke(&self, now: Duration, connection: ConnectionId, identity: Option<&Identity>) {
         let mut table = self.lock();
         table.forget_broken(now);
-        let caller = table.callers.remove(&connection);
+        let caller = table.close(connection);
         let caller = caller.or_else(|| table.reporters.remove(&connection));
         let identity = identity.cloned();
         let entries = table
@@ -263,16 +260,10 @@ impl Callers {
             Some(caller) if entries < BROKEN_MAX => {
                 let entries = entries + caller.entries();
                 table.broken_entries.insert(identity.clone(), entries);
-                if !caller.listed.is_listed_when_broken() {
-                    table.unlist(&caller);
-                }
                 table.broken.insert(connection, caller);
                 table.broke_at.push_back((now, connection, identity));
             }
-            Some(forgotten) => {
-                table.uncount(connection, &forgotten);
-                table.unlist(&forgotten);
-            }
+            Some(forgotten) => table.forget(connection, &forgotten),
             None => {}
         }
         drop(table);
@@ -297,7 +288,10 @@ impl Callers {
                 .confirmed
                 .entry(service)
                 .or_insert_with_key(|service| {
-                    table.caller_log.add(service, &caller.listed);
+                    table
+                        .counts
+                        .update(service, &caller.origin, |count| count + 1);
+                    table.counts_version += 1;
                     table.acked.add(service, connection, 0);
                     0
                 });
@@ -313,7 +307,10 @@ impl Callers {
             caller.refusals.remove(service);
             sparse_map::shrink(&mut caller.refusals);
             sparse_map::shrink(&mut caller.confirmed);
-            table.caller_log.remove(service, &caller.listed);
+            table
+                .counts
+                .update(service, &caller.origin, |count| count.saturating_sub(1));
+            table.counts_version += 1;
             table.acked.remove(service, connection, revision);
         }
         self.notify();
@@ -368,7 +365,7 @@ impl Callers {
         // A later one has a higher revision.
         for (revision, connection) in table.acked.of(service) {
             if let Some(caller) = table.caller(connection) {
-                newest.insert(hash(&caller.id, caller.secret), (revision, caller));
+                newest.insert(process_key(&caller.id, caller.secret), (revision, caller));
             }
         }
         let mut newest: Vec<(u64, (u64, &Caller))> = newest.into_iter().collect();
@@ -376,14 +373,14 @@ impl Callers {
             newest.select_nth_unstable_by_key(NAMED_MAX, |(_, (revision, _))| *revision);
         }
         let acks = newest.into_iter().enumerate();
-        let acks = acks.map(|(place, (key, (revision, caller)))| {
+        let acks = acks.map(|(index, (key, (revision, caller)))| {
             let ack = CallerAck {
                 kind: caller.kind.clone(),
                 service: service.to_string(),
                 revision,
                 ..CallerAck::default()
             };
-            if place < NAMED_MAX {
+            if index < NAMED_MAX {
                 CallerAck {
                     caller_id: caller.id.clone(),
                     secret: caller.secret,
@@ -420,18 +417,34 @@ impl Callers {
         self.lock().callers.len()
     }
 
+    /// The numbers of connected callers, with a version that increases when they change.
+    pub fn counts(&self) -> (u64, CallerCounts) {
+        let table = self.lock();
+        (table.counts_version, table.counts.clone())
+    }
+
     fn notify(&self) {
         self.changed
             .send_modify(|count| *count = count.wrapping_add(1));
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        // A panic in another thread must not disable acks.
         self.table.lock()
     }
+}
 
-    pub(crate) fn reports(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock()
+/// Identifies a process on all replicas: a hash of its id and secret. Without an id, the secret is
+/// the hash.
+///
+/// DNS and xDS callers have no secret, so their hash can be computed. It is always odd, and that of
+/// other callers is even. Otherwise a client could choose its own secret so that it has the hash of
+/// such a caller, and acknowledge for it.
+pub(super) fn process_key(caller_id: &str, secret: u64) -> u64 {
+    let id = trimtab_proto::checksum(caller_id.as_bytes());
+    match (caller_id, secret) {
+        ("", hash) => hash,
+        (_, 0) => id | 1,
+        _ => (id ^ secret) & !1,
     }
 }
 

@@ -26,8 +26,8 @@ pub(crate) async fn end_drains(keepalives: Arc<KeepaliveStreams>, collector: Arc
         ticks.tick().await;
         for group in keepalives.draining() {
             let (service, name) = &group;
-            let observation = collector.collect(slice::from_ref(service)).await;
-            let is_idle = observation.is_idle(service, name);
+            let callers = collector.collect(slice::from_ref(service)).await;
+            let is_idle = callers.is_idle(service, name);
             if is_idle
                 || keepalives
                     .drain_left(&group)

@@ -1,21 +1,18 @@
 //! Background tasks of a replica.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 use trimtab_tls::credentials;
 
 use crate::admin::alarms::certificates;
 use crate::admin::cluster_status::own_status;
-use crate::callers::ack_collector::{AckCollector, CONTACT_INTERVAL};
-use crate::callers::callers_file::{self, KeptCallers};
-use crate::callers::connected::callers::CallersByService;
-use crate::callers::lost_callers::Loss;
+use crate::callers::callers_file;
 use crate::net::connection_limit::ConnectionLimit;
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
@@ -62,74 +59,32 @@ pub(super) async fn stop_when_removed(context: Context) {
     }
 }
 
-/// Writes the list of callers to the data directory when it changes. It is read after a restart.
+/// Writes the numbers of callers to the data directory when they change. They are read after a
+/// restart.
 pub(super) async fn save_callers(context: Context, data_dir: PathBuf) {
-    let can_connect = async {
-        let mut status = context.handle.status();
-        // The channel closes when Raft has stopped.
-        let has_caught_up = status.wait_for(|status| status.caught_up).await.is_ok();
-        if let Some(at) = context.settles_at {
-            sleep_until(at).await;
-        }
-        has_caught_up
-    };
-    if context.stop.run_until_cancelled(can_connect).await != Some(true) {
+    // A data directory with this file and without a log counts as damaged.
+    let mut status = context.handle.status();
+    let caught_up = async { status.wait_for(|status| status.caught_up).await.is_ok() };
+    if context.stop.run_until_cancelled(caught_up).await != Some(true) {
         return;
     }
-    context.ack_collector.resume();
     let mut written = None;
     loop {
         let began = Instant::now();
-        let collector = Arc::clone(&context.ack_collector);
-        let directory = data_dir.clone();
-        let save = move || save_changes(&directory, collector.callers_to_keep(), written);
-        // Not cancelled: the last list is written when this task has ended.
-        written = spawn_blocking(save).await.unwrap_or_default();
+        let (poller, directory) = (Arc::clone(&context.poller), data_dir.clone());
+        let save = move || {
+            let losses = poller.to_keep();
+            if written.as_ref() != Some(&losses) {
+                callers_file::write(&directory, &losses);
+            }
+            losses
+        };
+        // Not cancelled: the last numbers are written when this task has ended.
+        written = spawn_blocking(save).await.ok();
         let pause = sleep(SAVE_CALLERS_INTERVAL.max(began.elapsed() * SAVE_CALLERS_PART));
         if context.stop.run_until_cancelled(pause).await.is_none() {
             return;
         }
-    }
-}
-
-/// Writes the callers if they differ from those `written` before. Returns the callers that are
-/// written now.
-fn save_changes(
-    data_dir: &Path,
-    losses: Vec<Loss>,
-    written: Option<Vec<CallersByService>>,
-) -> Option<Vec<CallersByService>> {
-    let callers = losses.iter().map(|loss| loss.callers.clone()).collect();
-    if written.as_ref() != Some(&callers) {
-        let kept = KeptCallers {
-            are_complete: false,
-            losses,
-        };
-        write_callers(data_dir, &kept);
-    }
-    Some(callers)
-}
-
-pub(super) fn write_callers(data_dir: &Path, callers: &KeptCallers) {
-    if let Err(error) = callers_file::write(data_dir, callers) {
-        warn!(%error, "cannot save the list of callers");
-    }
-}
-
-/// Receives the caller lists of the other replicas.
-pub(super) async fn follow_callers(collector: Arc<AckCollector>) {
-    loop {
-        collector.follow_callers().await;
-    }
-}
-
-/// Polls the other replicas, to detect those that do not answer and the callers that they had.
-pub(super) async fn poll_replicas(collector: Arc<AckCollector>) {
-    let mut ticks = tokio::time::interval(CONTACT_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        collector.poll_replicas().await;
     }
 }
 

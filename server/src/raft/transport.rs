@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -14,15 +14,15 @@ use tokio::runtime::Handle as Runtime;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_proto::internal::v1::peer_client::PeerClient;
 use trimtab_proto::internal::v1::{
-    CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
-    IdentifyResponse, ListOwnClientsRequest, ListOwnClientsResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse,
+    ForwardKeepalivesRequest, ForwardKeepalivesResponse, IdentifyResponse, ListOwnClientsRequest,
+    ListOwnClientsResponse, ReplicaStatusRequest, ReplicaStatusResponse,
 };
 
 mod addresses;
 pub mod error;
 mod identify;
 mod probe;
+pub mod requests;
 pub mod runtime;
 mod snapshot_sender;
 pub mod stream;
@@ -38,10 +38,6 @@ pub use identify::identify_at;
 /// keepalives.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum size of the answer with the callers of a replica, in bytes. A new list has 8 bytes for
-/// each subscription.
-const CALLERS_BYTES_MAX: usize = 256 << 20;
-
 /// How long it may take to connect. Replicas are near each other, and proposals wait for the
 /// connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -56,7 +52,6 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 
 /// How long a peer may take to answer.
-const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of senders that are not known as members. A replica that was away answers new
@@ -126,6 +121,8 @@ struct Peer {
     /// For snapshots and requests.
     calls: PeerClient<Channel>,
     channel: Channel,
+    /// Whether it failed to answer the last [`Peers::ask`].
+    is_silent: Arc<AtomicBool>,
 }
 
 impl Peers {
@@ -281,25 +278,6 @@ impl Peers {
         error::within(RENEW_TIMEOUT, peer.id, &peer.contact.address, call).await
     }
 
-    /// The acks and load reports of a peer's callers. The cluster id is filled in.
-    pub async fn collect_acks(
-        &self,
-        id: u64,
-        request: CollectAcksRequest,
-    ) -> Result<CollectAcksResponse, PeerError> {
-        let peer = self.peer(id)?;
-        let request = CollectAcksRequest {
-            cluster_id: self.inner.own.cluster_id,
-            ..request
-        };
-        let client = (peer.calls).max_decoding_message_size(CALLERS_BYTES_MAX);
-        let call = error::repeat_if_closing(|| {
-            let (mut client, request) = (client.clone(), request.clone());
-            async move { client.collect_acks(request).await }
-        });
-        error::within(OBSERVE_TIMEOUT, peer.id, &peer.contact.address, call).await
-    }
-
     /// The status of a peer.
     pub async fn replica_status(&self, id: u64) -> Result<ReplicaStatusResponse, PeerError> {
         let peer = self.peer(id)?;
@@ -392,6 +370,7 @@ impl Inner {
                     raft: client(channel_on(&self.raft_runtime)),
                     calls: client(channel.clone()),
                     channel,
+                    is_silent: Arc::default(),
                 })
             }
             Err(error) => {

@@ -18,9 +18,12 @@ use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::TlsSettings;
 use crate::callers::ack_collector::AckCollector;
 use crate::callers::connected::Callers;
+use crate::callers::poller::Poller;
 use crate::config::Listeners;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
+use crate::load::disruptions::Disruptions;
+use crate::load::reports::Reports;
 use crate::raft::handle::Handle;
 use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
@@ -57,12 +60,17 @@ pub struct Context {
     /// Refuses new services when the registry is too large.
     pub quota: Arc<Quota>,
     pub views: Arc<Views>,
-    /// Connected callers, their acks and their load.
+    /// Connected callers and their acks.
     pub callers: Arc<Callers>,
+    /// The calls that they reported.
+    pub reports: Arc<Reports>,
+    pub disruptions: Arc<Disruptions>,
     pub keepalives: Arc<KeepaliveStreams>,
     /// Expires leases while this replica leads.
     pub lessor: Arc<LessorTask>,
-    /// Collects acks and load from all replicas.
+    /// Notices when callers lose their replica.
+    pub poller: Arc<Poller>,
+    /// Collects acks from all replicas.
     pub ack_collector: Arc<AckCollector>,
     /// True while there has been no leader for longer than an election takes.
     pub no_leader: watch::Receiver<bool>,

@@ -15,7 +15,9 @@ use trimtab_registry::text::Identity;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
 use crate::auth::tls_settings::TlsSettings;
-use crate::callers::connected::Callers;
+use crate::load::disruptions::Disruptions;
+use crate::load::reports::Reports;
+
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::raft::apply_listener::ApplyListener;
@@ -27,14 +29,14 @@ use crate::views::store::Views;
 pub struct EventDispatcher {
     pub audit: Audit,
     pub views: Arc<Views>,
-    /// The acks and load reports of callers.
-    pub callers: Arc<Callers>,
+    pub reports: Arc<Reports>,
+    pub disruptions: Arc<Disruptions>,
     pub keepalives: Arc<KeepaliveStreams>,
     pub lessor: Arc<LessorTask>,
     /// `None`: connections have no TLS.
     pub tls: Option<Arc<TlsSettings>>,
     pub connections: OpenConnections,
-    /// The start of this replica. `callers` counts time from then.
+    /// The start of this replica. `disruptions` counts time from then.
     pub started: Instant,
     pub published: Revision,
 }
@@ -51,7 +53,7 @@ impl EventDispatcher {
     /// Removes load reports of groups that ended, and notes a change of the route.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
         let service = registry.service(name);
-        self.callers.retain_groups(name, |called| {
+        self.reports.retain_groups(name, |called| {
             service.is_some_and(|service| match called {
                 Some(group) => service.group(group).is_some(),
                 None => true,
@@ -61,9 +63,9 @@ impl EventDispatcher {
         let is_rerouted =
             |service: &Service| service.history().len() > 1 && service.route_revision() > before;
         if service.is_some_and(is_rerouted) {
-            self.callers.rerouted(now, name);
+            self.disruptions.rerouted(now, name);
         }
-        self.callers
+        self.disruptions
             .served(now, name, service.is_none_or(is_served));
     }
 
@@ -93,7 +95,8 @@ impl EventDispatcher {
                 let capacity = capacity
                     .map(|instance| u64::from(instance.capacity()))
                     .sum();
-                self.callers.lost(self.started.elapsed(), name, capacity);
+                self.disruptions
+                    .lost(self.started.elapsed(), name, capacity);
             }
         }
     }

@@ -10,14 +10,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{Receiver, channel};
-use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::internal::v1::{AcksResponse, CallerAck};
 use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
 use trimtab_server::api::grpc::watch_stream::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
-use trimtab_server::callers::cluster_acks::{Acks, Observation};
+use trimtab_server::callers::cluster_acks::ClusterAcks;
 use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::error::{FatalError, ProposeError};
 use trimtab_server::raft::membership::{Record, cluster_id};
@@ -60,7 +60,7 @@ pub(super) struct Gathering {
     since: u64,
     members: Vec<(u64, u64)>,
     waits_for: BTreeSet<u64>,
-    observation: Observation,
+    acks: ClusterAcks,
     is_behind: bool,
 }
 
@@ -299,7 +299,13 @@ impl Host {
             ..ReplicaInfo::default()
         };
         let client = Arc::new(ClientConnection::plain_text(([127, 0, 0, 1], 1).into()));
-        let watching = WatchStream::new(origin, client, views, Arc::clone(&self.callers));
+        let watching = WatchStream::new(
+            origin,
+            client,
+            views,
+            Arc::clone(&self.callers),
+            Arc::default(),
+        );
         self.streams.insert(stream, watching);
         // Otherwise the new stream would not be polled.
         self.news.0.store(true, Ordering::Relaxed);
@@ -439,7 +445,11 @@ impl Host {
         }
         let own = self.observe(&services);
         let members = self.engine.replica().membership().iter();
-        let asked = self.member_ids().collect();
+        let mut acks = ClusterAcks::default();
+        // With the planted bug, members that were not asked count as if they had no callers.
+        for member in self.member_ids().filter(|id| !waits_for.contains(id)) {
+            acks.add_answer(member, AcksResponse::default());
+        }
         self.gathering.insert(
             number,
             Gathering {
@@ -451,10 +461,7 @@ impl Host {
                 members: members.map(|(id, member)| (id, member.disk_id)).collect(),
                 waits_for,
                 is_behind: self.engine.replica().applied() < revision,
-                observation: Observation {
-                    asked,
-                    ..Observation::default()
-                },
+                acks,
             },
         );
         self.observed(number, own);
@@ -466,16 +473,19 @@ impl Host {
             return;
         };
         let from = observed.from;
-        gathering.observation.members.extend(observed.members);
-        for confirmed in observed.confirmed {
-            gathering.observation.add_ack(CallerAck {
-                caller_id: confirmed.caller_id,
-                service: confirmed.service.to_string(),
-                replica: from,
-                revision: confirmed.revision,
-                ..CallerAck::default()
-            });
-        }
+        let acks = observed.confirmed.into_iter().map(|confirmed| CallerAck {
+            caller_id: confirmed.caller_id,
+            service: confirmed.service.to_string(),
+            replica: from,
+            revision: confirmed.revision,
+            ..CallerAck::default()
+        });
+        let answer = AcksResponse {
+            acks: acks.collect(),
+            members: observed.members.into_iter().collect(),
+            ..AcksResponse::default()
+        };
+        gathering.acks.add_answer(from, answer);
         gathering.waits_for.remove(&from);
         if gathering.waits_for.is_empty() {
             self.tell_acks(number);
@@ -486,17 +496,12 @@ impl Host {
         let Some(gathering) = self.gathering.remove(&number) else {
             return;
         };
-        let acks = Acks {
-            is_behind: gathering.is_behind,
-            ..gathering
-                .observation
-                .acks(&gathering.services, gathering.revision)
-        };
+        let acks = gathering.acks.acks(&gathering.services, gathering.revision);
         let tally = Tally {
             since: gathering.since,
             members: gathering.members,
             // The simulation does not model which callers a silent replica has.
-            is_complete: acks.complete() && gathering.waits_for.is_empty(),
+            is_complete: acks.complete() && !gathering.is_behind && gathering.waits_for.is_empty(),
         };
         let reply = Reply::Acks(tally);
         self.done.out.answer(gathering.id, gathering.path, reply);

@@ -9,7 +9,7 @@ use trimtab_registry::printable::quoted;
 
 use super::{alarm, command, since};
 use crate::admin::callers_behind::Behind;
-use crate::callers::cluster_acks::Acks;
+
 use crate::callers::connected::DNS;
 use crate::callers::connected::acked_revisions::CallerCount;
 
@@ -77,9 +77,11 @@ pub(in crate::admin) fn rejections(stock: &[&CallerAck]) -> Option<Alarm> {
     Some(alarm(AlarmKind::UpdatesRejected, message))
 }
 
-/// One alarm for each reason why callers are missing in `acks`.
-pub(in crate::admin) fn unknown(acks: &Acks) -> impl Iterator<Item = Alarm> + use<> {
-    let reasons = acks.warnings().into_iter();
+/// One alarm for each of these reasons why callers may be missing.
+pub(in crate::admin) fn unknown(
+    reasons: impl IntoIterator<Item = String>,
+) -> impl Iterator<Item = Alarm> {
+    let reasons = reasons.into_iter();
     reasons.map(|reason| alarm(AlarmKind::CallersUnknown, reason))
 }
 

@@ -10,10 +10,9 @@ use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, group_ref};
-use crate::callers::cluster_acks::Observation;
 use crate::load::canary_analysis::{failed_part, fails_less, may_be_chance, much_faster};
-use crate::load::group_load::Load;
-use crate::load::reports::Called;
+use crate::load::cluster_load::ServiceLoad;
+use crate::load::group_load::{Called, Load};
 
 /// A service that fails at least this part of its calls has an alarm, also without another release
 /// to compare with.
@@ -45,11 +44,9 @@ impl<'a> Calls<'a> {
 
     /// Alarms about releases that clearly fail more calls than another release. If there are none:
     /// an alarm if the whole service fails.
-    pub(super) fn failures(view: &ServiceView, observation: &Observation) -> Vec<Alarm> {
-        let service = &view.service;
+    pub(super) fn failures(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let findings = |check: fn(&Calls<'_>) -> Vec<Alarm>| {
-            let (mut alarms, source) =
-                observation.findings(service, |loads| check(&Calls::of(view, loads)));
+            let (mut alarms, source) = load.findings(|loads| check(&Calls::of(view, loads)));
             for alarm in &mut alarms {
                 alarm
                     .message

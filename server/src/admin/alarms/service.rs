@@ -1,20 +1,18 @@
 //! Selects the alarms of one service from those about its route, calls and instances (pure).
 
-use std::collections::BTreeMap;
-
 use trimtab_proto::v1::{Alarm, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
 use super::calls::Calls;
 use super::{address_conflicts, instances, mass_expiry, route};
 use crate::admin::describe::ServiceDetails;
-use crate::callers::cluster_acks::Observation;
+use crate::load::cluster_load::ServiceLoad;
 
 /// The alarms of a service, causes before their effects. Those about its callers are not included.
 pub(in crate::admin) fn alarms(
     view: &ServiceView,
     groups: &[GroupStatus],
-    observation: &Observation,
+    load: &ServiceLoad,
     details: &ServiceDetails,
     has_callers: bool,
 ) -> Vec<Alarm> {
@@ -27,15 +25,14 @@ pub(in crate::admin) fn alarms(
         route::alarms(view)
     };
     let follows_route = alarms.is_empty() && !is_gone;
-    alarms.extend(Calls::failures(view, observation));
+    alarms.extend(Calls::failures(view, load));
     let mass_expiries = details.mass_expiries.iter();
     alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
     alarms.extend(stored.too_small.iter().map(instances::too_small));
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     let contested = details.contested_ids.iter();
     alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
-    let none = BTreeMap::new();
-    let calls = Calls::of(view, observation.loads.get(&view.service).unwrap_or(&none));
+    let calls = Calls::of(view, &load.groups);
     if follows_route && details.settles_within.is_zero() {
         alarms.extend(calls.shares());
     }

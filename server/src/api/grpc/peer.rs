@@ -8,19 +8,18 @@ use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::Peer;
 use trimtab_proto::internal::v1::{
-    CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
-    IdentifyRequest, IdentifyResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    ListOwnClientsRequest, ListOwnClientsResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
+    AcksRequest, AcksResponse, AlarmsRequest, AlarmsResponse, ForwardKeepalivesRequest,
+    ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
+    InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
+    LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
     ReplicaStatusResponse, Voter,
 };
 use trimtab_registry::cluster_version::SUPPORTED;
-use trimtab_registry::command::SERVICES_PER_CHANGE_MAX;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admin::alarms::certificates;
-use crate::admin::alarms::mass_expiry;
+use crate::admin::alarms::other_replicas;
 use crate::admin::alarms::replica;
 use crate::admin::clients;
 use crate::admin::cluster_status::own_status;
@@ -170,51 +169,45 @@ impl Peer for PeerService {
         }))
     }
 
-    async fn collect_acks(
-        &self,
-        request: Request<CollectAcksRequest>,
-    ) -> Result<Response<CollectAcksResponse>, Status> {
+    async fn poll(&self, request: Request<PollRequest>) -> Result<Response<PollResponse>, Status> {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
-        let is_summary = !request.route_revisions.is_empty();
-        let most = if is_summary {
-            SERVICES_PER_PAGE_MAX as usize
-        } else {
-            SERVICES_PER_CHANGE_MAX
-        };
-        if request.services.len() > most {
-            let rule = format!("must be at most {most}");
-            return Err(from_invalid(Invalid::new(
-                "services",
-                request.services.len(),
-                rule,
-            )));
-        }
-        let services = request.services.iter().map(|name| ServiceName::parse(name));
-        let services: Vec<ServiceName> =
-            services.collect::<Result<_, _>>().map_err(from_invalid)?;
+        let is_stopping = self.context.stop.is_cancelled();
+        Ok(Response::new(
+            self.context.poller.answer(&request, is_stopping),
+        ))
+    }
+
+    async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksResponse>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let services = service_names(&request.services)?;
         let collector = &self.context.ack_collector;
-        let mut response = if is_summary {
-            let routes = services.iter().cloned().zip(request.route_revisions);
-            CollectAcksResponse {
-                has_certificate_alarm: certificates::has_alarm(&self.context),
-                ..collector.local_summary(&routes.collect::<Vec<_>>())
-            }
-        } else {
+        Ok(Response::new(if request.route_revisions.is_empty() {
             collector.confirmed(&services, request.when_confirmed).await;
-            if request.when_callers_change {
-                collector.callers_change(request.known_callers).await;
-            }
-            let local = collector.local(&services).await;
-            CollectAcksResponse {
-                caller_list: Some(collector.caller_list(request.known_callers)),
-                ..local
-            }
-        };
-        response.mass_expiries = mass_expiry::own_of(&self.context, &services);
-        response.members = collector.members();
-        response.quorum = collector.quorum();
-        Ok(Response::new(response))
+            collector.own_acks(&services).await
+        } else {
+            collector.own_counts(&services, &request.route_revisions)
+        }))
+    }
+
+    async fn load(&self, request: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let services = service_names(&request.services)?;
+        let now = self.context.started.elapsed();
+        Ok(Response::new(self.context.reports.totals(now, &services)))
+    }
+
+    async fn alarms(
+        &self,
+        request: Request<AlarmsRequest>,
+    ) -> Result<Response<AlarmsResponse>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let services = service_names(&request.services)?;
+        let own = other_replicas::answer(&self.context, &services, request.with_certificates);
+        Ok(Response::new(own))
     }
 
     async fn identify(
@@ -277,6 +270,15 @@ impl Peer for PeerService {
             alarms: replica::local(&self.context),
         }))
     }
+}
+
+fn service_names(names: &[String]) -> Result<Vec<ServiceName>, Status> {
+    if names.len() > SERVICES_PER_PAGE_MAX as usize {
+        let rule = format!("must be at most {SERVICES_PER_PAGE_MAX}");
+        return Err(from_invalid(Invalid::new("services", names.len(), rule)));
+    }
+    let services = names.iter().map(|name| ServiceName::parse(name));
+    services.collect::<Result<_, _>>().map_err(from_invalid)
 }
 
 fn lease_keys(leases: &[trimtab_proto::v1::LeaseRef]) -> Result<Vec<LeaseKey>, Status> {

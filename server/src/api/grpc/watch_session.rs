@@ -84,7 +84,8 @@ impl Session {
             restored_from: context.restored_from(),
             is_current,
         };
-        let stream = WatchStream::new(replica, client, views, callers);
+        let reports = Arc::clone(&context.reports);
+        let stream = WatchStream::new(replica, client, views, callers, reports);
         Session {
             _server_state: context.server_state.subscribe(stream.notifier()),
             stream,

@@ -20,7 +20,8 @@ use trimtab_tls::Identity;
 
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
-use crate::load::reports::{REPORT_INTERVAL, ReportLimit};
+use crate::load::report_limit::{REPORT_INTERVAL, ReportLimit};
+use crate::load::reports::Reports;
 use crate::replica::errors::from_invalid;
 use crate::views::encoded_view::PublishedView;
 use crate::views::notifier::Notifier;
@@ -57,6 +58,7 @@ pub struct WatchStream {
     client: Arc<ClientConnection>,
     views: Arc<Views>,
     callers: Arc<Callers>,
+    reports: Arc<Reports>,
     notifier: Arc<Notifier>,
     services: HashMap<ServiceName, WatchedService>,
     connection: Option<ConnectionId>,
@@ -96,12 +98,14 @@ impl WatchStream {
         client: Arc<ClientConnection>,
         views: Arc<Views>,
         callers: Arc<Callers>,
+        reports: Arc<Reports>,
     ) -> WatchStream {
         WatchStream {
             replica,
             client,
             views,
             callers,
+            reports,
             notifier: Arc::default(),
             services: HashMap::new(),
             connection: None,
@@ -281,7 +285,7 @@ impl WatchStream {
         let (mut loads, mut in_flight) = (Vec::new(), Vec::new());
         for reported in &reports.loads {
             let service = ServiceName::parse(&reported.service).map_err(from_invalid)?;
-            let called = load::convert::called(reported).map_err(from_invalid)?;
+            let called = load::convert::called(&reported.group).map_err(from_invalid)?;
             // Reports about unknown groups are not counted, so that a caller cannot fill the memory
             // with names.
             let latest = self.views.latest(&service);
@@ -320,8 +324,8 @@ impl WatchStream {
             }
         }
         let identity = self.client.identity().map(Identity::as_str);
-        self.callers.report(now, identity, loads);
-        self.callers.report_errors(now, errors);
+        self.reports.report(now, identity, loads);
+        self.reports.report_errors(now, errors);
         self.callers.set_in_flight(connection, in_flight);
         Ok(())
     }

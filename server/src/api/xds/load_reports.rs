@@ -22,7 +22,7 @@ use crate::callers::connected::ConnectionId;
 use crate::callers::connected::in_flight::CallsByGroup;
 use crate::convert;
 use crate::load::group_load::Load;
-use crate::load::reports::ReportLimit;
+use crate::load::report_limit::ReportLimit;
 
 /// Interval of load reports, as in the client crate.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,7 +155,7 @@ fn take(
     let now = shared.started.elapsed();
     let loads = loads.into_iter().filter(|(_, load)| load.calls > 0);
     let loads = loads.map(|((service, group), load)| (service, Some(group), load));
-    shared.callers.report(now, identity, loads);
+    shared.reports.report(now, identity, loads);
     shared.callers.replace_in_flight(connection, in_flight);
     Ok(())
 }

@@ -90,7 +90,6 @@ impl XdsServer {
             match opened.and_then(|bound| bound.socket.listen(BACKLOG)) {
                 Ok(listener) => {
                     info!(%address, "xDS clients can connect");
-                    context.ack_collector.resume();
                     open(listener, acceptor.clone(), &context).await;
                 }
                 Err(error) => {
@@ -153,6 +152,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
             new_until: context.new_until,
             views: Arc::clone(&context.views),
             callers: Arc::clone(&context.callers),
+            reports: Arc::clone(&context.reports),
             snapshots: Arc::clone(&snapshots),
         },
     };
@@ -170,7 +170,9 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
         () = should_close(context) => {}
         () = context.stop.cancelled() => {}
     }
-    context.ack_collector.interrupt();
+    if !context.stop.is_cancelled() {
+        context.poller.closing_xds_port();
+    }
     closing.cancel();
     if timeout(CLOSES_WITHIN, &mut server).await.is_err() {
         server.abort();

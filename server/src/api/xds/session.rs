@@ -22,6 +22,7 @@ use crate::api::xds::error::XdsError;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
+use crate::load::reports::Reports;
 use crate::sparse_map;
 use crate::views::notifier::Notifier;
 use crate::views::store::{Subscription, Views};
@@ -44,6 +45,7 @@ pub(super) struct SharedState {
     pub(super) new_until: Option<Instant>,
     pub(super) views: Arc<Views>,
     pub(super) callers: Arc<Callers>,
+    pub(super) reports: Arc<Reports>,
     pub(super) snapshots: Arc<SnapshotCache>,
 }
 

@@ -106,9 +106,9 @@ fn callers_that_are_furthest_behind_are_named() {
         .map(|ack| &*ack.caller_id);
     assert_eq!(behind.collect::<Vec<_>>(), ["w1200"]);
     let keys: BTreeSet<u64> = (acks.iter())
-        .map(|ack| hash(&ack.caller_id, ack.secret))
+        .map(|ack| process_key(&ack.caller_id, ack.secret))
         .collect();
-    let ids = (0..NAMED_MAX + 500).map(|number| hash(&format!("w{number}"), 5));
+    let ids = (0..NAMED_MAX + 500).map(|number| process_key(&format!("w{number}"), 5));
     assert_eq!(keys, ids.collect());
 }
 

@@ -12,9 +12,10 @@ use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::peer_server::{Peer, PeerServer};
 use trimtab_proto::internal::v1::{
-    CollectAcksRequest, CollectAcksResponse, ForwardKeepalivesRequest, ForwardKeepalivesResponse,
-    IdentifyRequest, IdentifyResponse, InstallSnapshotRequest, InstallSnapshotResponse,
-    ListOwnClientsRequest, ListOwnClientsResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
+    AcksRequest, AcksResponse, AlarmsRequest, AlarmsResponse, ForwardKeepalivesRequest,
+    ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
+    InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
+    LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
     ReplicaStatusResponse,
 };
 use trimtab_registry::outcome::Outcome;
@@ -91,10 +92,19 @@ impl Peer for Door {
         Err(Status::unimplemented(""))
     }
 
-    async fn collect_acks(
-        &self,
-        _: Request<CollectAcksRequest>,
-    ) -> Result<Response<CollectAcksResponse>, Status> {
+    async fn poll(&self, _: Request<PollRequest>) -> Result<Response<PollResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn acks(&self, _: Request<AcksRequest>) -> Result<Response<AcksResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn alarms(&self, _: Request<AlarmsRequest>) -> Result<Response<AlarmsResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -9,18 +9,19 @@ use crate::admin::alarms::texts;
 use crate::views::fallback::testing::Catalog;
 
 /// The reports of some identities. An empty identity has no TLS.
-fn observed(view: &ServiceView, reports: &[(&str, &BTreeMap<Called, Load>)]) -> Observation {
-    let mut observation = Observation::default();
+fn observed(reports: &[(&str, &BTreeMap<Called, Load>)]) -> ServiceLoad {
+    let mut all = ServiceLoad::default();
     for (identity, loads) in reports {
         for (called, load) in *loads {
-            observation.load(&view.service, called.clone(), *load);
+            let sum = all.groups.entry(called.clone()).or_default();
+            *sum = sum.merge(*load);
         }
         if !identity.is_empty() && loads.values().any(|load| load.errors > 0) {
-            let callers = observation.caller_loads.entry(view.service.clone());
-            (callers.or_default()).insert((*identity).to_owned(), (*loads).clone());
+            all.identities
+                .insert((*identity).to_owned(), (*loads).clone());
         }
     }
-    observation
+    all
 }
 
 fn load(calls: u64, errors: u64) -> Load {
@@ -43,7 +44,7 @@ fn half_and_half(loads: [(&str, Load); 2]) -> (ServiceView, BTreeMap<Called, Loa
 fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
     let (view, loads) = half_and_half(loads);
     assert_eq!(
-        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
         alarms
     );
 }
@@ -62,22 +63,19 @@ fn false_successes_neither_hide_failures_nor_blame_another_identity() {
     let (_, forged) = half_and_half([("v41", load(99_000, 0)), ("v44", load(99_000, 0))]);
     let reports = [("web", &failing), ("eve", &forged)];
     let alarm = "50.0% of the 1200 calls to catalog fail. web reported 600 of the 600 failed calls";
-    assert_eq!(
-        texts(Calls::failures(&view, &observed(&view, &reports))),
-        [alarm]
-    );
+    assert_eq!(texts(Calls::failures(&view, &observed(&reports))), [alarm]);
 
     let (_, canary) = half_and_half([("v41", load(1_500, 45)), ("v44", load(1_500, 450))]);
     let (_, forged) = half_and_half([("v41", load(0, 0)), ("v44", load(100_000, 0))]);
     let reports = [("web", &canary), ("eve", &forged)];
-    let alarms = texts(Calls::failures(&view, &observed(&view, &reports)));
+    let alarms = texts(Calls::failures(&view, &observed(&reports)));
     assert!(alarms[0].starts_with("v44 fails 30.0%"), "{alarms:?}");
 
     let (_, equal) = half_and_half([("v41", load(1_500, 30)), ("v44", load(1_500, 30))]);
     for (errors, source) in [(0, "Only the reports of several"), (10, "eve reported 10")] {
         let (_, forged) = half_and_half([("v41", load(20_000, 0)), ("v44", load(errors, errors))]);
         let reports = [("web", &equal), ("eve", &forged)];
-        let alarms = texts(Calls::failures(&view, &observed(&view, &reports)));
+        let alarms = texts(Calls::failures(&view, &observed(&reports)));
         assert!(alarms[0].contains(source), "{alarms:?}");
     }
 }
@@ -104,7 +102,7 @@ fn failed_calls_from_before_a_rollback_give_no_alarm() {
     ]
     .into();
     assert_eq!(
-        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
         [""; 0]
     );
 }
@@ -117,7 +115,7 @@ fn release_that_fails_after_a_switch_names_the_way_back() {
     let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the new release: trimtab \
                  rollback catalog v44";
     assert_eq!(
-        texts(Calls::failures(&view, &observed(&view, &[("", &loads)]))),
+        texts(Calls::failures(&view, &observed(&[("", &loads)]))),
         [alarm]
     );
 }

@@ -1,0 +1,44 @@
+//! Asks all replicas for the alarms about services that only they know.
+
+use trimtab_proto::internal::v1::{AlarmsRequest, AlarmsResponse};
+use trimtab_registry::name::ServiceName;
+
+use crate::admin::alarms::{certificates, mass_expiry};
+use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
+use crate::replica::context::Context;
+
+/// The answer of this replica.
+pub(crate) fn answer(
+    context: &Context,
+    services: &[ServiceName],
+    with_certificates: bool,
+) -> AlarmsResponse {
+    AlarmsResponse {
+        mass_expiries: mass_expiry::own_of(context, services),
+        has_certificate_alarm: with_certificates && certificates::has_alarm(context),
+    }
+}
+
+/// The answers of all replicas that answer, merged.
+pub(crate) async fn collect(
+    context: &Context,
+    services: &[ServiceName],
+    with_certificates: bool,
+) -> AlarmsResponse {
+    let request = AlarmsRequest {
+        cluster_id: context.peers.own().cluster_id,
+        services: services.iter().map(ToString::to_string).collect(),
+        with_certificates,
+    };
+    let call = |mut client: Client| {
+        let request = request.clone();
+        async move { client.alarms(request).await }
+    };
+    let answers = context.peers.ask_all(ASK_TIMEOUT, call).await;
+    let mut all = answer(context, services, with_certificates);
+    for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
+        all.mass_expiries.extend(answer.mass_expiries);
+        all.has_certificate_alarm |= answer.has_certificate_alarm;
+    }
+    all
+}

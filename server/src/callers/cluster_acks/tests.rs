@@ -1,0 +1,130 @@
+//! Tests how the answers of several replicas are merged.
+
+use std::time::Duration;
+
+use super::*;
+use crate::callers::connected::Callers;
+use crate::callers::loss::CLIENTS_RETURN_WITHIN;
+
+fn catalog() -> ServiceName {
+    ServiceName::parse("catalog").expect("valid")
+}
+
+fn v1() -> GroupName {
+    GroupName::parse("v1").expect("valid")
+}
+
+fn ack(caller: &str, replica: u64, revision: u64) -> CallerAck {
+    CallerAck {
+        caller_id: caller.to_owned(),
+        service: catalog().to_string(),
+        replica,
+        revision,
+        ..CallerAck::default()
+    }
+}
+
+fn outage(replica: u64, age: Duration) -> Loss {
+    Loss {
+        replica,
+        cause: Cause::Hung,
+        is_outage: true,
+        age,
+        ..Loss::default()
+    }
+}
+
+#[test]
+fn moved_caller_counts_once_with_its_newest_ack() {
+    let mut cluster = ClusterAcks::default();
+    cluster.add_ack(ack("w1", 1, 9));
+    cluster.add_ack(ack("w1", 2, 4));
+    cluster.add_ack(ack("w2", 2, 4));
+    let acks = cluster.acks(&[catalog()], 9);
+    assert_eq!((acks.callers, acks.confirmed()), (2, 1));
+    assert_eq!(acks.laggards, vec![ack("w2", 2, 4)]);
+    assert!(!acks.complete());
+    assert!(cluster.acks(&[catalog()], 4).complete());
+}
+
+#[test]
+fn process_without_the_secret_of_a_caller_cannot_acknowledge_for_it() {
+    let mut cluster = ClusterAcks::default();
+    for (secret, revision) in [(1, 7), (2, 9)] {
+        let callers = Callers::default();
+        let stream = callers.connect_client("w1".to_owned(), secret, "web".to_owned());
+        callers.subscribe(stream, catalog());
+        callers.confirm(stream, &catalog(), revision);
+        let acks = callers.confirmations(Duration::ZERO, &catalog());
+        acks.into_iter().for_each(|ack| cluster.add_ack(ack));
+    }
+    let acks = cluster.acks(&[catalog()], 9);
+    assert_eq!((acks.callers, acks.confirmed()), (2, 1));
+    assert_eq!(acks.laggards[0].revision, 7);
+}
+
+#[test]
+fn calls_in_flight_of_caller_that_moved_count_once() {
+    let mut cluster = ClusterAcks::default();
+    assert!(cluster.is_idle(&catalog(), &v1()));
+    for (caller_id, calls) in [("w1", 3), ("w2", 1), ("w1", 2)] {
+        cluster.add_in_flight(CallsInFlight {
+            caller_id: caller_id.to_owned(),
+            name: caller_id.to_owned(),
+            service: catalog().to_string(),
+            group: v1().to_string(),
+            calls,
+        });
+    }
+    assert_eq!(cluster.in_flight(&catalog(), &v1()), [("w1", 3), ("w2", 1)]);
+    assert!(!cluster.is_idle(&catalog(), &v1()));
+}
+
+#[test]
+fn group_is_not_idle_while_a_caller_has_reported_nothing_yet() {
+    let mut cluster = ClusterAcks::default();
+    cluster.add_ack(ack("w1", 1, 0));
+    assert!(!cluster.is_idle(&catalog(), &v1()));
+    cluster.add_ack(ack("w1", 1, 9));
+    assert!(cluster.is_idle(&catalog(), &v1()));
+}
+
+#[test]
+fn callers_of_a_replica_unknown_here_are_waited_for() {
+    let mut cluster = ClusterAcks::default();
+    let answer = AcksResponse {
+        members: vec![3],
+        ..AcksResponse::default()
+    };
+    cluster.add_answer(2, answer);
+    let acks = cluster.acks(&[catalog()], 9);
+    assert!(acks.doubts[0].contains("replica 3 was just added"));
+    cluster.add_answer(3, AcksResponse::default());
+    assert!(cluster.acks(&[catalog()], 9).complete());
+}
+
+#[test]
+fn replica_that_does_not_answer_is_a_doubt_at_first_and_a_warning_later() {
+    for (age, is_complete) in [(Duration::ZERO, false), (CLIENTS_RETURN_WITHIN, true)] {
+        let mut cluster = ClusterAcks::default();
+        cluster.add_outage(outage(3, age));
+        let acks = cluster.acks(&[catalog()], 9);
+        assert_eq!(acks.complete(), is_complete);
+        let said: Vec<String> = acks.warnings().chain(acks.doubts.clone()).collect();
+        assert_eq!(said.len(), 1);
+        assert!(said[0].starts_with("replica 3 does not answer"));
+    }
+}
+
+#[test]
+fn outage_that_only_another_replica_sees_is_no_doubt() {
+    let mut cluster = ClusterAcks::default();
+    let answer = AcksResponse {
+        losses: vec![(&outage(3, Duration::ZERO)).into()],
+        ..AcksResponse::default()
+    };
+    cluster.add_answer(2, answer);
+    assert!(!cluster.acks(&[catalog()], 9).complete());
+    cluster.add_answer(3, AcksResponse::default());
+    assert!(cluster.acks(&[catalog()], 9).complete());
+}

@@ -1,0 +1,187 @@
+//! How long commands wait for callers that lost their replica, and what they say (pure).
+//!
+//! A lost caller uses its last route until it has reconnected. Callers with the client crate are
+//! back within seconds, so commands simply wait that long. xDS callers can take minutes, so
+//! commands wait until as many of each origin are connected as before.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::internal::v1;
+use trimtab_registry::printable::quoted;
+
+use crate::callers::counts::{CallerCounts, Origin};
+use crate::convert::duration;
+
+pub use trimtab_proto::internal::v1::LossCause as Cause;
+
+/// Maximum time for a caller with the client crate to reconnect. It finds a dead connection within
+/// 4 seconds (`client/src/registry/replica.rs`), and needs as long to find another replica.
+pub const CLIENTS_RETURN_WITHIN: Duration = Duration::from_secs(8);
+
+/// Maximum time for an xDS caller to reconnect after its connection was closed. gRPC waits up to
+/// 120 seconds between two attempts, plus up to 20 %.
+pub const XDS_RETURNS_WITHIN: Duration = Duration::from_secs(150);
+
+/// The same if its replica hangs, or its machine is gone. gRPC sends a ping after 5 minutes, and
+/// waits 20 seconds for the answer. Then it may try the same replica again. Measured: 350 seconds.
+pub const XDS_LEAVES_HUNG_WITHIN: Duration = Duration::from_secs(420);
+
+/// Maximum number of origins that one message names.
+const NAMED_MAX: usize = 5;
+
+/// An event at which callers lost their connection to a replica, or got none.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Loss {
+    pub replica: u64,
+    pub cause: Cause,
+    /// Whether the replica still does not answer the replica that reports this.
+    pub is_outage: bool,
+    pub age: Duration,
+    /// The counts of the whole cluster before the loss, because callers return to any replica.
+    pub expected: CallerCounts,
+}
+
+/// When lost xDS callers count as returned.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Returned {
+    /// When their number is back. A new process with the same origin can stand in for a lost one.
+    ByCount,
+    /// Only when their time is over. For changes that cannot be taken back.
+    ByTime,
+}
+
+impl Loss {
+    /// The remaining time in which callers of any service may be lost, whatever the counts say.
+    fn uncounted_for(&self) -> Duration {
+        let time = match self.cause {
+            Cause::XdsPortClosed => Duration::ZERO,
+            Cause::Hung | Cause::Stopped | Cause::Shed | Cause::Unspecified => {
+                CLIENTS_RETURN_WITHIN
+            }
+            // A refused stream names no service.
+            Cause::ShedXds => XDS_RETURNS_WITHIN,
+        };
+        time.saturating_sub(self.age)
+    }
+
+    /// The remaining time in which xDS callers may be lost.
+    fn counted_for(&self) -> Duration {
+        let time = match self.cause {
+            Cause::Shed => CLIENTS_RETURN_WITHIN,
+            Cause::Stopped | Cause::XdsPortClosed | Cause::ShedXds => XDS_RETURNS_WITHIN,
+            Cause::Hung | Cause::Unspecified => XDS_LEAVES_HUNG_WITHIN,
+        };
+        time.saturating_sub(self.age)
+    }
+
+    pub fn is_over(&self) -> bool {
+        self.counted_for().is_zero()
+    }
+
+    /// The callers that are still expected, and are not `connected`.
+    pub fn absent(&self, connected: &CallerCounts) -> CallerCounts {
+        let mut absent = CallerCounts::default();
+        for (service, origin, expected) in self.expected.iter() {
+            if !self.time_left(origin).is_zero() {
+                let count = expected.saturating_sub(connected.get(service, origin));
+                absent.update(service, origin, |_| count);
+            }
+        }
+        absent
+    }
+
+    fn time_left(&self, origin: &Origin) -> Duration {
+        if origin.is_empty() {
+            self.uncounted_for()
+        } else {
+            self.counted_for()
+        }
+    }
+
+    /// Why a caller may use an older route because of this loss. `None` if none can.
+    pub fn doubt(&self, connected: &CallerCounts, returned: Returned) -> Option<String> {
+        let absent = self.absent(connected);
+        let may_stand_in =
+            returned == Returned::ByTime && self.expected.has_xds_callers() && !self.is_over();
+        let waits_for_xds = may_stand_in || absent.has_xds_callers();
+        let left = if waits_for_xds {
+            self.counted_for()
+        } else {
+            self.uncounted_for()
+        };
+        if left.is_zero() {
+            return None;
+        }
+        let replica = self.replica;
+        let event = match self.cause {
+            Cause::Hung | Cause::Unspecified => "does not answer",
+            Cause::Stopped => "has stopped or restarted",
+            Cause::XdsPortClosed => "closed its xDS port",
+            Cause::Shed | Cause::ShedXds => "was overloaded and refused callers",
+        };
+        let callers = match named(&absent) {
+            Some(named) => format!("Not connected again: {named}. They"),
+            None if may_stand_in => "Its xDS callers cannot be told from new ones. They".to_owned(),
+            None => "Its callers".to_owned(),
+        };
+        let seconds = left.as_secs_f64().ceil();
+        let mut doubt = format!(
+            "replica {replica} {event}. {callers} may use an older route for at most {seconds} s more"
+        );
+        if self.cause == Cause::Hung && waits_for_xds {
+            doubt += &format!(
+                ". A gRPC client stays on a replica that hangs. To end this, kill the process of replica {replica}"
+            );
+        }
+        Some(doubt)
+    }
+}
+
+/// A text such as `1 × client crate, 2 × "shop (gRPC Go 1.80) at 10.0.0.7"`. `None` without
+/// callers.
+fn named(callers: &CallerCounts) -> Option<String> {
+    let mut origins: BTreeMap<&Origin, u64> = BTreeMap::new();
+    for (_, origin, count) in callers.iter() {
+        *origins.entry(origin).or_default() += u64::from(count);
+    }
+    let name = |(origin, count): (&&Origin, &u64)| {
+        if origin.is_empty() {
+            format!("{count} × client crate")
+        } else {
+            format!("{count} × {}", quoted(origin))
+        }
+    };
+    let mut named: Vec<String> = origins.iter().take(NAMED_MAX).map(name).collect();
+    if origins.len() > NAMED_MAX {
+        named.push("others".to_owned());
+    }
+    (!named.is_empty()).then(|| named.join(", "))
+}
+
+impl From<&Loss> for v1::Loss {
+    fn from(loss: &Loss) -> v1::Loss {
+        v1::Loss {
+            replica: loss.replica,
+            cause: loss.cause.into(),
+            is_outage: loss.is_outage,
+            age: Some(duration(loss.age)),
+            expected: loss.expected.to_messages(),
+        }
+    }
+}
+
+impl From<v1::Loss> for Loss {
+    fn from(message: v1::Loss) -> Loss {
+        let age = message.age.as_ref();
+        Loss {
+            replica: message.replica,
+            cause: message.cause(),
+            is_outage: message.is_outage,
+            age: age
+                .and_then(trimtab_proto::duration::parse)
+                .unwrap_or_default(),
+            expected: CallerCounts::from_messages(message.expected),
+        }
+    }
+}

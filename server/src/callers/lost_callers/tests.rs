@@ -1,0 +1,178 @@
+//! Tests how long commands wait for lost callers. This replica has the id 1.
+
+use trimtab_registry::name::ServiceName;
+
+use super::*;
+use crate::callers::cluster_acks::{Acks, ClusterAcks};
+use crate::callers::loss::Returned;
+
+fn catalog() -> ServiceName {
+    ServiceName::parse("catalog").expect("valid")
+}
+
+fn at(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn counts(clients: u32, xds: u32) -> CallerCounts {
+    let mut counts = CallerCounts::default();
+    counts.update(&catalog(), &"".into(), |_| clients);
+    counts.update(&catalog(), &"shop (gRPC Go 1.80)".into(), |_| xds);
+    counts
+}
+
+fn running(run: u64, clients: u32, xds: u32) -> Answer {
+    let counts = counts(clients, xds);
+    Answer::Running { run, counts }
+}
+
+/// A poll with these answers of replica 1 and 2. Only replica 1 is in the quorum.
+fn poll(lost: &mut LostCallers, now: u64, own: Answer, other: Answer) {
+    lost.update(at(now), [(1, own), (2, other)].into(), &[1].into());
+}
+
+/// Replica 1 has one caller of each kind, and replica 2 has two. Then replica 2 gives this answer
+/// at 10 s.
+fn after(answer: Answer) -> LostCallers {
+    let mut lost = LostCallers::new(1);
+    poll(&mut lost, 9, running(1, 1, 1), running(2, 2, 2));
+    assert!(acks(&lost, 9, counts(0, 0)).complete(), "none is lost");
+    poll(&mut lost, 10, running(1, 1, 1), answer);
+    lost
+}
+
+fn acks_by(returned: Returned, lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
+    let mut cluster = ClusterAcks::default();
+    cluster.connected = connected;
+    for loss in lost.losses(at(now)) {
+        cluster.add_loss(loss);
+    }
+    cluster.acks_by(returned, &[catalog()], 9)
+}
+
+fn acks(lost: &LostCallers, now: u64, connected: CallerCounts) -> Acks {
+    acks_by(Returned::ByCount, lost, now, connected)
+}
+
+/// The first second from `now` on at which no caller is in doubt, if `connected` stays as it is.
+fn complete_at(lost: &LostCallers, now: u64, connected: CallerCounts) -> Option<u64> {
+    (now..now + 1_000).find(|now| acks(lost, *now, connected.clone()).complete())
+}
+
+#[test]
+fn callers_with_the_client_crate_get_eight_seconds_whatever_their_number() {
+    for answer in [Answer::Stopped, Answer::Silent, running(3, 0, 0)] {
+        let lost = after(answer);
+        assert_eq!(acks(&lost, 10, counts(1, 3)).absent, 2);
+        assert_eq!(complete_at(&lost, 10, counts(1, 3)), Some(18));
+        assert_eq!(complete_at(&lost, 10, counts(3, 3)), Some(18));
+    }
+}
+
+#[test]
+fn xds_callers_of_a_stopped_replica_get_150_seconds() {
+    let lost = after(Answer::Stopped);
+    assert_eq!(complete_at(&lost, 10, counts(3, 2)), Some(160));
+    let doubt = "replica 2 has stopped or restarted. Not connected again: 1 × \"shop (gRPC Go 1.80)\". \
+                 They may use an older route for at most 132 s more";
+    assert_eq!(acks(&lost, 28, counts(3, 2)).doubts, [doubt]);
+}
+
+#[test]
+fn xds_callers_of_a_hung_replica_are_waited_for_until_grpc_has_left_it() {
+    let mut lost = after(Answer::Silent);
+    for now in 11..=360 {
+        poll(&mut lost, now, running(1, 3, 1), Answer::Silent);
+        let acks = acks(&lost, now, counts(3, 1));
+        assert_eq!((acks.complete(), acks.absent), (false, 2), "at {now} s");
+        assert!(acks.doubts[0].ends_with("kill the process of replica 2"));
+    }
+    assert_eq!(complete_at(&lost, 360, counts(3, 1)), Some(430));
+    assert_eq!(complete_at(&lost, 360, counts(3, 3)), Some(360));
+}
+
+#[test]
+fn kill_of_a_hung_replica_ends_the_long_wait() {
+    let mut lost = after(Answer::Silent);
+    poll(&mut lost, 30, running(1, 3, 1), Answer::Stopped);
+    // Its machine is turned off later.
+    poll(&mut lost, 31, running(1, 3, 1), Answer::Silent);
+    assert!(!acks(&lost, 31, counts(3, 1)).doubts[0].contains("kill"));
+    assert_eq!(complete_at(&lost, 31, counts(3, 1)), Some(180));
+    assert_eq!(complete_at(&lost, 31, counts(3, 3)), Some(38));
+}
+
+#[test]
+fn removal_of_a_hung_replica_does_not_end_it() {
+    let mut lost = after(Answer::Silent);
+    lost.update(at(30), [(1, running(1, 3, 1))].into(), &[1].into());
+    assert_eq!(complete_at(&lost, 30, counts(3, 1)), Some(430));
+}
+
+#[test]
+fn replica_that_wakes_up_has_lost_nothing() {
+    let mut lost = after(Answer::Silent);
+    poll(&mut lost, 12, running(1, 1, 1), running(2, 2, 2));
+    assert_eq!(lost.losses(at(12)), []);
+}
+
+#[test]
+fn teardown_does_not_take_new_xds_callers_for_lost_ones() {
+    for (answer, end) in [(Answer::Stopped, 160), (Answer::Silent, 430)] {
+        let lost = after(answer);
+        let is_complete = |now| acks_by(Returned::ByTime, &lost, now, counts(3, 3)).complete();
+        assert_eq!((is_complete(end - 1), is_complete(end)), (false, true));
+    }
+}
+
+#[test]
+fn time_does_not_run_while_the_replica_is_in_the_quorum_or_there_is_none() {
+    for quorum in [BTreeSet::from([1, 2]), BTreeSet::new()] {
+        let mut lost = after(Answer::Silent);
+        for now in 11..=1_000 {
+            let answers = [(1, running(1, 1, 1)), (2, Answer::Silent)];
+            lost.update(at(now), answers.into(), &quorum);
+        }
+        assert_eq!(complete_at(&lost, 1_000, counts(3, 3)), Some(1_008));
+        assert_eq!(complete_at(&lost, 1_000, counts(3, 1)), Some(1_420));
+    }
+}
+
+#[test]
+fn election_does_not_revive_an_old_loss() {
+    let mut lost = after(Answer::Stopped);
+    let answers = [(1, running(1, 1, 1)), (2, Answer::Stopped)];
+    lost.update(at(500), answers.into(), &BTreeSet::new());
+    assert_eq!(complete_at(&lost, 500, counts(1, 1)), Some(508));
+}
+
+#[test]
+fn restart_keeps_own_callers_and_those_of_a_hung_replica() {
+    let mut before = LostCallers::new(1);
+    poll(&mut before, 9, running(1, 1, 1), running(2, 2, 2));
+    let mut lost = LostCallers::after_restart(1, before.to_keep(at(9), &counts(1, 1)));
+    lost.update(at(60), [(1, running(3, 0, 0))].into(), &BTreeSet::new());
+    assert_eq!(complete_at(&lost, 60, counts(3, 2)), Some(210));
+    assert_eq!(complete_at(&lost, 60, counts(3, 3)), Some(68));
+
+    let kept = after(Answer::Silent).to_keep(at(20), &counts(1, 1));
+    let lost = LostCallers::after_restart(1, kept);
+    assert_eq!(complete_at(&lost, 0, counts(3, 2)), Some(420));
+
+    let without_file = LostCallers::after_restart(1, Vec::new());
+    assert_eq!(complete_at(&without_file, 0, counts(0, 0)), Some(8));
+}
+
+#[test]
+fn refused_callers_count_once_however_often_they_retry() {
+    let mut lost = LostCallers::new(1);
+    poll(&mut lost, 9, running(1, 750, 0), running(2, 750, 0));
+    for now in 10..=100 {
+        lost.record_own(at(now), Cause::Shed, &CallerCounts::default());
+        poll(&mut lost, now, running(1, 809, 0), Answer::Stopped);
+        assert_eq!(acks(&lost, now, counts(809, 0)).absent, 691, "at {now} s");
+    }
+    assert_eq!(complete_at(&lost, 100, counts(809, 0)), Some(108));
+    lost.record_own(at(200), Cause::ShedXds, &CallerCounts::default());
+    assert_eq!(complete_at(&lost, 200, counts(1_500, 0)), Some(350));
+}

@@ -1,0 +1,135 @@
+//! Totals of calls since the replica started. The calls of a period are the difference of two
+//! totals.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use trimtab_proto::internal::v1::{CallTotals, LoadTotals};
+use trimtab_proto::latency::{BUCKETS, Latencies};
+
+use crate::convert::duration;
+use crate::load::group_load::{LOAD_WINDOW, Load};
+
+/// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
+/// calls of other reports.
+const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
+
+/// The totals of one group, instance or identity.
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    totals: CallTotals,
+    /// The totals at the start of each recent second that had a report, the oldest first.
+    checkpoints: VecDeque<(u64, CallTotals)>,
+    last_call: Option<Duration>,
+}
+
+impl Series {
+    pub(super) fn add(&mut self, now: Duration, load: &Load) {
+        let called_at = load.last_call_age.map(|age| now.saturating_sub(age));
+        self.last_call = self.last_call.max(called_at);
+        let second = now.as_secs();
+        if self
+            .checkpoints
+            .back()
+            .is_none_or(|(last, _)| *last < second)
+        {
+            self.checkpoints.retain(|(at, _)| is_in_window(*at, now));
+            self.checkpoints.push_back((second, self.totals.clone()));
+        }
+        add(&mut self.totals, load);
+    }
+
+    /// The totals at the start of the last [`LOAD_WINDOW`].
+    fn before_window(&self, now: Duration) -> &CallTotals {
+        let first = self
+            .checkpoints
+            .iter()
+            .find(|(at, _)| is_in_window(*at, now));
+        first.map_or(&self.totals, |(_, totals)| totals)
+    }
+
+    /// The failed calls of the last [`LOAD_WINDOW`].
+    pub(super) fn recent_errors(&self, now: Duration) -> u64 {
+        let before = self.before_window(now);
+        self.totals.errors.wrapping_sub(before.errors)
+    }
+
+    /// The message, without the names of what was called.
+    pub(super) fn message(&self, now: Duration) -> LoadTotals {
+        LoadTotals {
+            totals: Some(self.totals.clone()),
+            before_window: Some(self.before_window(now).clone()),
+            last_call_age: self.last_call.map(|at| duration(now.saturating_sub(at))),
+            ..LoadTotals::default()
+        }
+    }
+}
+
+fn is_in_window(second: u64, now: Duration) -> bool {
+    second + LOAD_WINDOW.as_secs() > now.as_secs()
+}
+
+fn add(totals: &mut CallTotals, load: &Load) {
+    let calls = load.calls.min(CALLS_PER_REPORT_MAX);
+    totals.calls = totals.calls.wrapping_add(calls);
+    totals.errors = totals.errors.wrapping_add(load.errors.min(calls));
+    let micros = load.latency_total.as_micros() as u64;
+    totals.latency_micros = totals.latency_micros.wrapping_add(micros);
+    let counts = load.latencies.to_counts();
+    let buckets = &mut totals.latency_buckets;
+    buckets.resize(buckets.len().max(counts.len()), 0);
+    for (total, count) in buckets.iter_mut().zip(counts) {
+        *total = total.wrapping_add(count.into());
+    }
+}
+
+/// The calls between two totals of one run of a replica.
+pub(super) fn difference(later: &CallTotals, earlier: &CallTotals) -> Load {
+    let counts: [u32; BUCKETS] = std::array::from_fn(|bucket| {
+        let of = |totals: &CallTotals| totals.latency_buckets.get(bucket).copied().unwrap_or(0);
+        u32::try_from(of(later).wrapping_sub(of(earlier))).unwrap_or(u32::MAX)
+    });
+    let micros = later.latency_micros.wrapping_sub(earlier.latency_micros);
+    Load {
+        calls: later.calls.wrapping_sub(earlier.calls),
+        errors: later.errors.wrapping_sub(earlier.errors),
+        latency_total: Duration::from_micros(micros),
+        latencies: Latencies::from_counts(&counts).unwrap_or_default(),
+        last_call_age: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed(calls: u64) -> Load {
+        Load {
+            calls,
+            errors: calls,
+            ..Load::default()
+        }
+    }
+
+    #[test]
+    fn totals_grow_for_ever_and_their_memory_does_not() {
+        let mut series = Series::default();
+        for tenth in 0..1_000 {
+            series.add(Duration::from_millis(100 * tenth), &failed(1));
+        }
+        assert_eq!(series.totals.calls, 1_000);
+        assert_eq!(series.checkpoints.len(), 10);
+        assert_eq!(series.recent_errors(Duration::from_secs(99)), 100);
+        assert_eq!(series.recent_errors(Duration::from_secs(109)), 0);
+    }
+
+    #[test]
+    fn huge_report_neither_cancels_other_calls_nor_outlasts_the_window() {
+        let mut series = Series::default();
+        series.add(Duration::ZERO, &failed(5));
+        series.add(Duration::ZERO, &failed(u64::MAX - 4));
+        assert!(series.recent_errors(Duration::ZERO) > 5);
+        series.add(LOAD_WINDOW, &failed(3));
+        assert_eq!(series.recent_errors(LOAD_WINDOW), 3);
+    }
+}
