@@ -1,9 +1,11 @@
 //! Streams how many callers acknowledged a revision.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{Stream, stream};
+use futures_util::{FutureExt as _, Stream, stream};
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
@@ -31,9 +33,11 @@ const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// Sends an answer after each change and each second, until all callers have confirmed.
+    /// Each collection of acks takes one of the permits of `collections`, if there are any.
     pub(crate) fn acks(
         &self,
         request: AcksRequest,
+        collections: Option<Arc<Semaphore>>,
     ) -> Result<impl Stream<Item = Result<AcksResponse, Status>> + Send + use<>, Status> {
         if request.services.is_empty() || request.services.len() > SERVICES_PER_CHANGE_MAX {
             return Err(from_invalid(Invalid::new(
@@ -49,6 +53,7 @@ impl Admin {
             context: self.context.clone(),
             services: services.into_iter().collect(),
             revision: request.revision,
+            collections,
             opened: Instant::now(),
             last: None,
             ended: false,
@@ -66,6 +71,7 @@ struct Following {
     context: Context,
     services: Vec<ServiceName>,
     revision: u64,
+    collections: Option<Arc<Semaphore>>,
     opened: Instant,
     last: Option<(AcksResponse, Instant)>,
     ended: bool,
@@ -76,9 +82,22 @@ impl Following {
     /// or after a short time.
     async fn collect(&self) -> Acks {
         let (context, services, revision) = (&self.context, &self.services, self.revision);
+        let permit = async || self.collections.as_ref()?.acquire().await.ok();
+        let (_permit, waits_for) = match permit().now_or_never() {
+            Some(permit) => (permit, revision),
+            // Hundreds of instances of a service drain at once. They must not wait for slow callers
+            // one after another.
+            None => {
+                context.ack_collector.confirmed(services, revision).await;
+                (permit().await, 0)
+            }
+        };
         // A replica that has applied the change knows all members.
         let is_behind = self.is_behind();
-        let callers = context.ack_collector.collect_when(services, revision).await;
+        let callers = context
+            .ack_collector
+            .collect_when(services, waits_for)
+            .await;
         let mut acks = callers.acks(services, revision);
         if is_behind {
             let doubt = "the replica that answers has not applied the change yet";

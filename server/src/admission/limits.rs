@@ -133,6 +133,9 @@ pub(crate) const STREAM_SUBSCRIPTIONS: usize = 8;
 /// The subscriptions that a stream of acks counts as. Each round of it asks all replicas.
 pub(crate) const ACKS_SUBSCRIPTIONS: usize = 64;
 
+/// Streams that collect acks at once. A collection has a list of all callers in memory.
+pub(crate) const ACK_COLLECTIONS_MAX: usize = 32;
+
 /// Leases on all keepalive streams. Each instance may have some old streams beside its new one.
 pub(crate) const LEASES_MAX: usize = 3 * INSTANCES_MAX;
 

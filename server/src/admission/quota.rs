@@ -14,7 +14,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::PollSemaphore;
 use trimtab_tls::Identity;
 
-use crate::admission::limits::{LEASES_MAX, REQUESTS_MAX, RUNNABLE_TASKS_MAX, RUNNING_MAX};
+use crate::admission::limits::{
+    ACK_COLLECTIONS_MAX, LEASES_MAX, REQUESTS_MAX, RUNNABLE_TASKS_MAX, RUNNING_MAX,
+};
 use crate::admission::refusal::Refusal;
 use crate::auth::client_connection::ClientConnection;
 
@@ -26,6 +28,7 @@ pub(crate) struct Quota {
     subscriptions_max: usize,
     running: Semaphore,
     runnable: Arc<Semaphore>,
+    ack_collections: Arc<Semaphore>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -59,6 +62,11 @@ enum Tenant {
 }
 
 impl Quota {
+    /// The permits for a stream of acks. `None`: the client of the request has no quota.
+    pub(crate) fn ack_collections(request: &Extensions) -> Option<Arc<Semaphore>> {
+        Some(Arc::clone(&request.get::<Arc<Quota>>()?.ack_collections))
+    }
+
     /// Waits until a change or a long read of this weight may run.
     pub(super) async fn wait_to_run(&self, weight: usize) -> Option<SemaphorePermit<'_>> {
         let weight = weight.min(RUNNING_MAX) as u32;
@@ -177,6 +185,7 @@ impl Quotas {
             Arc::new(Quota {
                 used: Default::default(),
                 subscriptions_max: self.subscriptions_max,
+                ack_collections: Arc::new(Semaphore::new(ACK_COLLECTIONS_MAX)),
                 running: Semaphore::new(RUNNING_MAX),
                 runnable: Arc::new(Semaphore::new(RUNNABLE_TASKS_MAX)),
             })

@@ -14,6 +14,7 @@ use trimtab_proto::v1::{
 };
 
 use crate::admin::Admin;
+use crate::admission::quota::Quota;
 use crate::auth::client_connection::ClientConnection;
 
 #[derive(Debug)]
@@ -121,7 +122,8 @@ impl Routing for RoutingService {
     type AcksStream = AcksStream;
 
     async fn acks(&self, request: Request<AcksRequest>) -> Result<Response<AcksStream>, Status> {
-        let acks = self.admin.acks(request.into_inner())?;
+        let collections = Quota::ack_collections(request.extensions());
+        let acks = self.admin.acks(request.into_inner(), collections)?;
         Ok(Response::new(Box::pin(acks)))
     }
 }
