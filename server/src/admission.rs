@@ -8,13 +8,12 @@
 //!
 //! A new limit is a row in [`methods`] or a number in [`limits`].
 
-mod authorize;
 pub(crate) mod connection;
 pub mod decoded_size;
 mod filter;
 pub(crate) mod limits;
+pub(crate) mod memory_overload;
 mod methods;
-pub(crate) mod overload;
 pub(crate) mod quota;
 pub(crate) mod refusal;
 mod request_body;

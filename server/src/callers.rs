@@ -5,6 +5,6 @@ pub mod callers_file;
 pub mod cluster_acks;
 pub mod connected;
 pub mod counts;
-pub mod loss;
 pub mod lost_callers;
 pub mod poller;
+pub mod wait_after_loss;

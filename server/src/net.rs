@@ -4,11 +4,11 @@
 //! `admission::limits`.
 
 pub(crate) mod connection_limit;
+mod cut_off_slow_clients;
 pub(crate) mod eviction_pool;
 mod handshake;
 mod http;
 pub mod listener;
 pub(crate) mod port;
 mod raft_runtime;
-mod slow_clients;
 mod socket;

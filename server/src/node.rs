@@ -23,7 +23,7 @@ use trimtab_registry::revision::Revision;
 use crate::admin::Admin;
 use crate::admission::connection::Admission;
 use crate::admission::limits::REQUEST_BYTES_MAX;
-use crate::admission::overload;
+use crate::admission::memory_overload;
 use crate::api::dns::server::DnsServer;
 use crate::api::grpc::cluster::ClusterService;
 use crate::api::grpc::discovery::DiscoveryService;
@@ -72,7 +72,7 @@ use crate::raft::transport::runtime::RaftRuntime;
 use crate::raft::transport::{LocalReplica, MESSAGE_BYTES_MAX, Peers};
 use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
 use crate::replica::event_dispatch::EventDispatcher;
-use crate::replica::memory_pressure::MemoryPressure;
+use crate::replica::pressure_level::MemoryPressure;
 use crate::views::store::Views;
 
 mod tasks;
@@ -180,7 +180,8 @@ impl Node {
             None => Audit::default(),
         };
         let callers = Arc::new(Callers::default());
-        let memory_limit = (config.memory_limit).or_else(|| overload::system_limit("/".as_ref()));
+        let memory_limit =
+            (config.memory_limit).or_else(|| memory_overload::system_limit("/".as_ref()));
         let (pressure, memory_pressure) = watch::channel(MemoryPressure::Normal);
         let admission = Admission::new(memory_limit, memory_pressure.clone(), Arc::clone(&callers));
         let connections = OpenConnections::default();
@@ -336,7 +337,7 @@ impl Node {
                 Arc::clone(&acceptor.limit),
             )),
             Box::pin(end_old_connections(context.clone())),
-            Box::pin(overload::watch_memory(memory_limit, pressure)),
+            Box::pin(memory_overload::watch_memory(memory_limit, pressure)),
             Box::pin(log_certificate_alarms(context.clone())),
             Box::pin(removed_member::find_out(context.clone())),
             Box::pin(detect_no_leader(handle.status(), no_leader_sender)),

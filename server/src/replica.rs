@@ -3,6 +3,6 @@
 pub mod context;
 pub mod errors;
 pub mod event_dispatch;
-pub mod memory_pressure;
-pub mod quota;
+pub mod pressure_level;
 pub mod server_state;
+pub mod size_quota;

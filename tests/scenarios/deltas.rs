@@ -18,7 +18,7 @@ use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
-use trimtab_server::api::grpc::watch_stream::{ReplicaInfo, WatchStream};
+use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::views::encode::encode_view;
 use trimtab_server::views::store::Views;

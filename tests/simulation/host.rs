@@ -17,7 +17,7 @@ use trimtab_proto::v1::WatchResponse;
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
-use trimtab_server::api::grpc::watch_stream::WatchStream;
+use trimtab_server::api::grpc::watch_protocol::WatchStream;
 use trimtab_server::callers::connected::Callers;
 use trimtab_server::lease::LeaseSettings;
 use trimtab_server::raft::config::ReplicaConfig;

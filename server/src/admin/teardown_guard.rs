@@ -6,7 +6,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::printable::quoted;
 
 use crate::callers::cluster_acks::ClusterAcks;
-use crate::callers::loss::Returned;
+use crate::callers::wait_after_loss::Returned;
 use crate::load::cluster_load::ClusterLoad;
 
 /// Default for `TeardownRequest.quiet`.

@@ -13,7 +13,7 @@ use crate::admission::unsent::Unsent;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, Protocol};
-use crate::replica::memory_pressure::MemoryPressure;
+use crate::replica::pressure_level::MemoryPressure;
 
 /// One for all ports of a replica.
 #[derive(Debug)]

@@ -86,7 +86,7 @@ mod tests {
     use crate::admission::connection::Admission;
     use crate::admission::limits::UNSENT_BYTES_MAX;
     use crate::auth::client_connection::ClientConnection;
-    use crate::replica::memory_pressure::MemoryPressure;
+    use crate::replica::pressure_level::MemoryPressure;
 
     #[tokio::test(start_paused = true)]
     async fn response_to_a_slow_client_waits_only_under_memory_pressure() {

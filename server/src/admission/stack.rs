@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use http::{Request, Response};
 use hyper::body::Incoming;
+use tonic::Status;
 use tonic::service::Routes;
 use tower::{Service, ServiceBuilder};
 
-use crate::admission::authorize::authorize;
 use crate::admission::connection::Connection;
 use crate::admission::filter::Filter;
-use crate::admission::overload::refuse_new_callers;
+use crate::admission::memory_overload::refuse_new_callers;
+use crate::admission::methods::Method;
 use crate::admission::request_body::LimitBody;
 use crate::admission::respond::{ErrorFormat, Respond};
 use crate::admission::response_body::ResponseBody;
@@ -41,4 +42,10 @@ pub(crate) fn stack(
         .layer_fn(LimitBody)
         .layer_fn(ThrottleIdentity)
         .service(routes)
+}
+
+/// Checks that the role of a client allows its request.
+fn authorize(connection: &Connection, method: &Method) -> Result<(), Status> {
+    let client = &connection.client;
+    client.require(method.access, method.name(), method.action)
 }

@@ -10,5 +10,5 @@ pub mod peer;
 pub(crate) mod reflection;
 pub mod registration;
 pub(crate) mod routing;
-mod watch_session;
-pub mod watch_stream;
+mod watch_body;
+pub mod watch_protocol;

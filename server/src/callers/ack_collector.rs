@@ -10,8 +10,8 @@ use trimtab_registry::name::ServiceName;
 
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::Callers;
-use crate::callers::loss::Loss;
 use crate::callers::poller::Poller;
+use crate::callers::wait_after_loss::Loss;
 use crate::long_work;
 use crate::raft::transport::Peers;
 use crate::raft::transport::requests::{ASK_TIMEOUT, Client};

@@ -8,7 +8,7 @@ use prost::Message as _;
 use tracing::warn;
 use trimtab_proto::internal::v1::CallersFile;
 
-use crate::callers::loss::Loss;
+use crate::callers::wait_after_loss::Loss;
 use crate::raft::storage::private_files::replace_file;
 
 /// Name of the file in the data directory.
@@ -55,7 +55,7 @@ mod tests {
     use trimtab_registry::name::ServiceName;
 
     use super::*;
-    use crate::callers::loss::Cause;
+    use crate::callers::wait_after_loss::Cause;
 
     #[test]
     fn file_is_read_whole_or_not_at_all() {

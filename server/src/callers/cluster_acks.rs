@@ -9,7 +9,7 @@ use trimtab_registry::name::{GroupName, ServiceName};
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::callers::connected::process_key;
 use crate::callers::counts::CallerCounts;
-use crate::callers::loss::{Cause, Loss, Returned};
+use crate::callers::wait_after_loss::{Cause, Loss, Returned};
 
 /// The callers of some services, over all replicas.
 #[derive(Clone, Debug, Default)]

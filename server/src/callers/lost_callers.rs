@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::callers::counts::CallerCounts;
-use crate::callers::loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
+use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 
 /// The result of one poll of a replica.
 #[derive(Clone, Debug)]

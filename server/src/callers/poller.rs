@@ -12,8 +12,8 @@ use trimtab_proto::internal::v1::{PollRequest, PollResponse};
 
 use crate::callers::connected::{Callers, Protocol};
 use crate::callers::counts::CallerCounts;
-use crate::callers::loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 use crate::callers::lost_callers::{Answer, LostCallers};
+use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 use crate::raft::transport::error::PeerError;

@@ -22,11 +22,11 @@ use crate::auth::client_connection::ClientConnection;
 use crate::auth::open_connections::{Entry, OpenConnections};
 use crate::auth::tls_settings::TlsSettings;
 use crate::net::connection_limit::ConnectionLimit;
+use crate::net::cut_off_slow_clients;
 use crate::net::eviction_pool::Permit;
 use crate::net::handshake::handshake;
 use crate::net::http::Http;
 use crate::net::port::Port;
-use crate::net::slow_clients;
 
 /// What all ports of a replica share. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -191,7 +191,7 @@ impl Listener {
             () = self.http.serve(socket, &connection) => return,
             () = entry.closed() => Close::Certificate,
             () = evicted(&mut permits.evictable) => Close::Evicted,
-            () = slow_clients::must_be_cut_off(&connection) => Close::Slow,
+            () = cut_off_slow_clients::must_be_cut_off(&connection) => Close::Slow,
         };
         if close != Close::Certificate {
             connection.record_lost_callers();

@@ -18,7 +18,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use self::opening::{Opening, Progress};
 use crate::admission::limits::{FIRST_REQUEST_TIMEOUT, GREETING_TIMEOUT};
 use crate::admission::refusal::{Close, Refusals};
-use crate::net::slow_clients::UnresponsiveTimeout;
+use crate::net::cut_off_slow_clients::UnresponsiveTimeout;
 
 mod opening;
 

@@ -29,9 +29,9 @@ use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::transport::Peers;
 use crate::replica::errors::from_rejection;
-use crate::replica::memory_pressure::MemoryPressure;
-use crate::replica::quota::Quota;
+use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::server_state::ServerState;
+use crate::replica::size_quota::Quota;
 use crate::views::store::Views;
 use crate::wall_clock;
 

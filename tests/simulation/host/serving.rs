@@ -15,7 +15,7 @@ use trimtab_proto::v1::{GoingAway, WatchRequest, WatchResponse, watch_response};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Position;
-use trimtab_server::api::grpc::watch_stream::{ReplicaInfo, WatchStream};
+use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::callers::cluster_acks::ClusterAcks;
 use trimtab_server::raft::conf_change::Change;

@@ -5,8 +5,8 @@ use trimtab_proto::v1::{Alarm, AlarmKind};
 use super::{alarm, certificates, command, of_replica, other_clusters};
 use crate::raft::status::ConsensusStatus;
 use crate::replica::context::Context;
-use crate::replica::memory_pressure::MemoryPressure;
-use crate::replica::quota::QUOTA_BYTES;
+use crate::replica::pressure_level::MemoryPressure;
+use crate::replica::size_quota::QUOTA_BYTES;
 
 /// Part of the size quota, in percent, from which there is an alarm.
 const QUOTA_ALARM_PERCENT: u64 = 80;

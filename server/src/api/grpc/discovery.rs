@@ -27,7 +27,7 @@ use trimtab_registry::name::ServiceName;
 use crate::admission::limits::READ_REQUEST_BYTES_MAX;
 use crate::admission::quota::{Permit, Resource};
 use crate::api::grpc::encoded_messages::{read_request, response, unary_response};
-use crate::api::grpc::watch_session::Session;
+use crate::api::grpc::watch_body::Session;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::replica::context::Context;

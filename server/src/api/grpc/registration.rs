@@ -29,7 +29,7 @@ use crate::lease::keepalive::expired_instances::Registered;
 use crate::raft::request::COMMANDS_MAX;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, unexpected_outcome};
-use crate::replica::quota::SnapshotSize;
+use crate::replica::size_quota::SnapshotSize;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay
 /// the messages of Raft.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::callers::connected::Callers;
-use crate::callers::loss::CLIENTS_RETURN_WITHIN;
+use crate::callers::wait_after_loss::CLIENTS_RETURN_WITHIN;
 
 fn catalog() -> ServiceName {
     ServiceName::parse("catalog").expect("valid")

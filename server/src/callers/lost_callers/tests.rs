@@ -4,7 +4,7 @@ use trimtab_registry::name::ServiceName;
 
 use super::*;
 use crate::callers::cluster_acks::{Acks, ClusterAcks};
-use crate::callers::loss::Returned;
+use crate::callers::wait_after_loss::Returned;
 
 fn catalog() -> ServiceName {
     ServiceName::parse("catalog").expect("valid")

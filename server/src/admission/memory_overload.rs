@@ -2,7 +2,7 @@
 //!
 //! Under pressure the replica stops to grow and keeps its callers. To close their connections would
 //! not help: they come back at once. Others act on the pressure too: `response_body`,
-//! `net::connection_limit` and `net::slow_clients`.
+//! `net::connection_limit` and `net::cut_off_slow_clients`.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -20,7 +20,7 @@ use crate::admission::limits::{
 use crate::admission::methods::{Kind, Method};
 use crate::admission::refusal::Refusal;
 use crate::callers::connected::Protocol;
-use crate::replica::memory_pressure::MemoryPressure;
+use crate::replica::pressure_level::MemoryPressure;
 
 /// Keeps `pressure` up to date. `limit` is in bytes. Returns at once without a limit, and on
 /// systems other than Linux.

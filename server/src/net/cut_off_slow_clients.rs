@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::admission::connection::Connection;
 use crate::admission::limits::{CATCH_UP_TIMEOUT, UNRESPONSIVE_TIMEOUT};
-use crate::replica::memory_pressure::MemoryPressure;
+use crate::replica::pressure_level::MemoryPressure;
 
 /// Fails the writes of a socket that takes no bytes. The ping of HTTP/2 does not close such a
 /// connection, because it first sends the reason.

@@ -18,7 +18,7 @@ use crate::admin::revocation::RevokedUpdates;
 use crate::admission::limits::REQUEST_BYTES_MAX;
 use crate::admission::quota::Permit;
 use crate::api::grpc::encoded_messages::{trailers, watch_requests};
-use crate::api::grpc::watch_stream::{ReplicaInfo, Update, WatchStream};
+use crate::api::grpc::watch_protocol::{ReplicaInfo, Update, WatchStream};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::replica::context::Context;
