@@ -12,10 +12,11 @@ use tokio_util::either::Either;
 use crate::Identity;
 use crate::certificate::{Certificate, CertificateChain};
 use crate::credentials::Credentials;
+use crate::limited_socket::LimitedSocket;
 use crate::path::Usage;
 
 /// A connection with TLS, or without.
-pub type ServerStream = Either<TlsStream<TcpStream>, TcpStream>;
+pub type ServerStream = Either<TlsStream<LimitedSocket>, TcpStream>;
 
 /// First byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
@@ -88,11 +89,14 @@ pub async fn accept(
     let refused = Arc::default();
     let config = loaded.server_config(options.protocol, options.allow_anonymous, &refused);
     let config = Arc::new(config.map_err(io::Error::other)?);
-    let accepted = TlsAcceptor::from(config).accept(stream).await;
-    let stream = accepted.map_err(|error| match refused.get().cloned() {
+    let accepted = TlsAcceptor::from(config)
+        .accept(LimitedSocket::new(stream))
+        .await;
+    let mut stream = accepted.map_err(|error| match refused.get().cloned() {
         Some(identity) => io::Error::other(RefusedClient { identity, error }),
         None => error,
     })?;
+    stream.get_mut().0.end_handshake();
     let certificate = match stream.get_ref().1.peer_certificates() {
         Some(chain) => Some(loaded.peer_certificate(chain, Usage::Client)?),
         None => None,

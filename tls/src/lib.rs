@@ -16,6 +16,7 @@ pub mod connect;
 pub mod credentials;
 #[cfg(feature = "issue")]
 pub mod issue;
+pub mod limited_socket;
 mod path;
 pub mod probe;
 pub mod roles;

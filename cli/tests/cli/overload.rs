@@ -196,15 +196,22 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_
     let mut caller = replica.caller("service/cart", "cart-1").await;
     let before = replica.memory("VmHWM:");
 
-    // 190 MB in all.
+    // Half of the clients send too much. The others stay below the limit of one handshake.
     let (hello, mut flood) = (unfinished_client_hello(), Vec::new());
-    for port in ["address", "xds"].repeat(1_500) {
+    let (all, half) = (&hello[..], &hello[..hello.len() / 2]);
+    let clients = [
+        ("address", all),
+        ("address", half),
+        ("xds", all),
+        ("xds", half),
+    ];
+    for (port, hello) in clients.repeat(750) {
         let connect = async || TcpStream::connect(replica.address(port)).await.ok();
         let mut socket = eventually("the port", connect, Option::is_some)
             .await
             .unwrap();
         // The replica may have closed it already.
-        let _ = socket.write_all(&hello).await;
+        let _ = socket.write_all(hello).await;
         flood.push(socket);
     }
 

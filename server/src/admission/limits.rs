@@ -22,7 +22,7 @@ pub(crate) const REPLICA_HOSTS_MAX: usize = 64;
 pub(crate) const METRICS_CONNECTIONS_MAX: usize = 32;
 pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
 
-/// Maximum memory of an unfinished TLS handshake.
+/// Maximum memory of an unfinished TLS handshake. `trimtab_tls` reads at most 40 KiB for it.
 const HANDSHAKE_BYTES: usize = 80 << 10;
 
 /// Unfinished handshakes that are allowed at any memory pressure. Instances must still connect.

@@ -25,7 +25,7 @@ const PEER_PATH: &str = "/trimtab.internal.v1.Peer/";
 /// accepted it.
 pub(super) fn adopt(socket: &mut ServerStream) -> io::Result<()> {
     let socket = match socket {
-        Either::Left(tls) => tls.get_mut().0,
+        Either::Left(tls) => tls.get_mut().0.get_mut(),
         Either::Right(socket) => socket,
     };
     let copy = SockRef::from(&*socket).try_clone()?;

@@ -110,6 +110,22 @@ fn replica(credentials: &Credentials, id: Option<u64>) -> Expected {
 }
 
 #[tokio::test]
+async fn large_handshake_is_refused() {
+    let (address, served) = serve(Certificates::new().load("replica/1"), STRICT).await;
+    // 48,000 bytes of a ClientHello that announces 65,000.
+    let mut message = vec![0; 48_000];
+    message[..4].copy_from_slice(&[1, 0, 0xfd, 0xe8]);
+    let record = |part: &[u8]| [&[0x16, 3, 1, 0x3e, 0x80], part].concat();
+    let records: Vec<u8> = message.chunks(16_000).flat_map(record).collect();
+    let mut stream = TcpStream::connect(address).await.expect("connected");
+    // The server may have closed the connection already.
+    let _ = stream.write_all(&records).await;
+    let _ = stream.shutdown().await;
+    let error = served.await.expect("no panic").expect_err("refused");
+    assert!(error.contains("more than 40960 bytes"), "{error}");
+}
+
+#[tokio::test]
 async fn each_side_proves_its_identity() {
     let certificates = Certificates::new();
     let (catalog, cart) = (
