@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use hickory_server::proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_server::proto::rr::{Name, RData, RecordType};
+use hickory_server::proto::rr::rdata::TXT;
+use hickory_server::proto::rr::{Name, RData, Record, RecordType};
 use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -244,6 +245,22 @@ fn is_told(registry: &Registry, opening: &[u8]) -> bool {
         }
     }
     false
+}
+
+#[test]
+fn large_dns_query_is_not_decoded() {
+    let registry = Registry::start_with(DOORS);
+    let mut query = Message::from_vec(&question("catalog.trimtab.", RecordType::A)).unwrap();
+    let padding = RData::TXT(TXT::try_new(std::iter::repeat_n(vec![0_u8; 250], 6)).unwrap());
+    query.add_additional(Record::from_rdata(Name::root(), 0, padding));
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    let query = query.to_vec().unwrap();
+    socket.send_to(&query, registry.ready("dns")).unwrap();
+    let mut buffer = [0; 1_500];
+    let length = socket.recv(&mut buffer).unwrap();
+    let response = Message::from_vec(&buffer[..length]).unwrap();
+    assert_eq!(response.metadata.response_code, ResponseCode::FormErr);
 }
 
 #[test]

@@ -103,6 +103,9 @@ pub(crate) const READ_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum memory of the fields of a decoded message, without their texts.
 pub(crate) const DECODED_BYTES_MAX: usize = 8 << 20;
 
+/// Compressed names can point to each other, so the time to decode grows faster than the size.
+pub(crate) const DNS_QUERY_BYTES_MAX: usize = 1_232;
+
 /// Time in which a unary request must arrive completely.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 

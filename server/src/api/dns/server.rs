@@ -16,6 +16,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::info;
 use trimtab_registry::name::ServiceName;
 
+use crate::admission::limits::DNS_QUERY_BYTES_MAX;
 use crate::admission::refusal::Refusals;
 use crate::api::dns::cached_responses::{CachedResponses, TTL};
 use crate::api::dns::records::ServiceRecords;
@@ -237,8 +238,10 @@ impl Handler {
             return None;
         }
         // A query that cannot be decoded counts as one without a question.
-        let request = Message::from_vec(query)
-            .unwrap_or_else(|_| Message::new(asked.id, asked.message_type, asked.op_code));
+        let request = (query.len() <= DNS_QUERY_BYTES_MAX)
+            .then(|| Message::from_vec(query).ok())
+            .flatten()
+            .unwrap_or_else(|| Message::new(asked.id, asked.message_type, asked.op_code));
         let size_max = size_max(&request);
         let mut message = Message::response(asked.id, asked.op_code);
         message.metadata = Metadata::response_from_request(&asked);
