@@ -56,6 +56,7 @@ use crate::lease::lessor_task::LessorTask;
 use crate::lease::retirement;
 use crate::load::disruptions::Disruptions;
 use crate::load::reports::Reports;
+use crate::net::bind;
 use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
@@ -126,9 +127,8 @@ impl Node {
     pub fn start(config: Config) -> BoxFuture<'static, Result<Node, NodeError>> {
         Box::pin(async move {
             let address = config.listen;
-            let listener = TcpListener::bind(address)
-                .await
-                .map_err(|source| NodeError::Listen { address, source })?;
+            let listener =
+                bind::listen(address).map_err(|source| NodeError::Listen { address, source })?;
             Node::start_on(listener, config).await
         })
     }

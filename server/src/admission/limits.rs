@@ -9,6 +9,9 @@ use trimtab_registry::limits::INSTANCES_MAX;
 /// File descriptors for the replica itself: data files, other replicas, DNS and metrics.
 const OWN_FILES: u64 = 256;
 
+/// Length of the accept queue. All callers of a lost replica connect at once.
+pub(crate) const BACKLOG: u32 = 1_024;
+
 /// Connections that tenants cannot use. An operator needs one to revoke a tenant.
 const RESERVED_CONNECTIONS: usize = 512;
 

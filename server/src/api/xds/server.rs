@@ -31,15 +31,14 @@ use tracing::{info, warn};
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
+use crate::admission::limits::BACKLOG;
 use crate::admission::quota::{Permit, Resource};
 use crate::api::xds::snapshot_cache::SnapshotCache;
 use crate::auth::client_connection::ClientConnection;
+use crate::net::bind::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::replica::context::Context;
-
-/// Length of the accept queue. Many clients may connect at once.
-const BACKLOG: u32 = 1_024;
 
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
 
@@ -62,13 +61,7 @@ pub struct XdsServer {
 impl XdsServer {
     /// Binds the address without listening.
     pub fn bind(address: SocketAddr) -> io::Result<XdsServer> {
-        let socket = match address {
-            SocketAddr::V4(_) => TcpSocket::new_v4()?,
-            SocketAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        // Connections of the previous process may still be in TIME_WAIT.
-        socket.set_reuseaddr(true)?;
-        socket.bind(address)?;
+        let socket = bind(address)?;
         let address = socket.local_addr()?;
         Ok(XdsServer { address, socket })
     }
