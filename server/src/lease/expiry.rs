@@ -229,11 +229,11 @@ impl Leases {
         self.suspects += usize::from(lease.is_suspect());
         let stats = self.stats.entry(key.service.clone()).or_default();
         stats.add(&lease.counted());
-        let turn = match lease.next(now, &self.settings) {
-            Next::Wait(turn) => turn,
+        let next_check = match lease.next(now, &self.settings) {
+            Next::Wait(next_check) => next_check,
             _ => now,
         };
-        if let Some(replaced) = self.leases.insert(key, lease, turn) {
+        if let Some(replaced) = self.leases.insert(key, lease, next_check) {
             self.ended(key, &replaced);
         }
     }
@@ -305,7 +305,7 @@ impl Leases {
                 continue;
             };
             match lease.next(now, &self.settings) {
-                Next::Wait(turn) => self.leases.check_at(&key, turn),
+                Next::Wait(next_check) => self.leases.check_at(&key, next_check),
                 Next::Suspect => {
                     self.await_answer(now, &key, |lease| lease.mark_suspect(now));
                     changes.suspect.push(key);

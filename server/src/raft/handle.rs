@@ -363,7 +363,7 @@ impl Handle {
         let waiting = &self.inner.shared.caller_inputs;
         let weight = input.weight();
         let before = waiting.fetch_add(weight, Ordering::Relaxed);
-        let queued = if weight == 0 || before + weight <= priority.places(CALLER_INPUTS_MAX) {
+        let queued = if weight == 0 || before + weight <= priority.permits(CALLER_INPUTS_MAX) {
             self.inner.inputs.try_send(input)
         } else {
             Err(TrySendError::Full(input))

@@ -148,8 +148,8 @@ impl Log {
     }
 
     fn entry(&self, index: u64) -> Option<&Entry> {
-        let place = usize::try_from(index.checked_sub(self.first())?).ok()?;
-        self.entries.get(place)
+        let offset = usize::try_from(index.checked_sub(self.first())?).ok()?;
+        self.entries.get(offset)
     }
 }
 

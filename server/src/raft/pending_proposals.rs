@@ -42,7 +42,7 @@ impl PendingProposals {
         proposals: usize,
         priority: Priority,
     ) -> Result<(), ProposeError> {
-        if self.proposals.len() + proposals <= priority.places(PROPOSALS_MAX) {
+        if self.proposals.len() + proposals <= priority.permits(PROPOSALS_MAX) {
             return Ok(());
         }
         Err(ProposeError::Overloaded {

@@ -71,8 +71,8 @@ impl Priority {
         }
     }
 
-    /// The places that such a request may use in a queue with `normal` places for all requests.
-    pub(super) fn places(self, normal: usize) -> usize {
+    /// The permits that such a request may use in a queue with `normal` permits for all requests.
+    pub(super) fn permits(self, normal: usize) -> usize {
         match self {
             Self::Normal => normal,
             Self::High => normal + RESERVED_PLACES,

@@ -90,9 +90,9 @@ impl Coverage<'_> {
             .map(|(name, state)| CoveredGroup::new(name, *state, route))
             .collect();
         for instance in view.instances.iter().filter(|instance| reaches(instance)) {
-            let place = groups.binary_search_by(|group| group.name.cmp(instance.group()));
-            if let Ok(place) = place {
-                groups[place].take(instance);
+            let index = groups.binary_search_by(|group| group.name.cmp(instance.group()));
+            if let Ok(index) = index {
+                groups[index].take(instance);
             }
         }
         let ready = first_level(&groups, |group| group.ready_capacity);

@@ -60,14 +60,14 @@ pub(crate) struct StoredInstance {
 
 impl From<&Service> for StoredService {
     fn from(service: &Service) -> Self {
-        let mut places = BTreeMap::new();
+        let mut indexes = BTreeMap::new();
         let mut attributes = Vec::new();
         let instances = service.instances.iter().map(|instance| {
-            let place = *places.entry(&instance.attributes).or_insert_with(|| {
+            let index = *indexes.entry(&instance.attributes).or_insert_with(|| {
                 attributes.push(Arc::clone(&instance.attributes));
                 attributes.len() as u32 - 1
             });
-            StoredInstance::new(instance, place)
+            StoredInstance::new(instance, index)
         });
         Self {
             instances: instances.collect(),

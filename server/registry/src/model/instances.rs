@@ -25,7 +25,7 @@ pub struct Instances {
 impl Instances {
     /// The instance with this id.
     pub fn get(&self, id: &InstanceId) -> Option<&Arc<Instance>> {
-        self.sorted.get(self.place(id).ok()?)
+        self.sorted.get(self.search(id).ok()?)
     }
 
     /// The instances of one group.
@@ -51,8 +51,8 @@ impl Instances {
 
     /// Mutable access to one instance. Its id and metadata must not change.
     pub(crate) fn get_mut(&mut self, id: &InstanceId) -> Option<&mut Arc<Instance>> {
-        let place = self.place(id).ok()?;
-        Arc::make_mut(&mut self.sorted).get_mut(place)
+        let index = self.search(id).ok()?;
+        Arc::make_mut(&mut self.sorted).get_mut(index)
     }
 
     /// Mutable access to all instances. Their ids and metadata must not change.
@@ -62,20 +62,20 @@ impl Instances {
 
     /// Adds an instance. Returns the instance that it replaces.
     pub(crate) fn insert(&mut self, instance: Arc<Instance>) -> Option<Arc<Instance>> {
-        let place = self.place(instance.id());
+        let index = self.search(instance.id());
         self.metadata_bytes += instance.metadata().bytes();
         let all = Arc::make_mut(&mut self.sorted);
-        match place {
-            Ok(place) => {
-                let replaced = std::mem::replace(&mut all[place], instance);
+        match index {
+            Ok(index) => {
+                let replaced = std::mem::replace(&mut all[index], instance);
                 self.metadata_bytes -= replaced.metadata().bytes();
                 Some(replaced)
             }
-            Err(place) => {
+            Err(index) => {
                 if all.len() == all.capacity() {
                     all.reserve_exact(all.len() / ROOM + 1);
                 }
-                all.insert(place, instance);
+                all.insert(index, instance);
                 None
             }
         }
@@ -83,13 +83,13 @@ impl Instances {
 
     /// Removes an instance.
     pub(crate) fn remove(&mut self, id: &InstanceId) -> Option<Arc<Instance>> {
-        let place = self.place(id).ok()?;
-        let removed = Arc::make_mut(&mut self.sorted).remove(place);
+        let index = self.search(id).ok()?;
+        let removed = Arc::make_mut(&mut self.sorted).remove(index);
         self.metadata_bytes -= removed.metadata().bytes();
         Some(removed)
     }
 
-    fn place(&self, id: &InstanceId) -> Result<usize, usize> {
+    fn search(&self, id: &InstanceId) -> Result<usize, usize> {
         self.sorted
             .binary_search_by(|instance| instance.id().cmp(id))
     }

@@ -60,11 +60,13 @@ impl DiscoveryService {
         }
         let first = self.context.views.latest(&service);
         let is_known = request.known_revision == first.revision();
-        let turn = match first.present() {
+        let permit = match first.present() {
             Some(present) if !is_known => present.wait_for_lookups().await,
             _ => None,
         };
-        let newest = turn.is_some().then(|| self.context.views.latest(&service));
+        let newest = permit
+            .is_some()
+            .then(|| self.context.views.latest(&service));
         let published = newest.as_ref().unwrap_or(&first);
         let possibly_stale = self.context.possibly_stale();
         let Some(present) = published.present() else {

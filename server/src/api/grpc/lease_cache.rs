@@ -19,7 +19,7 @@ pub(super) type HeldAsOf = Option<u64>;
 pub(super) struct LeaseCache {
     entries: Vec<(LeaseKey, HeldAsOf)>,
     /// The index of each lease.
-    places: HashMap<LeaseKey, usize>,
+    indexes: HashMap<LeaseKey, usize>,
     next: usize,
 }
 
@@ -35,29 +35,29 @@ impl LeaseCache {
 
     /// The lease with this name. It is added if it is new.
     pub(super) fn key(&mut self, named: &LeaseRef) -> Result<(&LeaseKey, &mut HeldAsOf), Invalid> {
-        let place = if self.is_at(self.next, named) {
+        let index = if self.is_at(self.next, named) {
             self.next
         } else {
             self.find_or_enter(named)?
         };
-        self.next = if place + 1 < self.entries.len() {
-            place + 1
+        self.next = if index + 1 < self.entries.len() {
+            index + 1
         } else {
             0
         };
-        let (key, held_as_of) = &mut self.entries[place];
+        let (key, held_as_of) = &mut self.entries[index];
         Ok((key, held_as_of))
     }
 
     pub(super) fn remove(&mut self, key: &LeaseKey) {
-        let Some(place) = self.places.remove(key) else {
+        let Some(index) = self.indexes.remove(key) else {
             return;
         };
-        self.entries.swap_remove(place);
-        if let Some((moved, _)) = self.entries.get(place) {
-            self.places.insert(moved.clone(), place);
+        self.entries.swap_remove(index);
+        if let Some((moved, _)) = self.entries.get(index) {
+            self.indexes.insert(moved.clone(), index);
         }
-        sparse_map::shrink(&mut self.places);
+        sparse_map::shrink(&mut self.indexes);
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -65,17 +65,17 @@ impl LeaseCache {
 
     fn find_or_enter(&mut self, named: &LeaseRef) -> Result<usize, Invalid> {
         let key = convert::lease_key(named)?;
-        if let Some(place) = self.places.get(&key) {
-            return Ok(*place);
+        if let Some(index) = self.indexes.get(&key) {
+            return Ok(*index);
         }
-        let place = self.entries.len();
-        self.places.insert(key.clone(), place);
+        let index = self.entries.len();
+        self.indexes.insert(key.clone(), index);
         self.entries.push((key, None));
-        Ok(place)
+        Ok(index)
     }
 
-    fn is_at(&self, place: usize, named: &LeaseRef) -> bool {
-        self.entries.get(place).is_some_and(|(key, _)| {
+    fn is_at(&self, index: usize, named: &LeaseRef) -> bool {
+        self.entries.get(index).is_some_and(|(key, _)| {
             key.lease.0 == named.lease
                 && key.instance.as_str() == named.instance_id
                 && key.service.as_str() == named.service

@@ -149,7 +149,7 @@ impl HostResolver {
 
     /// Resolves names until it is cancelled.
     pub(super) async fn run(&self) {
-        let places = Semaphore::new(SERVICES_MAX);
+        let permits = Semaphore::new(SERVICES_MAX);
         let mut rounds = FuturesUnordered::new();
         let mut refresh = interval(REFRESH_EVERY);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -166,10 +166,10 @@ impl HostResolver {
                 }
             };
             for (service, names) in begun {
-                let places = &places;
+                let permits = &permits;
                 rounds.push(async move {
                     // Fails only if the semaphore is closed.
-                    let _place = places.acquire().await;
+                    let _permit = permits.acquire().await;
                     self.look_up_all(&service, names).await;
                 });
             }

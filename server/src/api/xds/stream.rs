@@ -134,7 +134,7 @@ impl Stream {
         // routes for ever.
         let room = SERVICES_MAX.saturating_sub(self.registered.len());
         let new: Vec<ServiceName> = services.difference(&self.registered).cloned().collect();
-        // Once, when the last place is taken.
+        // Once, when the last permit is taken.
         if new.len() > room && room > 0 && self.wants_edge() {
             let (services, client) = (
                 services.len(),

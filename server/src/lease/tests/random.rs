@@ -124,8 +124,8 @@ fn check_books(leases: &Leases) {
         .count();
     let filed = leases.leases.next_checks();
     assert_eq!(filed.len() + due, leases.leases.len());
-    for (turn, lease) in filed {
-        assert_eq!(lease.next_check, NextCheck::At(turn));
+    for (time, lease) in filed {
+        assert_eq!(lease.next_check, NextCheck::At(time));
     }
     assert_eq!(
         leases

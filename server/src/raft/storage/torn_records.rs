@@ -46,8 +46,8 @@ impl Header {
     fn write(&self, segment: u64, offset: usize, record: &mut [u8]) {
         let own = self.own_checksum(segment, offset);
         let numbers = [self.payload_bytes, self.checksum, own];
-        for (place, number) in record.chunks_mut(4).zip(numbers) {
-            place.copy_from_slice(&number.to_le_bytes());
+        for (chunk, number) in record.chunks_mut(4).zip(numbers) {
+            chunk.copy_from_slice(&number.to_le_bytes());
         }
     }
 

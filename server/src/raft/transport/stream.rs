@@ -94,12 +94,12 @@ impl PeerStreams {
         let id = message.to;
         let stream = match self.streams.entry(id) {
             Entry::Occupied(stream) => stream.into_mut(),
-            Entry::Vacant(place) => {
+            Entry::Vacant(vacant) => {
                 let Some(peer) = self.peers.recipient(id) else {
                     tracing::debug!(peer = id, "message for an unknown replica dropped");
                     return;
                 };
-                place.insert(open(&self.peers, peer, &self.reports))
+                vacant.insert(open(&self.peers, peer, &self.reports))
             }
         };
         if message.snapshot.is_some() {
