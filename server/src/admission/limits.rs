@@ -26,7 +26,7 @@ pub(crate) const METRICS_CONNECTIONS_MAX: usize = 32;
 pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
 
 /// Maximum memory of an unfinished TLS handshake. `trimtab_tls` reads at most 40 KiB for it.
-const HANDSHAKE_BYTES: usize = 80 << 10;
+const HANDSHAKE_BYTES: usize = 128 << 10;
 
 /// Unfinished handshakes that are allowed at any memory pressure. Instances must still connect.
 pub(crate) const HANDSHAKES_MIN: usize = 128;
@@ -178,6 +178,6 @@ mod tests {
     #[test]
     fn handshakes_get_a_tenth_of_the_memory() {
         let limits = [Some(64 << 20), Some(1 << 30), None];
-        assert_eq!(limits.map(handshakes_max), [128, 1_310, 4_096]);
+        assert_eq!(limits.map(handshakes_max), [128, 819, 4_096]);
     }
 }
