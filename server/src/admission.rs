@@ -1,12 +1,12 @@
-//! Decides whether a request is served now. All protocols use the same layers: see [`stack`].
+//! Decides whether a request is served now. All protocols use the same layers: see `stack`.
 //!
 //! The model has three parts. SECURITY.md says what they promise.
 //!
-//! - [`methods`]: one row for each request, with the access that it needs and its kind.
-//! - [`quota`]: one for each identity. Operators, replicas and clients without TLS have none.
-//! - [`overload`]: reads the memory of the process, and refuses new callers near its limit.
+//! - `methods`: one row for each request, with the access that it needs and its kind.
+//! - `quota`: one for each identity. Operators, replicas and clients without TLS have none.
+//! - `memory_overload`: reads the memory of the process, and refuses new callers near its limit.
 //!
-//! A new limit is a row in [`methods`] or a number in [`limits`].
+//! A new limit is a row in `methods` or a number in `limits`.
 
 pub(crate) mod connection;
 pub mod decoded_size;
