@@ -1,4 +1,4 @@
-//! Who follows routes: the connected callers, their acks and calls in flight, and lost callers.
+//! The connected callers, their acks and calls in flight, and lost callers.
 
 pub mod ack_collector;
 pub mod callers_file;

@@ -82,7 +82,7 @@ impl Connection {
 
     /// Keeps `--wait` from succeeding: a caller that was turned away still uses its old routes.
     pub(super) fn record_shed(&self, protocol: Protocol) {
-        // Otherwise anyone who reaches the port could block all operators.
+        // Otherwise any client of the port could block all operators.
         if self.client.subject != Subject::Anonymous {
             self.admission.callers.record_shed(protocol);
         }

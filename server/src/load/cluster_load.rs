@@ -115,7 +115,7 @@ impl ServiceLoad {
 
     /// The findings of `check` for the calls of one identity: of those that have any, the identity
     /// with most failed calls. Otherwise the findings for the calls of all callers. Also returns a
-    /// sentence about who reported them.
+    /// sentence about the identities that reported them.
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.

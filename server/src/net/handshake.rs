@@ -1,4 +1,4 @@
-//! The TLS handshake of a new connection, which tells who its client is.
+//! The TLS handshake of a new connection, which identifies its client.
 
 use std::net::SocketAddr;
 

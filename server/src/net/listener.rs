@@ -129,7 +129,7 @@ impl Listener {
         Some(permits)
     }
 
-    /// Finds out who the client is. If it may stay, starts the task that serves it.
+    /// Identifies the client. If it may stay, starts the task that serves it.
     async fn open(
         self: &Arc<Self>,
         socket: TcpStream,
