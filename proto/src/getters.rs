@@ -22,10 +22,14 @@ macro_rules! parsed {
 parsed! {
     duration::parse => Duration;
     CallerBehind { behind_for }
+    CanaryAnalysis { latency_p50_limit, latency_p95_limit, latency_mean_limit }
     DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, streams_end_within, gone_for }
+    JudgedCalls { latency_p50, latency_p95, latency_mean }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
+    Rollout { step_elapsed, step_time, teardown_in }
+    RolloutPlan { step_time, bake, teardown_after }
 }
 
 parsed! {
@@ -34,6 +38,7 @@ parsed! {
     ClusterChange { at }
     DrainedInstance { at, until }
     ReplicaStatus { snapshot_time }
+    Rollout { started_at, changed_at }
     RouteChange { at }
 }
 
@@ -53,12 +58,18 @@ macro_rules! required {
 
 required! {
     AddReplicaResponse { members: Members }
+    CanaryAnalysis { canary: JudgedCalls }
+    CanaryAnalysis { control: JudgedCalls }
     DescribeResponse { route: Route }
+    GetRolloutResponse { rollout: Rollout }
     GetRouteResponse { route: Route }
     InstanceDetail { instance: Instance }
     PromoteReplicaResponse { members: Members }
     RemoveReplicaResponse { members: Members }
     Revocation { change: ClusterChange }
+    Rollout { plan: RolloutPlan }
     RouteChange { after: Route }
+    StartRolloutResponse { rollout: Rollout }
+    SteerRolloutResponse { rollout: Rollout }
     View { route: Route }
 }

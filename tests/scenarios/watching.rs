@@ -216,6 +216,7 @@ fn load(group: &str, calls: u64, age: Duration) -> Ask {
             last_call_age: prost_types::Duration::try_from(age).ok(),
             latency_buckets: Vec::new(),
             in_flight: 0,
+            ..GroupLoad::default()
         }],
         ..LoadReports::default()
     })

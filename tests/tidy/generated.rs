@@ -16,6 +16,7 @@ const PROTO: &[&str] = &[
     "trimtab/v1/discovery_service.proto",
     "trimtab/v1/registration_service.proto",
     "trimtab/v1/routing_service.proto",
+    "trimtab/v1/rollout_service.proto",
     "trimtab/v1/cluster_service.proto",
     "trimtab/internal/v1/peer_service.proto",
     "trimtab/internal/v1/snapshot_file.proto",

@@ -155,6 +155,8 @@ pub struct LoadRequest {
 pub struct LoadResponse {
     #[prost(message, repeated, tag = "1")]
     pub totals: ::prost::alloc::vec::Vec<LoadTotals>,
+    #[prost(fixed64, tag = "2")]
+    pub process_id: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadTotals {
@@ -183,6 +185,12 @@ pub struct CallTotals {
     pub latency_micros: u64,
     #[prost(uint64, repeated, tag = "4")]
     pub latency_buckets: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, tag = "5")]
+    pub client_errors: u64,
+    #[prost(uint64, tag = "6")]
+    pub unreachable: u64,
+    #[prost(uint64, tag = "7")]
+    pub in_flight_millis: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlarmsRequest {

@@ -464,6 +464,8 @@ pub struct InstanceErrors {
     pub instance_id: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub errors: u64,
+    #[prost(uint64, tag = "4")]
+    pub client_errors: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -486,6 +488,10 @@ pub struct GroupLoad {
     pub latency_buckets: ::prost::alloc::vec::Vec<u32>,
     #[prost(uint64, tag = "8")]
     pub in_flight: u64,
+    #[prost(uint64, tag = "9")]
+    pub client_errors: u64,
+    #[prost(uint64, tag = "10")]
+    pub unreachable: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1958,6 +1964,8 @@ pub enum AlarmKind {
     CallersBehind = 13,
     UpdatesRejected = 14,
     CallersUnknown = 15,
+    RolloutHeld = 17,
+    ControlTooSmall = 18,
     NoLeader = 32,
     ReplicaDown = 33,
     ReplicaHalted = 34,
@@ -1998,6 +2006,8 @@ impl AlarmKind {
             Self::CallersBehind => "ALARM_KIND_CALLERS_BEHIND",
             Self::UpdatesRejected => "ALARM_KIND_UPDATES_REJECTED",
             Self::CallersUnknown => "ALARM_KIND_CALLERS_UNKNOWN",
+            Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
+            Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
             Self::ReplicaDown => "ALARM_KIND_REPLICA_DOWN",
             Self::ReplicaHalted => "ALARM_KIND_REPLICA_HALTED",
@@ -2035,6 +2045,8 @@ impl AlarmKind {
             "ALARM_KIND_CALLERS_BEHIND" => Some(Self::CallersBehind),
             "ALARM_KIND_UPDATES_REJECTED" => Some(Self::UpdatesRejected),
             "ALARM_KIND_CALLERS_UNKNOWN" => Some(Self::CallersUnknown),
+            "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
+            "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
             "ALARM_KIND_REPLICA_DOWN" => Some(Self::ReplicaDown),
             "ALARM_KIND_REPLICA_HALTED" => Some(Self::ReplicaHalted),
@@ -2080,6 +2092,335 @@ pub struct MassExpiry {
     pub ends_in: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, tag = "9")]
     pub reason: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rollout {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(enumeration = "RolloutState", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::RolloutState, _, _>")]
+    pub state: i32,
+    #[prost(enumeration = "RolloutCause", tag = "3")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::RolloutCause, _, _>")]
+    pub cause: i32,
+    #[prost(string, tag = "4")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "5")]
+    pub targets: ::prost::alloc::vec::Vec<RolloutTarget>,
+    #[prost(message, optional, tag = "6")]
+    pub plan: ::core::option::Option<RolloutPlan>,
+    #[prost(uint32, optional, tag = "7")]
+    pub step: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "8")]
+    #[serde(rename = "step_elapsed_ms", serialize_with = "crate::json::milliseconds")]
+    pub step_elapsed: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "9")]
+    #[serde(rename = "step_time_ms", serialize_with = "crate::json::milliseconds")]
+    pub step_time: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint32, tag = "10")]
+    pub evidence_percent: u32,
+    #[prost(message, optional, tag = "11")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub started_at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(message, optional, tag = "12")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub changed_at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(string, tag = "13")]
+    pub actor: ::prost::alloc::string::String,
+    #[prost(string, tag = "14")]
+    #[serde(serialize_with = "crate::json::null_if_empty")]
+    pub identity: ::prost::alloc::string::String,
+    #[prost(string, tag = "15")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "16")]
+    pub route_revision: u64,
+    #[prost(message, optional, tag = "17")]
+    #[serde(rename = "teardown_in_ms", serialize_with = "crate::json::milliseconds")]
+    pub teardown_in: ::core::option::Option<::prost_types::Duration>,
+    #[prost(string, repeated, tag = "18")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RolloutPlan {
+    #[prost(uint32, repeated, tag = "1")]
+    pub steps_basis_points: ::prost::alloc::vec::Vec<u32>,
+    #[prost(message, optional, tag = "2")]
+    #[serde(rename = "step_time_ms", serialize_with = "crate::json::milliseconds")]
+    pub step_time: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "3")]
+    #[serde(rename = "bake_ms", serialize_with = "crate::json::milliseconds")]
+    pub bake: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint32, repeated, tag = "4")]
+    pub pause_at_basis_points: ::prost::alloc::vec::Vec<u32>,
+    #[prost(bool, tag = "5")]
+    pub pause_for_checks: bool,
+    #[prost(uint32, optional, tag = "6")]
+    pub max_slowdown_percent: ::core::option::Option<u32>,
+    #[prost(enumeration = "IfSlower", tag = "7")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::IfSlower, _, _>")]
+    pub if_slower: i32,
+    #[prost(enumeration = "IfNoData", tag = "8")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::IfNoData, _, _>")]
+    pub if_no_data: i32,
+    #[prost(bool, tag = "9")]
+    pub report_only: bool,
+    #[prost(bool, tag = "10")]
+    pub ignore_client_errors: bool,
+    #[prost(message, optional, tag = "11")]
+    #[serde(rename = "teardown_after_ms", serialize_with = "crate::json::milliseconds")]
+    pub teardown_after: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RolloutTarget {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub canary: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub controls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint32, tag = "4")]
+    pub basis_points: u32,
+    #[prost(bool, tag = "5")]
+    pub can_roll_back: bool,
+    #[prost(message, optional, tag = "6")]
+    pub analysis: ::core::option::Option<CanaryAnalysis>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct CanaryAnalysis {
+    #[prost(message, optional, tag = "1")]
+    pub canary: ::core::option::Option<JudgedCalls>,
+    #[prost(message, optional, tag = "2")]
+    pub control: ::core::option::Option<JudgedCalls>,
+    #[prost(double, tag = "3")]
+    pub tolerated_errors: f64,
+    #[prost(double, tag = "4")]
+    pub tolerated_client_errors: f64,
+    #[prost(message, optional, tag = "5")]
+    #[serde(
+        rename = "latency_p50_limit_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
+    pub latency_p50_limit: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "6")]
+    #[serde(
+        rename = "latency_p95_limit_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
+    pub latency_p95_limit: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "7")]
+    #[serde(
+        rename = "latency_mean_limit_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
+    pub latency_mean_limit: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JudgedCalls {
+    #[prost(uint64, tag = "1")]
+    pub calls: u64,
+    #[prost(uint64, tag = "2")]
+    pub errors: u64,
+    #[prost(uint64, tag = "3")]
+    pub client_errors: u64,
+    #[prost(message, optional, tag = "4")]
+    #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_p50: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "5")]
+    #[serde(rename = "latency_p95_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_p95: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "6")]
+    #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_mean: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RolloutState {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Starting = 1,
+    Progressing = 2,
+    Paused = 3,
+    Held = 4,
+    Done = 5,
+    RolledBack = 6,
+    TakenOver = 7,
+}
+impl RolloutState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROLLOUT_STATE_UNSPECIFIED",
+            Self::Starting => "ROLLOUT_STATE_STARTING",
+            Self::Progressing => "ROLLOUT_STATE_PROGRESSING",
+            Self::Paused => "ROLLOUT_STATE_PAUSED",
+            Self::Held => "ROLLOUT_STATE_HELD",
+            Self::Done => "ROLLOUT_STATE_DONE",
+            Self::RolledBack => "ROLLOUT_STATE_ROLLED_BACK",
+            Self::TakenOver => "ROLLOUT_STATE_TAKEN_OVER",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROLLOUT_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROLLOUT_STATE_STARTING" => Some(Self::Starting),
+            "ROLLOUT_STATE_PROGRESSING" => Some(Self::Progressing),
+            "ROLLOUT_STATE_PAUSED" => Some(Self::Paused),
+            "ROLLOUT_STATE_HELD" => Some(Self::Held),
+            "ROLLOUT_STATE_DONE" => Some(Self::Done),
+            "ROLLOUT_STATE_ROLLED_BACK" => Some(Self::RolledBack),
+            "ROLLOUT_STATE_TAKEN_OVER" => Some(Self::TakenOver),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RolloutCause {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    None = 1,
+    Operator = 2,
+    Check = 3,
+    PauseAt = 4,
+    Failures = 5,
+    ClientErrors = 6,
+    InstanceFails = 7,
+    Slower = 8,
+    TooFewCalls = 9,
+    NoData = 10,
+    Unreachable = 11,
+    CanaryTooSmall = 12,
+    ControlTooSmall = 13,
+    CanaryGone = 14,
+    Restored = 15,
+}
+impl RolloutCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROLLOUT_CAUSE_UNSPECIFIED",
+            Self::None => "ROLLOUT_CAUSE_NONE",
+            Self::Operator => "ROLLOUT_CAUSE_OPERATOR",
+            Self::Check => "ROLLOUT_CAUSE_CHECK",
+            Self::PauseAt => "ROLLOUT_CAUSE_PAUSE_AT",
+            Self::Failures => "ROLLOUT_CAUSE_FAILURES",
+            Self::ClientErrors => "ROLLOUT_CAUSE_CLIENT_ERRORS",
+            Self::InstanceFails => "ROLLOUT_CAUSE_INSTANCE_FAILS",
+            Self::Slower => "ROLLOUT_CAUSE_SLOWER",
+            Self::TooFewCalls => "ROLLOUT_CAUSE_TOO_FEW_CALLS",
+            Self::NoData => "ROLLOUT_CAUSE_NO_DATA",
+            Self::Unreachable => "ROLLOUT_CAUSE_UNREACHABLE",
+            Self::CanaryTooSmall => "ROLLOUT_CAUSE_CANARY_TOO_SMALL",
+            Self::ControlTooSmall => "ROLLOUT_CAUSE_CONTROL_TOO_SMALL",
+            Self::CanaryGone => "ROLLOUT_CAUSE_CANARY_GONE",
+            Self::Restored => "ROLLOUT_CAUSE_RESTORED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROLLOUT_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROLLOUT_CAUSE_NONE" => Some(Self::None),
+            "ROLLOUT_CAUSE_OPERATOR" => Some(Self::Operator),
+            "ROLLOUT_CAUSE_CHECK" => Some(Self::Check),
+            "ROLLOUT_CAUSE_PAUSE_AT" => Some(Self::PauseAt),
+            "ROLLOUT_CAUSE_FAILURES" => Some(Self::Failures),
+            "ROLLOUT_CAUSE_CLIENT_ERRORS" => Some(Self::ClientErrors),
+            "ROLLOUT_CAUSE_INSTANCE_FAILS" => Some(Self::InstanceFails),
+            "ROLLOUT_CAUSE_SLOWER" => Some(Self::Slower),
+            "ROLLOUT_CAUSE_TOO_FEW_CALLS" => Some(Self::TooFewCalls),
+            "ROLLOUT_CAUSE_NO_DATA" => Some(Self::NoData),
+            "ROLLOUT_CAUSE_UNREACHABLE" => Some(Self::Unreachable),
+            "ROLLOUT_CAUSE_CANARY_TOO_SMALL" => Some(Self::CanaryTooSmall),
+            "ROLLOUT_CAUSE_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
+            "ROLLOUT_CAUSE_CANARY_GONE" => Some(Self::CanaryGone),
+            "ROLLOUT_CAUSE_RESTORED" => Some(Self::Restored),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum IfSlower {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Hold = 1,
+    Rollback = 2,
+    Continue = 3,
+}
+impl IfSlower {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IF_SLOWER_UNSPECIFIED",
+            Self::Hold => "IF_SLOWER_HOLD",
+            Self::Rollback => "IF_SLOWER_ROLLBACK",
+            Self::Continue => "IF_SLOWER_CONTINUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IF_SLOWER_UNSPECIFIED" => Some(Self::Unspecified),
+            "IF_SLOWER_HOLD" => Some(Self::Hold),
+            "IF_SLOWER_ROLLBACK" => Some(Self::Rollback),
+            "IF_SLOWER_CONTINUE" => Some(Self::Continue),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum IfNoData {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Hold = 1,
+    Continue = 2,
+}
+impl IfNoData {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IF_NO_DATA_UNSPECIFIED",
+            Self::Hold => "IF_NO_DATA_HOLD",
+            Self::Continue => "IF_NO_DATA_CONTINUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IF_NO_DATA_UNSPECIFIED" => Some(Self::Unspecified),
+            "IF_NO_DATA_HOLD" => Some(Self::Hold),
+            "IF_NO_DATA_CONTINUE" => Some(Self::Continue),
+            _ => None,
+        }
+    }
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2440,6 +2781,8 @@ pub struct DescribeResponse {
     #[prost(message, optional, tag = "25")]
     #[serde(rename = "gone_for_ms", serialize_with = "crate::json::milliseconds")]
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "26")]
+    pub rollout: ::core::option::Option<Rollout>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2661,6 +3004,7 @@ pub enum ChangeKind {
     Drain = 9,
     Undrain = 10,
     Capacity = 11,
+    Rollout = 12,
 }
 impl ChangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2681,6 +3025,7 @@ impl ChangeKind {
             Self::Drain => "CHANGE_KIND_DRAIN",
             Self::Undrain => "CHANGE_KIND_UNDRAIN",
             Self::Capacity => "CHANGE_KIND_CAPACITY",
+            Self::Rollout => "CHANGE_KIND_ROLLOUT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2698,6 +3043,7 @@ impl ChangeKind {
             "CHANGE_KIND_DRAIN" => Some(Self::Drain),
             "CHANGE_KIND_UNDRAIN" => Some(Self::Undrain),
             "CHANGE_KIND_CAPACITY" => Some(Self::Capacity),
+            "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
             _ => None,
         }
     }
@@ -3769,6 +4115,669 @@ pub mod routing_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "trimtab.v1.Routing";
     impl<T> tonic::server::NamedService for RoutingServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StartRolloutRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub canaries: ::prost::alloc::vec::Vec<GroupRef>,
+    #[prost(message, optional, tag = "2")]
+    pub plan: ::core::option::Option<RolloutPlan>,
+    #[prost(bool, tag = "3")]
+    pub replace: bool,
+    #[prost(message, optional, tag = "4")]
+    pub options: ::core::option::Option<ChangeOptions>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StartRolloutResponse {
+    #[prost(message, optional, tag = "1")]
+    pub rollout: ::core::option::Option<Rollout>,
+    #[prost(bool, tag = "2")]
+    pub joined: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub changes: ::prost::alloc::vec::Vec<RouteChange>,
+    #[prost(string, repeated, tag = "4")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "5")]
+    pub dry_run: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SteerRolloutRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(enumeration = "RolloutAction", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::RolloutAction, _, _>")]
+    pub action: i32,
+    #[prost(uint64, tag = "3")]
+    pub expected_id: u64,
+    #[prost(uint32, optional, tag = "4")]
+    pub checked_step: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "5")]
+    pub options: ::core::option::Option<ChangeOptions>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SteerRolloutResponse {
+    #[prost(message, optional, tag = "1")]
+    pub rollout: ::core::option::Option<Rollout>,
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<RouteChange>,
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRolloutRequest {
+    #[prost(oneof = "get_rollout_request::Key", tags = "1, 2")]
+    pub key: ::core::option::Option<get_rollout_request::Key>,
+}
+/// Nested message and enum types in `GetRolloutRequest`.
+pub mod get_rollout_request {
+    #[derive(serde::Serialize)]
+    #[serde(rename_all = "snake_case")]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Key {
+        #[prost(string, tag = "1")]
+        Service(::prost::alloc::string::String),
+        #[prost(uint64, tag = "2")]
+        Id(u64),
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetRolloutResponse {
+    #[prost(message, optional, tag = "1")]
+    pub rollout: ::core::option::Option<Rollout>,
+    #[prost(bool, tag = "2")]
+    pub possibly_stale: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRolloutsRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRolloutsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub rollouts: ::prost::alloc::vec::Vec<Rollout>,
+    #[prost(bool, tag = "2")]
+    pub possibly_stale: bool,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RolloutAction {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Pause = 1,
+    Resume = 2,
+    Promote = 3,
+    PromoteAll = 4,
+    Abort = 5,
+}
+impl RolloutAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ROLLOUT_ACTION_UNSPECIFIED",
+            Self::Pause => "ROLLOUT_ACTION_PAUSE",
+            Self::Resume => "ROLLOUT_ACTION_RESUME",
+            Self::Promote => "ROLLOUT_ACTION_PROMOTE",
+            Self::PromoteAll => "ROLLOUT_ACTION_PROMOTE_ALL",
+            Self::Abort => "ROLLOUT_ACTION_ABORT",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ROLLOUT_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "ROLLOUT_ACTION_PAUSE" => Some(Self::Pause),
+            "ROLLOUT_ACTION_RESUME" => Some(Self::Resume),
+            "ROLLOUT_ACTION_PROMOTE" => Some(Self::Promote),
+            "ROLLOUT_ACTION_PROMOTE_ALL" => Some(Self::PromoteAll),
+            "ROLLOUT_ACTION_ABORT" => Some(Self::Abort),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+#[cfg(feature = "grpc")]
+pub mod rollouts_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct RolloutsClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl RolloutsClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> RolloutsClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> RolloutsClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            RolloutsClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        pub async fn start_rollout(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartRolloutResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/StartRollout",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "StartRollout"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn steer_rollout(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SteerRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SteerRolloutResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/SteerRollout",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "SteerRollout"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn get_rollout(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetRolloutResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/GetRollout",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "GetRollout"));
+            self.inner.unary(req, path, codec).await
+        }
+        pub async fn list_rollouts(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRolloutsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRolloutsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/ListRollouts",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "ListRollouts"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+#[cfg(feature = "grpc")]
+pub mod rollouts_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with RolloutsServer.
+    #[async_trait]
+    pub trait Rollouts: std::marker::Send + std::marker::Sync + 'static {
+        async fn start_rollout(
+            &self,
+            request: tonic::Request<super::StartRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartRolloutResponse>,
+            tonic::Status,
+        >;
+        async fn steer_rollout(
+            &self,
+            request: tonic::Request<super::SteerRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SteerRolloutResponse>,
+            tonic::Status,
+        >;
+        async fn get_rollout(
+            &self,
+            request: tonic::Request<super::GetRolloutRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetRolloutResponse>,
+            tonic::Status,
+        >;
+        async fn list_rollouts(
+            &self,
+            request: tonic::Request<super::ListRolloutsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListRolloutsResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct RolloutsServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> RolloutsServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for RolloutsServer<T>
+    where
+        T: Rollouts,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/trimtab.v1.Rollouts/StartRollout" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartRolloutSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::StartRolloutRequest>
+                    for StartRolloutSvc<T> {
+                        type Response = super::StartRolloutResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StartRolloutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::start_rollout(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartRolloutSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Rollouts/SteerRollout" => {
+                    #[allow(non_camel_case_types)]
+                    struct SteerRolloutSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::SteerRolloutRequest>
+                    for SteerRolloutSvc<T> {
+                        type Response = super::SteerRolloutResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SteerRolloutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::steer_rollout(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SteerRolloutSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Rollouts/GetRollout" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetRolloutSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::GetRolloutRequest>
+                    for GetRolloutSvc<T> {
+                        type Response = super::GetRolloutResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRolloutRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::get_rollout(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetRolloutSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Rollouts/ListRollouts" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListRolloutsSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::ListRolloutsRequest>
+                    for ListRolloutsSvc<T> {
+                        type Response = super::ListRolloutsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRolloutsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::list_rollouts(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListRolloutsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for RolloutsServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "trimtab.v1.Rollouts";
+    impl<T> tonic::server::NamedService for RolloutsServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -94,7 +94,10 @@ impl Reports {
                 }));
             }
         }
-        LoadResponse { totals }
+        LoadResponse {
+            totals,
+            process_id: 0,
+        }
     }
 }
 

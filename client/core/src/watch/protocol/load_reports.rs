@@ -37,6 +37,7 @@ impl WatchProtocol {
                 service: watched.name.to_string(),
                 instance_id: instance_id.to_string(),
                 errors,
+                client_errors: 0,
             }));
             let reports = watched.loads().report(now, all).into_iter();
             loads.extend(reports.map(|report| load_to_wire(watched, report)));
@@ -88,5 +89,6 @@ fn load_to_wire(watched: &WatchedService, report: GroupReport) -> wire::GroupLoa
         last_call_age: report.last_call_age.and_then(|age| age.try_into().ok()),
         latency_buckets: report.latencies,
         in_flight: report.in_flight.into(),
+        ..wire::GroupLoad::default()
     }
 }
