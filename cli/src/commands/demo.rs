@@ -7,7 +7,9 @@
 mod binomial_test;
 mod caller;
 mod calls;
+mod catalog;
 mod edge;
+mod faults;
 mod playground;
 mod processes;
 mod release;
@@ -15,6 +17,7 @@ mod report;
 mod scenario;
 mod screen;
 mod server;
+mod stdin;
 
 use std::time::Duration;
 
@@ -90,14 +93,14 @@ pub(crate) struct DemoArgs {
     part: Option<Part>,
 }
 
-/// The programs that the demo starts. Tests use them too.
+/// The programs that the demo starts. They also run alone.
 #[derive(Debug, Subcommand)]
 enum Part {
-    /// An instance of a release, which may be slow or fail
-    #[command(hide = true)]
+    /// Run instances of a release, with planted faults
+    #[command(after_help = server::EXAMPLES)]
     Server(server::ServerArgs),
-    /// A caller under steady load, which prints each call
-    #[command(hide = true)]
+    /// Call a service of demo servers at a steady rate
+    #[command(after_help = caller::EXAMPLES)]
     Caller(caller::CallerArgs),
 }
 

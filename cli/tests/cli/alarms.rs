@@ -28,15 +28,7 @@ fn has_alarm(status: &Value, kind: &str, words: &[&str]) -> bool {
 fn release_that_fails_is_named_and_gets_no_more_calls() {
     let registry = Registry::start();
     let _good = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
-    let bad = [
-        "demo",
-        "server",
-        "catalog",
-        "v44",
-        "b",
-        "--error-rate",
-        "0.3",
-    ];
+    let bad = ["demo", "server", "catalog", "v44", "b", "--fail", "30%"];
     let _bad = start(&registry, &bad);
     registry.json(&["canary", "catalog", "v44", "--share", "10%"]);
     let caller = [
@@ -67,10 +59,7 @@ fn instance_that_fails_is_named() {
     let registry = Registry::start();
     let server = |id| ["demo", "server", "catalog", "v41", id];
     let _good = start(&registry, &server("a"));
-    let _bad = start(
-        &registry,
-        &[&server("b")[..], &["--error-rate", "0.5"]].concat(),
-    );
+    let _bad = start(&registry, &[&server("b")[..], &["--fail", "50%"]].concat());
     let caller = [
         "demo", "caller", "catalog", "--name", "web", "--rate", "200",
     ];
@@ -87,15 +76,7 @@ fn instance_that_fails_is_named() {
 #[test]
 fn release_that_fails_after_a_switch_has_an_alarm() {
     let registry = Registry::start();
-    let server = [
-        "demo",
-        "server",
-        "catalog",
-        "v44",
-        "b",
-        "--error-rate",
-        "0.1",
-    ];
+    let server = ["demo", "server", "catalog", "v44", "b", "--fail", "10%"];
     let _server = start(&registry, &server);
     let caller = [
         "demo", "caller", "catalog", "--name", "web", "--rate", "600",

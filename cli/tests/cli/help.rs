@@ -47,6 +47,10 @@ fn help_of_every_command_is_unchanged() {
             help.stdout
         ));
     }
+    for verb in ["server", "caller"] {
+        let help = run(&["demo", verb, "--help"]).stdout;
+        text.push_str(&format!("\n=== trimtab demo {verb} --help\n\n{help}"));
+    }
     let help = run(&["xds", "bootstrap", "--help"]).stdout;
     text.push_str(&format!("\n=== trimtab xds bootstrap --help\n\n{help}"));
     golden::check("help.txt", &text);

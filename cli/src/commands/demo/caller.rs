@@ -8,25 +8,32 @@ use std::time::Duration;
 use clap::Args;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tonic::Status;
 use tonic::metadata::MetadataMap;
 use trimtab_client::Balancer;
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 
 use super::calls::{EndedCall, wall_clock};
-use super::server::RELEASE_HEADER;
-use crate::args::GlobalArgs;
-use crate::error::{CliError, ExitCode};
-use crate::signals::stdin_lines;
+use super::catalog::RELEASE_HEADER;
+use super::stdin::PipedLines;
+use crate::args::{GlobalArgs, positive_duration};
+use crate::error::CliError;
+use crate::signals::asked_to_stop;
 
-/// The interval between small bursts of calls.
+pub(super) const EXAMPLES: &str = "\
+Calls trimtab.demo.v1.Catalog with the client crate, and prints a line of JSON for each call. It
+ends after Ctrl-C, or when stdin is a pipe that closes.
+
+Examples:
+  trimtab demo caller catalog > calls.json
+  trimtab demo caller catalog --name billing --rate 500 --deadline 2s | jq 'select(.error)'";
+
+/// At high rates, calls begin in small bursts with this interval.
 const BURST_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The maximum number of calls in flight. More calls must wait.
 const IN_FLIGHT_MAX: u32 = 2_048;
-
-/// The time limit for the last calls.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Args)]
 pub(super) struct CallerArgs {
@@ -34,28 +41,39 @@ pub(super) struct CallerArgs {
     service: String,
 
     /// The name in `trimtab status`
-    #[arg(long)]
+    #[arg(long, default_value = "demo-caller")]
     name: String,
 
-    /// Calls a second
-    #[arg(long)]
+    /// Calls per second
+    #[arg(
+        long,
+        default_value_t = 100,
+        value_name = "N",
+        value_parser = clap::value_parser!(u32).range(1..=100_000)
+    )]
     rate: u32,
+
+    /// Give up a call after this time
+    #[arg(long, default_value = "15s", value_name = "DURATION", value_parser = positive_duration)]
+    deadline: Duration,
 }
 
-/// Makes calls until stdin ends. Then it waits for the last calls.
+/// Makes calls until it is asked to stop. Then it waits for the last calls.
 pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut stdin = stdin_lines();
+    let mut stdin = PipedLines::of_stdin();
     let client = global.client(&args.name)?;
     let catalog = CatalogClient::new(client.service(&args.service).await?);
+    let mut stopped = std::pin::pin!(asked_to_stop()?);
     let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX as usize));
     let started = Instant::now();
-    let mut bursts = interval(BURST_INTERVAL);
+    let mut bursts = interval(BURST_INTERVAL.max(Duration::from_secs(1) / args.rate));
     bursts.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut begun = 0_u64;
     loop {
         tokio::select! {
             _ = bursts.tick() => {}
-            line = stdin.recv() => match line {
+            () = &mut stopped => break,
+            line = stdin.next() => match line {
                 Some(_) => continue,
                 None => break,
             },
@@ -65,7 +83,7 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                 break;
             };
-            let call = call(catalog.clone(), begun);
+            let call = call(catalog.clone(), begun, args.deadline);
             begun += 1;
             tokio::spawn(async move {
                 call.await;
@@ -74,14 +92,15 @@ pub(super) async fn run(args: &CallerArgs, global: &GlobalArgs) -> Result<(), Cl
         }
     }
     // All permits are free when the last call has ended.
-    let ended = timeout(FINISH_TIMEOUT, permits.acquire_many(IN_FLIGHT_MAX)).await;
-    let late = |_| CliError::new(ExitCode::Failed, "the last calls do not end");
-    ended.map_err(late).map(drop)
+    let _ = permits.acquire_many(IN_FLIGHT_MAX).await;
+    Ok(())
 }
 
-async fn call(mut catalog: CatalogClient<Balancer>, number: u64) {
+async fn call(mut catalog: CatalogClient<Balancer>, number: u64, deadline: Duration) {
     let (began, started) = (wall_clock(), Instant::now());
-    let answer = catalog.get_item(GetItemRequest { item_id: number }).await;
+    let answer = catalog.get_item(GetItemRequest { item_id: number });
+    let answer = timeout(deadline, answer).await;
+    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in time")));
     let release = |metadata: &MetadataMap| {
         let release = metadata.get(RELEASE_HEADER)?.to_str().ok()?;
         Some(release.to_owned())

@@ -321,7 +321,7 @@ impl Processes {
             let mut command = this_program(&server)?;
             command.args(self.tls_flag(&Role::Service(SERVICE.into()))?);
             if release == BROKEN {
-                command.args(["--error-rate", "0.2", "--latency", "25ms"]);
+                command.args(["--fail", "20%", "--latency", "25ms"]);
             }
             let mut process = Process::start(&id, command, self.directory())?;
             process.ready().await?;

@@ -1,37 +1,37 @@
-//! `trimtab demo server`: an instance of a release of the demo's service. It ends when its group is
-//! torn down.
+//! `trimtab demo server`: registers instances of the demo's service, and drains them at the end.
 
-use std::convert::Infallible;
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use clap::Args;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use tokio::net::TcpListener;
-use tokio::time::sleep;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataMap;
-use tonic::service::{AxumBody, AxumRouter, Routes};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
-use trimtab_client::DRAIN_TIMEOUT;
-use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
-use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
+use trimtab_client::{Client, DRAIN_TIMEOUT};
 
-use crate::args::{GlobalArgs, duration};
+use super::catalog::{Handling, Instance};
+use super::faults::Faults;
+use super::stdin::PipedLines;
+use crate::args::GlobalArgs;
 use crate::error::{CliError, ExitCode};
-use crate::signals::stdin_lines;
+use crate::signals::asked_to_stop;
 
-/// The header with the release. Every answer has it, even an error.
-pub(super) const RELEASE_HEADER: &str = "demo-release";
-/// The header with the id of the instance.
-const INSTANCE_HEADER: &str = "demo-instance";
+pub(super) const EXAMPLES: &str = "\
+Serves trimtab.demo.v1.Catalog over gRPC, and / over HTTP. It drains and ends after Ctrl-C, or when
+its group is torn down.
 
-#[derive(Debug, Args)]
+If stdin is a pipe, each line replaces the faults, for example `--fail 20%`. An empty line ends all
+faults. The server ends at once when the pipe closes.
+
+Examples:
+  trimtab demo server catalog v41 old --instances 3 --latency 20ms
+  trimtab demo server catalog v42 new --instances 3 --latency 20ms --fail 2%
+  trimtab demo server catalog v43 next --instances 3 --latency 20ms --slow 1.5 --hang 1%";
+
+#[derive(Debug, Clone, Args)]
 pub(super) struct ServerArgs {
     /// The service
     service: String,
@@ -42,140 +42,90 @@ pub(super) struct ServerArgs {
     /// The id of the instance
     id: String,
 
+    /// Run so many instances, with the ids ID-1, ID-2, ... and a port each
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with = "listen",
+        value_parser = clap::value_parser!(u32).range(1..=100)
+    )]
+    instances: Option<u32>,
+
     /// Where it listens
-    #[arg(long, default_value = "127.0.0.1:0")]
+    #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
 
-    /// How long each call takes
-    #[arg(long, default_value = "1ms", value_parser = duration)]
-    latency: Duration,
+    #[command(flatten)]
+    handling: Handling,
 
-    /// The part of the calls that fails, 0 to 1
-    #[arg(long, default_value_t = 0.0)]
-    error_rate: f64,
-}
-
-#[derive(Debug)]
-struct Release {
-    group: String,
-    id: String,
-    latency: Duration,
-    error_rate: f64,
-    calls: AtomicU64,
-    headers: HeaderMap,
+    #[command(flatten)]
+    faults: Faults,
 }
 
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
-    let mut stdin = stdin_lines();
-    let listener = TcpListener::bind(args.listen).await?;
-    let address = listener.local_addr()?;
-    let release = Arc::new(Release::new(args)?);
-    let stopping = CancellationToken::new();
+    let mut stopped = std::pin::pin!(asked_to_stop()?);
+    let mut stdin = PipedLines::of_stdin();
     let client = global.client(&args.id)?;
+    let faults = watch::Sender::new(args.faults);
+    let stopping = CancellationToken::new();
+    let ids = match args.instances {
+        Some(count) => (1..=count).map(|n| format!("{}-{n}", args.id)).collect(),
+        None => vec![args.id.clone()],
+    };
+    let mut instances = JoinSet::new();
+    for id in ids {
+        let instance = Instance::new(&args.group, &id, args.handling, faults.subscribe())?;
+        let args = ServerArgs { id, ..args.clone() };
+        instances.spawn(serve(instance, args, client.clone(), stopping.clone()));
+    }
+    loop {
+        tokio::select! {
+            ended = instances.join_next() => match ended {
+                Some(ended) => ended.map_err(failed)??,
+                None => return Ok(()),
+            },
+            () = &mut stopped, if !stopping.is_cancelled() => stopping.cancel(),
+            line = stdin.next() => {
+                let line = line.ok_or_else(|| failed("stdin has ended"))?;
+                faults.send_replace(line.parse().map_err(failed)?);
+            }
+        }
+    }
+}
+
+/// Runs one instance until `stopping` or a teardown.
+async fn serve(
+    instance: Instance,
+    args: ServerArgs,
+    client: Client,
+    stopping: CancellationToken,
+) -> Result<(), CliError> {
+    let listener = TcpListener::bind(args.listen).await?;
+    let address = listener.local_addr()?.to_string();
+    let drained = CancellationToken::new();
     let server = tokio::spawn(
         Server::builder()
             .accept_http1(true)
-            .add_routes(plain_http(&release))
-            .add_service(CatalogServer::from_arc(release))
+            .add_routes(instance.into_routes())
             .serve_with_incoming_shutdown(
-                client.incoming(TcpIncoming::from(listener)),
-                stopping.clone().cancelled_owned(),
+                client.incoming(TcpIncoming::from(listener).with_nodelay(Some(true))),
+                drained.clone().cancelled_owned(),
             ),
     );
-    let registration = client
-        .register(&args.service, &args.group, address.to_string())
-        .id(&args.id)
-        .start()
-        .await?;
-    writeln!(
-        io::stdout().lock(),
-        "{} is registered at {address}",
-        args.id
-    )?;
-    tokio::select! {
-        () = registration.shutdown_requested() => {}
-        _ = stdin.recv() => return Err(CliError::new(ExitCode::Failed, "stdin has ended")),
-    }
+    let registration = client.register(&args.service, &args.group, &address);
+    let registration = registration.id(&args.id).start();
+    let Some(registration) = stopping.run_until_cancelled(registration).await else {
+        return Ok(());
+    };
+    let registration = registration?;
+    writeln!(io::stdout(), "{} is registered at {address}", args.id)?;
+    let torn_down = registration.shutdown_requested();
+    stopping.run_until_cancelled(torn_down).await;
     registration.drain(DRAIN_TIMEOUT).await?;
-    stopping.cancel();
-    let failed = |error: &dyn std::error::Error| CliError::new(ExitCode::Failed, error.to_string());
-    let served = server.await.map_err(|error| failed(&error))?;
-    served.map_err(|error| failed(&error))
+    drained.cancel();
+    server.await.map_err(failed)?.map_err(failed)
 }
 
-/// Answers plain HTTP requests, which Envoy may forward.
-fn plain_http(release: &Arc<Release>) -> Routes {
-    let release = Arc::clone(release);
-    let answer = tower::service_fn(move |_: http::Request<AxumBody>| {
-        let release = Arc::clone(&release);
-        async move {
-            let (status, text) = match release.work().await {
-                Ok(()) => (
-                    StatusCode::OK,
-                    format!("{} of {}\n", release.id, release.group),
-                ),
-                Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{reason}\n")),
-            };
-            let mut response = http::Response::new(AxumBody::from(text));
-            *response.status_mut() = status;
-            response.headers_mut().extend(release.headers.clone());
-            Ok::<_, Infallible>(response)
-        }
-    });
-    Routes::from(AxumRouter::new().route_service("/", answer))
-}
-
-impl Release {
-    fn new(args: &ServerArgs) -> Result<Self, CliError> {
-        let mut headers = HeaderMap::new();
-        for (name, text) in [(RELEASE_HEADER, &args.group), (INSTANCE_HEADER, &args.id)] {
-            let value = HeaderValue::from_str(text).map_err(|error| {
-                CliError::new(ExitCode::InvalidArgument, format!("{text:?}: {error}"))
-            })?;
-            headers.insert(HeaderName::from_static(name), value);
-        }
-        Ok(Self {
-            group: args.group.clone(),
-            id: args.id.clone(),
-            latency: args.latency,
-            error_rate: args.error_rate,
-            calls: AtomicU64::new(0),
-            headers,
-        })
-    }
-
-    /// Waits for the duration of a call. Failures are spread evenly, so that a short run has the
-    /// right share of them.
-    async fn work(&self) -> Result<(), &'static str> {
-        sleep(self.latency).await;
-        let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        let failures = |calls: u64| (calls as f64 * self.error_rate) as u64;
-        if failures(call + 1) > failures(call) {
-            Err("this release is broken")
-        } else {
-            Ok(())
-        }
-    }
-}
-
-#[tonic::async_trait]
-impl Catalog for Release {
-    async fn get_item(
-        &self,
-        request: Request<GetItemRequest>,
-    ) -> Result<Response<GetItemResponse>, Status> {
-        let headers = MetadataMap::from_headers(self.headers.clone());
-        if let Err(reason) = self.work().await {
-            let mut status = Status::internal(reason);
-            *status.metadata_mut() = headers;
-            return Err(status);
-        }
-        let mut response = Response::new(GetItemResponse {
-            title: format!("item {}", request.into_inner().item_id),
-            group: self.group.clone(),
-            instance_id: self.id.clone(),
-        });
-        *response.metadata_mut() = headers;
-        Ok(response)
-    }
+fn failed(error: impl std::fmt::Display) -> CliError {
+    CliError::new(ExitCode::Failed, error.to_string())
 }

@@ -19,7 +19,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let mut stage = Stage::new(directory);
     stage.add("v1", "v1-1");
     stage.call(&STOCK, installs);
-    let errors = ["--error-rate", "0.2"];
+    let errors = ["--fail", "20%"];
     stage.instances.start(&stage.console, "v2", "v2-1", &errors);
     stage.console.weights(&[("v1", 50), ("v2", 50)]);
     // The status covers the calls of the last 10 seconds from all three clients.

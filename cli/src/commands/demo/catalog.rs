@@ -1,0 +1,148 @@
+//! The service of the demo, over gRPC and over plain HTTP.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use clap::Args;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+use tonic::metadata::MetadataMap;
+use tonic::service::{AxumBody, AxumRouter, Routes};
+use tonic::{Code, Request, Response, Status};
+use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
+use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
+
+use super::faults::{Fault, Faults};
+use crate::args::duration;
+use crate::error::{CliError, ExitCode};
+
+/// The header with the release. Every response has it, even an error.
+pub(super) const RELEASE_HEADER: &str = "demo-release";
+/// The header with the id of the instance.
+const INSTANCE_HEADER: &str = "demo-instance";
+
+/// How an instance handles its calls.
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct Handling {
+    /// How long each call takes
+    #[arg(long, default_value = "1ms", value_parser = duration)]
+    latency: Duration,
+
+    /// Serve one call at a time in each instance, so that calls queue
+    #[arg(long)]
+    serial: bool,
+
+    /// Choose the calls that have a fault at random. Otherwise they are spread evenly
+    #[arg(long)]
+    random: bool,
+}
+
+/// One instance of the service.
+#[derive(Debug)]
+pub(super) struct Instance {
+    group: String,
+    id: String,
+    handling: Handling,
+    faults: watch::Receiver<Faults>,
+    calls: AtomicU64,
+    /// Locked during each call, with `--serial`.
+    worker: Mutex<()>,
+    headers: HeaderMap,
+}
+
+impl Instance {
+    pub(super) fn new(
+        group: &str,
+        id: &str,
+        handling: Handling,
+        faults: watch::Receiver<Faults>,
+    ) -> Result<Self, CliError> {
+        let mut headers = HeaderMap::new();
+        for (name, text) in [(RELEASE_HEADER, group), (INSTANCE_HEADER, id)] {
+            let value = HeaderValue::from_str(text).map_err(|error| {
+                CliError::new(ExitCode::InvalidArgument, format!("{text:?}: {error}"))
+            })?;
+            headers.insert(HeaderName::from_static(name), value);
+        }
+        Ok(Self {
+            group: group.to_owned(),
+            id: id.to_owned(),
+            handling,
+            faults,
+            calls: AtomicU64::new(0),
+            worker: Mutex::new(()),
+            headers,
+        })
+    }
+
+    /// Serves `GetItem`, and `/` for the plain HTTP requests that Envoy may forward.
+    pub(super) fn into_routes(self) -> Routes {
+        let instance = Arc::new(self);
+        let grpc = CatalogServer::from_arc(Arc::clone(&instance));
+        let http = tower::service_fn(move |_: http::Request<AxumBody>| {
+            let instance = Arc::clone(&instance);
+            async move { Ok::<_, Infallible>(instance.get_root().await) }
+        });
+        Routes::from(AxumRouter::new().route_service("/", http)).add_service(grpc)
+    }
+
+    async fn get_root(&self) -> http::Response<AxumBody> {
+        let (status, text) = match self.work().await {
+            Ok(()) => (StatusCode::OK, format!("{} of {}", self.id, self.group)),
+            Err(error) if error.code() == Code::NotFound => {
+                (StatusCode::NOT_FOUND, error.message().into())
+            }
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.message().into()),
+        };
+        let mut response = http::Response::new(AxumBody::from(format!("{text}\n")));
+        *response.status_mut() = status;
+        response.headers_mut().extend(self.headers.clone());
+        response
+    }
+
+    async fn work(&self) -> Result<(), Status> {
+        let faults = *self.faults.borrow();
+        let worker = if self.handling.serial {
+            Some(self.worker.lock().await)
+        } else {
+            None
+        };
+        sleep(faults.slowed(self.handling.latency)).await;
+        drop(worker);
+        let number = if self.handling.random {
+            rand::random()
+        } else {
+            self.calls.fetch_add(1, Ordering::Relaxed)
+        };
+        match faults.of_call(number) {
+            None => Ok(()),
+            Some(Fault::Fail) => Err(Status::internal("this release is broken")),
+            Some(Fault::NotFound) => Err(Status::not_found("no such item")),
+            Some(Fault::Hang) => std::future::pending().await,
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Catalog for Instance {
+    async fn get_item(
+        &self,
+        request: Request<GetItemRequest>,
+    ) -> Result<Response<GetItemResponse>, Status> {
+        let headers = MetadataMap::from_headers(self.headers.clone());
+        if let Err(mut status) = self.work().await {
+            *status.metadata_mut() = headers;
+            return Err(status);
+        }
+        let mut response = Response::new(GetItemResponse {
+            title: format!("item {}", request.into_inner().item_id),
+            group: self.group.clone(),
+            instance_id: self.id.clone(),
+        });
+        *response.metadata_mut() = headers;
+        Ok(response)
+    }
+}

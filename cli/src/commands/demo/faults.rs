@@ -1,0 +1,115 @@
+//! The faults that can be planted in `trimtab demo server`, and what they do to a call.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{Args, Parser};
+
+use crate::output::percent::{Percent, WHOLE};
+
+/// Near `WHOLE` divided by the golden ratio, and without a common divisor. So its multiples are
+/// spread evenly in any short run.
+const STRIDE: u64 = 6_181;
+
+const SLOW_MAX: f64 = 10_000.0;
+
+#[derive(Debug, Clone, Copy, Args)]
+#[command(next_help_heading = "Faults")]
+pub(super) struct Faults {
+    /// The share of calls that fail, with INTERNAL or 500
+    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    fail: Percent,
+
+    /// The share of calls that get no response
+    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    hang: Percent,
+
+    /// The share of calls that get a client error, NOT_FOUND or 404
+    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    not_found: Percent,
+
+    /// Multiply the latency by this factor
+    #[arg(long, default_value_t = 1.0, value_name = "FACTOR", value_parser = factor)]
+    slow: f64,
+}
+
+/// What a fault does to one call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fault {
+    Fail,
+    Hang,
+    NotFound,
+}
+
+#[derive(Debug, Parser)]
+#[command(name = "stdin:", no_binary_name = true)]
+struct Line {
+    #[command(flatten)]
+    faults: Faults,
+}
+
+impl Faults {
+    /// The fault of the call with this number, from 0. Consecutive numbers have the right shares.
+    pub(super) fn of_call(&self, number: u64) -> Option<Fault> {
+        let whole = u64::from(WHOLE);
+        let point = (number % whole + 1) * STRIDE % whole;
+        let shares = [
+            (self.fail, Fault::Fail),
+            (self.hang, Fault::Hang),
+            (self.not_found, Fault::NotFound),
+        ];
+        let mut end = 0;
+        shares.into_iter().find_map(|(share, fault)| {
+            end += u64::from(share.basis_points());
+            (point < end).then_some(fault)
+        })
+    }
+
+    /// The time of a call that takes `latency` without faults.
+    pub(super) fn slowed(&self, latency: Duration) -> Duration {
+        Duration::try_from_secs_f64(latency.as_secs_f64() * self.slow).unwrap_or(Duration::MAX)
+    }
+}
+
+impl FromStr for Faults {
+    type Err = clap::Error;
+
+    /// Reads flags such as `--fail 2% --slow 1.5`. An empty line means no faults.
+    fn from_str(line: &str) -> Result<Self, Self::Err> {
+        Line::try_parse_from(line.split_whitespace()).map(|line| line.faults)
+    }
+}
+
+fn factor(text: &str) -> Result<f64, String> {
+    let factor = text.parse().ok();
+    let factor = factor.filter(|factor| (1.0..=SLOW_MAX).contains(factor));
+    factor.ok_or_else(|| format!("write a number from 1 to {SLOW_MAX}, for example 1.5"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_fault_has_its_share_of_a_short_run() {
+        let faults: Faults = "--fail 20% --hang 2% --not-found 10%".parse().unwrap();
+        for (fault, expected) in [(Fault::Fail, 40), (Fault::Hang, 4), (Fault::NotFound, 20)] {
+            let hits = (0..200).filter(|number| faults.of_call(*number) == Some(fault));
+            assert!(hits.count().abs_diff(expected) <= 1, "{fault:?}");
+        }
+    }
+
+    #[test]
+    fn empty_line_means_no_faults() {
+        let (faults, latency) = ("".parse::<Faults>().unwrap(), Duration::from_secs(2));
+        assert!((0..10_000).all(|number| faults.of_call(number).is_none()));
+        assert_eq!(faults.slowed(latency), latency);
+    }
+
+    #[test]
+    fn factor_must_be_a_number_of_at_least_one() {
+        for line in ["--slow 0.5", "--slow NaN", "--slow inf", "--slow much"] {
+            assert!(line.parse::<Faults>().is_err(), "{line}");
+        }
+    }
+}
