@@ -152,7 +152,7 @@ impl AuthorArgs {
     }
 }
 
-/// Flags of every change that `reroute` takes as well.
+/// Flags of every change that `reroute` and `rollout` take as well.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Options of every change")]
 pub(crate) struct RecordArgs {
@@ -176,6 +176,20 @@ pub(crate) struct ChangeArgs {
     #[arg(long, value_name = "REVISION")]
     expect_revision: Vec<ExpectedRevision>,
 
+    #[command(flatten)]
+    waiting: WaitingArgs,
+
+    /// Overrule the checks that refuse the change. Some cannot be overruled
+    #[arg(long)]
+    force: bool,
+
+    #[command(flatten)]
+    request_id: RequestIdArgs,
+}
+
+/// Whether a command waits.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct WaitingArgs {
     /// Return when every caller uses the change, including callers that must reconnect first
     /// [default: when stderr is a terminal]
     #[arg(long, overrides_with = "no_wait")]
@@ -184,11 +198,11 @@ pub(crate) struct ChangeArgs {
     /// Return as soon as the change is made
     #[arg(long)]
     no_wait: bool,
+}
 
-    /// Overrule the checks that refuse the change. Some cannot be overruled
-    #[arg(long)]
-    force: bool,
-
+/// The id that makes a change safe to repeat.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RequestIdArgs {
     /// Id of the change. A command that is repeated with the same id makes the change only once.
     /// Each change needs its own id [default: random]
     #[arg(long, value_name = "ID")]
@@ -216,26 +230,45 @@ impl RecordArgs {
     }
 }
 
+impl WaitingArgs {
+    /// Whether to wait. `attended` is whether stderr is a terminal.
+    pub(crate) fn waits(&self, attended: bool) -> bool {
+        self.wait || (attended && !self.no_wait)
+    }
+}
+
+impl RequestIdArgs {
+    pub(crate) fn is_set(&self) -> bool {
+        self.request_id.is_some()
+    }
+
+    /// Replaces the request id of `options`, if `--request-id` was given.
+    pub(crate) fn apply(&self, options: ChangeOptions) -> ChangeOptions {
+        ChangeOptions {
+            request_id: self.request_id.clone().or(options.request_id),
+            ..options
+        }
+    }
+}
+
 impl ChangeArgs {
     /// Returns the options, with the actor and the request id.
     pub(crate) fn options(&self) -> ChangeOptions {
-        let options = self.record.options();
         ChangeOptions {
             force: self.force,
-            request_id: self.request_id.clone().or(options.request_id),
-            ..options
+            ..self.request_id.apply(self.record.options())
         }
     }
 
     /// Whether to wait for acks. `attended` is whether stderr is a terminal.
     pub(crate) fn waits(&self, attended: bool) -> bool {
-        !self.record.dry_run && (self.wait || (attended && !self.no_wait))
+        !self.record.dry_run && self.waiting.waits(attended)
     }
 
     /// Whether another change may have replaced this change before its answer arrived. This is
     /// possible because a repeated request gets its first answer.
     pub(crate) fn may_be_replaced(&self) -> bool {
-        !self.record.dry_run && self.request_id.is_some()
+        !self.record.dry_run && self.request_id.is_set()
     }
 
     /// Returns the expected route revision of each of `services`, in their order.

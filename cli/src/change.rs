@@ -20,6 +20,9 @@ use crate::output::table::{Cell, FAINT, GOOD, NOTICE, Table};
 use crate::replaced;
 use crate::wait;
 
+/// The note after a dry run.
+pub(crate) const DRY_RUN: &str = "dry run: nothing was changed";
+
 /// The data that the results of all changes have.
 pub(crate) trait Outcome: Serialize {
     fn revision(&self) -> u64;
@@ -92,7 +95,7 @@ pub(crate) async fn make<T: Outcome>(
     output.result(&outcome, text)?;
     output.warnings(outcome.warnings());
     if outcome.is_dry_run() {
-        output.note("dry run: nothing was changed");
+        output.note(DRY_RUN);
     }
     Ok(Made {
         outcome,
@@ -129,7 +132,7 @@ pub(crate) async fn routes<T: RouteOutcome>(
     services: &[String],
     send: impl AsyncFnOnce(&ChangeOptions) -> Result<T, Error>,
 ) -> Result<(), CliError> {
-    let made = make(context, args, send, outcome_table).await?;
+    let made = make(context, args, send, |outcome: &T| tables(outcome.changes())).await?;
     let outcome = &made.outcome;
     match (outcome.changes().is_empty(), outcome.warnings().is_empty()) {
         (true, true) => context
@@ -177,8 +180,9 @@ pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
     }
 }
 
-fn outcome_table(outcome: &impl RouteOutcome) -> String {
-    let tables: Vec<String> = outcome.changes().iter().map(change_table).collect();
+/// Shows the routes before and after these changes.
+pub(crate) fn tables(changes: &[RouteChange]) -> String {
+    let tables: Vec<String> = changes.iter().map(change_table).collect();
     tables.join("\n")
 }
 

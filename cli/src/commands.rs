@@ -14,6 +14,7 @@ pub(crate) mod register;
 pub(crate) mod reroute;
 pub(crate) mod resolve;
 pub(crate) mod rollback;
+pub(crate) mod rollout;
 #[cfg(unix)]
 pub(crate) mod run;
 pub(crate) mod serve;

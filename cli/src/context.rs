@@ -51,6 +51,18 @@ impl Context {
         })
     }
 
+    /// Returns a context whose time limit begins now, for a change that the command has waited for.
+    /// The limit is that of other changes, or `--timeout` if that is shorter.
+    pub(crate) fn for_next_change(&self) -> Self {
+        let limit = self.timeout.unwrap_or(WAIT_DEFAULT).min(WAIT_DEFAULT);
+        Self {
+            admin: self.admin.clone().with_total_deadline(limit),
+            started: Instant::now(),
+            timeout: Some(limit),
+            ..*self
+        }
+    }
+
     /// Warns that the output may be old.
     pub(crate) fn note_if_stale(&self, possibly_stale: bool) {
         if possibly_stale {

@@ -27,6 +27,8 @@ pub(crate) enum ExitCode {
     Conflict = 13,
     Replaced = 14,
     OutcomeUnknown = 16,
+    RolledBack = 17,
+    Held = 18,
     NotReadyInTime = 124,
     NotExecutable = 126,
     NoSuchProgram = 127,
@@ -39,7 +41,7 @@ Exit codes, and the codes of errors in JSON:
   1  failed: any other error
   2  usage: the command line is wrong
   3  invalid_argument: the error names field, value and rule
-  4  not_found: no such service, group, instance or revision
+  4  not_found: no such service, group, instance, revision or rollout
   5  refused: a check refused the change; nothing changed
   6  unavailable: no replica accepted the request; nothing changed
   7  wait_timeout: the change is made, but not every caller confirmed it in time
@@ -51,13 +53,15 @@ Exit codes, and the codes of errors in JSON:
   13 conflict: another request changed the route or the instance first; nothing changed
   14 replaced: the change was made, then another one replaced it
   16 outcome_unknown: no answer came; the change may have been made
+  17 rolled_back: the rollout was rolled back or taken over; the release is not shipped
+  18 held: the rollout is held, paused or not finished yet
 run exits with the code of its program, or with 128 + the signal that ended the program, or with
   124  the check of the program did not pass in time
   126  the program cannot be executed
   127  the program does not exist";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
-const FLAGS: [(&str, &str); 14] = [
+const FLAGS: [(&str, &str); 20] = [
     ("canary.basis_points", "--share"),
     ("instance.capacity", "--capacity"),
     ("instance.id", "--id"),
@@ -66,6 +70,12 @@ const FLAGS: [(&str, &str); 14] = [
     ("options.actor", "--actor"),
     ("options.reason", "--reason"),
     ("options.request_id", "--request-id"),
+    ("plan.bake", "--bake"),
+    ("plan.max_slowdown_percent", "--max-slowdown"),
+    ("plan.pause_at_basis_points", "--pause-at"),
+    ("plan.step_time", "--step-time"),
+    ("plan.steps_basis_points", "--steps"),
+    ("plan.teardown_after", "--teardown-after"),
     ("policy.outliers.base_ejection", "--ejection"),
     ("policy.outliers.consecutive_failures", "--eject-after"),
     ("policy.outliers.max_ejected_percent", "--max-ejected"),
@@ -102,6 +112,8 @@ impl ExitCode {
             Self::Conflict => "conflict",
             Self::Replaced => "replaced",
             Self::OutcomeUnknown => "outcome_unknown",
+            Self::RolledBack => "rolled_back",
+            Self::Held => "held",
             Self::NotReadyInTime => "not_ready_in_time",
             Self::NotExecutable => "not_executable",
             Self::NoSuchProgram => "no_such_program",
@@ -139,6 +151,10 @@ impl CliError {
 
     pub(crate) fn exit(&self) -> ExitCode {
         self.exit
+    }
+
+    pub(crate) fn message(&self) -> &str {
+        &self.message
     }
 
     /// Returns one line for the cause, and one line for each hint.
@@ -255,6 +271,8 @@ mod tests {
             ExitCode::Conflict,
             ExitCode::Replaced,
             ExitCode::OutcomeUnknown,
+            ExitCode::RolledBack,
+            ExitCode::Held,
         ];
         assert_eq!(
             described,

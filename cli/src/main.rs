@@ -10,6 +10,7 @@ mod logging;
 mod one_cluster;
 mod output;
 mod registration_args;
+mod repeat;
 mod replaced;
 mod signals;
 #[cfg(test)]
@@ -29,8 +30,8 @@ use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
     auth, canary, cert, cluster, completions, demo, forget, history, instance, policy, register,
-    reroute, resolve, rollback, serve, services, shift, snapshot, status, switch, teardown, watch,
-    xds,
+    reroute, resolve, rollback, rollout, serve, services, shift, snapshot, status, switch,
+    teardown, watch, xds,
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
@@ -79,6 +80,9 @@ enum Command {
     /// Wait until a group has enough ready instances
     #[command(after_help = wait_command::EXAMPLES)]
     Wait(wait_command::WaitArgs),
+    /// Ship a release in steps, and roll it back automatically if its calls fail
+    #[command(after_help = rollout::EXAMPLES)]
+    Rollout(rollout::RolloutArgs),
     /// Give one group a share of the calls to try it
     #[command(after_help = canary::EXAMPLES)]
     Canary(canary::CanaryArgs),
@@ -203,6 +207,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         #[cfg(unix)]
         Command::Run(args) => return run_command::run(args, &cli.global, output).await,
         Command::Wait(args) => wait_command::run(args, &context()?).await,
+        Command::Rollout(args) => rollout::run(args, &context()?).await,
         Command::Canary(args) => canary::run(args, &context()?).await,
         Command::Shift(args) => shift::run(args, &context()?).await,
         Command::Switch(args) => switch::run(args, &context()?).await,

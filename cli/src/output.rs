@@ -6,6 +6,7 @@ pub(crate) mod instance;
 pub(crate) mod live;
 pub(crate) mod percent;
 pub(crate) mod queue;
+pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod table;
 

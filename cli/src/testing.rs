@@ -1,8 +1,11 @@
-//! A service for tests of tables.
+//! A service and a rollout for tests of tables.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use trimtab_proto::v1::{Alarm, DescribeResponse, GroupState, GroupStatus, GroupWeight, Route};
+use trimtab_proto::v1::{
+    Alarm, CanaryAnalysis, DescribeResponse, GroupState, GroupStatus, GroupWeight, JudgedCalls,
+    Rollout, RolloutPlan, RolloutState, RolloutTarget, Route,
+};
 
 pub(crate) fn group(
     name: &str,
@@ -62,5 +65,47 @@ pub(crate) fn catalog() -> DescribeResponse {
         window: Duration::from_secs(10).try_into().ok(),
         alarms: vec![alarm("v42 fails")],
         ..DescribeResponse::default()
+    }
+}
+
+/// A rollout of v42 of `catalog`, at 25%.
+pub(crate) fn rollout() -> Rollout {
+    let millis = |millis| Duration::from_millis(millis).try_into().ok();
+    let judged = |calls, errors, p50, p95| JudgedCalls {
+        calls,
+        errors,
+        latency_p50: millis(p50),
+        latency_p95: millis(p95),
+        ..JudgedCalls::default()
+    };
+    let analysis = CanaryAnalysis {
+        canary: Some(judged(3_441, 4, 21, 58)),
+        control: Some(judged(10_323, 9, 20, 54)),
+        tolerated_errors: 6.9,
+        latency_p50_limit: millis(41),
+        ..CanaryAnalysis::default()
+    };
+    Rollout {
+        id: 8_790,
+        state: RolloutState::Progressing.into(),
+        targets: vec![RolloutTarget {
+            service: "catalog".into(),
+            canary: "v42".into(),
+            controls: vec!["v41".into()],
+            basis_points: 2_500,
+            can_roll_back: true,
+            analysis: Some(analysis),
+        }],
+        plan: Some(RolloutPlan {
+            steps_basis_points: vec![100, 500, 2_500, 5_000, 9_000],
+            ..RolloutPlan::default()
+        }),
+        step: Some(2),
+        step_elapsed: millis(42_000),
+        step_time: millis(60_000),
+        started_at: Some((SystemTime::now() - Duration::from_secs(190)).into()),
+        actor: "anna".into(),
+        reason: "release 42".into(),
+        ..Rollout::default()
     }
 }

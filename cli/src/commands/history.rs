@@ -11,7 +11,7 @@ use crate::output::table::{NOTHING, PLAIN, wrapped};
 
 pub(crate) const EXAMPLES: &str = "\
 The newest change comes first. The registry keeps the last 100 changes of the route, and the last
-100 other changes: teardown, drain, undrain and capacity.
+100 other changes: teardown, drain, undrain, capacity, and the states of rollouts.
 
 Examples:
   trimtab history catalog

@@ -19,6 +19,9 @@ repeat.
 The group is then rolled back: it gets no fallback calls, and canary, shift and switch refuse it
 without --retry. --step and --to mark no group. --to also undoes a rollback that was a mistake.
 
+A rollback of the canary of a rollout aborts that rollout, for all of its services. Any other
+rollback takes the rollout over: it ends, and the weights are those of the rollback.
+
 If it is not clear which group is meant, nothing changes. The command prints the commands to choose
 from, and ends with exit code 5. If no instance of the earlier groups is ready, nothing changes, and
 the exit code is 12. --force overrules this.

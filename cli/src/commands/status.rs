@@ -5,24 +5,21 @@ use std::time::Duration;
 
 use clap::Args;
 use serde::Serialize;
-use tokio::time::sleep;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
-use trimtab_proto::v1::{Alarm, DescribeResponse, Severity};
+use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_count;
-use crate::output::live::Live;
-use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, wrapped};
+use crate::output::rollout;
+use crate::output::table::{BAD, Cell, NOTHING, NOTICE, PLAIN, with_command};
+use crate::repeat;
 
 use self::overview::Listing;
 
 mod overview;
 mod service;
-
-/// The interval between requests with `--watch`.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Groups and services without instances are hidden after this time.
 const HIDDEN_AFTER: Duration = Duration::from_secs(24 * 3_600);
@@ -72,50 +69,19 @@ enum Shown {
 }
 
 pub(crate) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
+    let look = async |admin: &AdminClient| look(args, admin).await;
+    let text = |shown: &Shown| shown.text(args.all, context.uses_tls);
     if args.watch {
-        return watch(args, context).await;
+        return repeat::every_second(context, look, text).await;
     }
-    let shown = look(args, &context.admin).await?;
-    context
-        .output
-        .result(&shown, |shown| shown.text(args.all, context.uses_tls))?;
+    let shown = look(&context.admin).await?;
+    context.output.result(&shown, text)?;
     match shown.alarms() {
         alarms if args.check && alarms > 0 => {
             let alarms = format!("alarms: {}", format_count(alarms as u64));
             Err(CliError::new(ExitCode::Alarm, alarms))
         }
         _ => Ok(()),
-    }
-}
-
-/// Shows the state again and again. While the registry is unavailable, the last known state stays.
-async fn watch(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
-    let output = context.output;
-    let mut live = Live::default();
-    let mut last = String::new();
-    loop {
-        // Each request has the whole time of `--timeout`.
-        let admin = context.admin.clone();
-        let admin = match context.timeout() {
-            Some(timeout) => admin.with_total_deadline(timeout),
-            None => admin,
-        };
-        match look(args, &admin).await {
-            Ok(shown) if output.is_json() => output.line(&shown, |_| String::new())?,
-            Ok(shown) => {
-                last = shown.text(args.all, context.uses_tls);
-                output.redraw(&mut live, &last)?;
-            }
-            Err(error) if error.is_transient() && output.is_json() => {
-                output.warn(&error.to_string());
-            }
-            Err(error) if error.is_transient() => {
-                let away = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
-                output.redraw(&mut live, &(away + &last))?;
-            }
-            Err(error) => return Err(error.into()),
-        }
-        sleep(LOOK_INTERVAL).await;
     }
 }
 
@@ -142,6 +108,14 @@ impl Shown {
             Self::All(listing) => listing.alarms().filter(counts).count(),
         }
     }
+}
+
+/// Shows the state of a rollout after `indent`, with the command that shows the rest.
+fn rollout_line(indent: &str, rollout: &Rollout) -> String {
+    let (label, style) = (format!("{indent}rollout:"), rollout::style(rollout));
+    let text = format!("{}. See", rollout::summary(rollout));
+    let command = format!("trimtab rollout status {}", rollout::service(rollout));
+    with_command(&label, style, &text, &command)
 }
 
 fn callers_cell(confirmed: u32, callers: u32) -> Cell {

@@ -14,6 +14,9 @@ once. Several services switch at one revision, all or none.
 
 Refused without --force if the group clearly fails more calls than the groups it replaces.
 
+During a rollout, a switch to its canary is refused: use `trimtab rollout promote --all`. A switch
+to any other group is made, and ends the rollout.
+
 Examples:
   trimtab switch catalog v42
   trimtab switch catalog v42 --wait --timeout 10s --reason 'release 42'

@@ -21,6 +21,14 @@ pub(crate) fn format_duration(duration: Duration) -> String {
     }
 }
 
+/// Like [`format_duration`], without parts of a second: "18 s".
+pub(crate) fn format_seconds(duration: Duration) -> String {
+    match duration.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        _ => format_duration(duration),
+    }
+}
+
 /// Formats a time, for example "2026-12-24T13:05:00Z". `seconds` counts from 1970. Times after the
 /// year 9999 are shown as its end.
 pub(crate) fn format_time(seconds: u64) -> String {
@@ -34,10 +42,7 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
         return NOTHING.to_owned();
     };
     let age = SystemTime::now().duration_since(at).unwrap_or_default();
-    match age.as_secs() {
-        seconds @ 0..120 => format!("{seconds} s ago"),
-        _ => format!("{} ago", format_duration(age)),
-    }
+    format!("{} ago", format_seconds(age))
 }
 
 /// Formats the author of a change, for example " by operator/ann: release 42". If the client named

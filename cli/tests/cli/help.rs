@@ -12,6 +12,7 @@ const VERBS: &[&str] = &[
     "register",
     "run",
     "wait",
+    "rollout",
     "canary",
     "shift",
     "switch",
@@ -31,6 +32,19 @@ const VERBS: &[&str] = &[
     "completions",
 ];
 
+const SUBCOMMANDS: &[[&str; 2]] = &[
+    ["rollout", "start"],
+    ["rollout", "status"],
+    ["rollout", "wait"],
+    ["rollout", "promote"],
+    ["snapshot", "save"],
+    ["snapshot", "inspect"],
+    ["snapshot", "restore"],
+    ["demo", "server"],
+    ["demo", "caller"],
+    ["xds", "bootstrap"],
+];
+
 #[test]
 fn help_of_every_command_is_unchanged() {
     let mut text = run(&["--help"]).stdout;
@@ -40,19 +54,10 @@ fn help_of_every_command_is_unchanged() {
         assert!(text.contains(verb), "{verb} is not in the overview");
         text.push_str(&format!("\n=== trimtab {verb} --help\n\n{}", help.stdout));
     }
-    for verb in ["save", "inspect", "restore"] {
-        let help = run(&["snapshot", verb, "--help"]);
-        text.push_str(&format!(
-            "\n=== trimtab snapshot {verb} --help\n\n{}",
-            help.stdout
-        ));
+    for [noun, verb] in SUBCOMMANDS {
+        let help = run(&[noun, verb, "--help"]).stdout;
+        text.push_str(&format!("\n=== trimtab {noun} {verb} --help\n\n{help}"));
     }
-    for verb in ["server", "caller"] {
-        let help = run(&["demo", verb, "--help"]).stdout;
-        text.push_str(&format!("\n=== trimtab demo {verb} --help\n\n{help}"));
-    }
-    let help = run(&["xds", "bootstrap", "--help"]).stdout;
-    text.push_str(&format!("\n=== trimtab xds bootstrap --help\n\n{help}"));
     golden::check("help.txt", &text);
 }
 

@@ -143,24 +143,16 @@ impl AdminClient {
         let is_pinned = |target: &RollbackTarget| {
             target.expected_route_revision.is_some() || target.undo == Undo::LastChange
         };
-        let may_ask_again = !targets.iter().any(is_pinned);
+        let insists = !targets.iter().any(is_pinned);
         let targets: Vec<_> = targets.iter().map(convert::rollback_to_wire).collect();
-        let (started, within) = (Instant::now(), self.time_for_change("Rollback")?);
-        loop {
-            let asked = self.change("Rollback", options, |channel, options| {
-                let request = wire::RollbackRequest {
-                    targets: targets.clone(),
-                    options: Some(options),
-                };
-                async move { routing(channel).rollback(request).await }
-            });
-            match asked.await {
-                Err(Error::Conflict(reason)) if may_ask_again && started.elapsed() < within => {
-                    tracing::debug!(reason, "asking for the rollback again");
-                }
-                answered => return answered,
-            }
-        }
+        self.change_or_insist("Rollback", options, insists, |channel, options| {
+            let request = wire::RollbackRequest {
+                targets: targets.clone(),
+                options: Some(options),
+            };
+            async move { routing(channel).rollback(request).await }
+        })
+        .await
     }
 
     /// Tears a group down: asks its instances to shut down.

@@ -45,6 +45,30 @@ impl AdminClient {
             .await
     }
 
+    /// Like [`AdminClient::change`]. If `insists`, it also starts the change again after a
+    /// conflict, until the deadline.
+    pub(crate) async fn change_or_insist<T, F, Fut>(
+        &self,
+        request: &'static str,
+        options: &ChangeOptions,
+        insists: bool,
+        mut attempt: F,
+    ) -> Result<T, Error>
+    where
+        F: FnMut(ReplicaChannel, wire::ChangeOptions) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let (started, within) = (Instant::now(), self.time_for_change(request)?);
+        loop {
+            match self.change(request, options, &mut attempt).await {
+                Err(Error::Conflict(reason)) if insists && started.elapsed() < within => {
+                    tracing::debug!(request, reason, "starting the change again");
+                }
+                answered => return answered,
+            }
+        }
+    }
+
     /// The time left for a change.
     pub(crate) fn time_for_change(&self, request: &'static str) -> Result<Duration, Error> {
         self.time_for(request, self.change_deadline)

@@ -19,7 +19,7 @@ pub struct ChangeOptions {
     pub dry_run: bool,
     /// Overrule the safety checks that can be overruled.
     pub force: bool,
-    /// Let a shift give weight to groups that were rolled back. `force` does not.
+    /// Let a shift or a rollout give weight to groups that were rolled back. `force` does not.
     pub retry: bool,
     /// An id of at most 64 bytes. A change that is sent again with the same id is made once. The
     /// change is refused if another change had the same id. Default: a random id for each call.

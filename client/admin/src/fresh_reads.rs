@@ -33,8 +33,10 @@ macro_rules! maybe_stale {
 maybe_stale!(
     DescribeResponse,
     DescribeAllResponse,
+    GetRolloutResponse,
     GetRouteResponse,
     HistoryResponse,
+    ListRolloutsResponse,
     ListServicesResponse,
     ResolveResponse,
     StatusResponse

@@ -1,8 +1,8 @@
-//! An admin client of the registry for deploy scripts: changes weights, rolls back, waits for
-//! callers, reads the status.
+//! An admin client of the registry for deploy scripts: starts rollouts, changes weights, rolls
+//! back, waits for callers, reads the status.
 //!
-//! [`AdminClient`] has a method for each request. It takes the types of [`change`], and returns
-//! the messages of the protocol, which are in [`v1`]. They serialize with serde, and
+//! [`AdminClient`] has a method for each request. It takes the types of [`change`] and [`rollout`],
+//! and returns the messages of the protocol, which are in [`v1`]. They serialize with serde, and
 //! `trimtab --output json` prints them in that form. Weights are in basis points, parts per 10,000.
 //!
 //! ```no_run
@@ -32,6 +32,7 @@ mod stubs;
 
 pub mod acks;
 pub mod change;
+pub mod rollout;
 pub mod snapshot;
 pub mod watch;
 

@@ -2,12 +2,17 @@
 
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use trimtab_proto::v1::rollouts_client::RolloutsClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
 
 use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel};
 
 pub(crate) fn routing(channel: ReplicaChannel) -> RoutingClient<ReplicaChannel> {
     RoutingClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+pub(crate) fn rollouts(channel: ReplicaChannel) -> RolloutsClient<ReplicaChannel> {
+    RolloutsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 pub(crate) fn discovery(channel: ReplicaChannel) -> DiscoveryClient<ReplicaChannel> {

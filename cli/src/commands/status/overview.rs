@@ -1,17 +1,23 @@
 //! Shows all services on a terminal, the most urgent first.
 
+use std::time::Duration;
+
 use serde::Serialize;
-use trimtab_proto::v1::{Alarm, DescribeAllResponse, DescribeResponse, ServiceHealth};
+use trimtab_proto::v1::{Alarm, DescribeAllResponse, DescribeResponse, Rollout, ServiceHealth};
 
 use super::service::ready_cell;
-use super::{HIDDEN_AFTER, callers_cell, error_cell};
+use super::{HIDDEN_AFTER, callers_cell, error_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::format_count;
+use crate::output::rollout::has_ended;
 use crate::output::route::route_line;
 use crate::output::table::{BAD, Cell, FAINT, NOTICE, PLAIN, Table, with_command, wrapped};
 
 /// The maximum number of alarms that are shown for one service.
 const ALARMS_SHOWN: usize = 3;
+
+/// A rollout is shown for this time after its end.
+const ROLLOUT_SHOWN_FOR: Duration = Duration::from_secs(3_600);
 
 /// All services, or only the services that had instances within the last day.
 #[derive(Debug, Serialize)]
@@ -47,6 +53,8 @@ impl Listing {
         text.extend(lines.next());
         for (line, status) in lines.zip(&self.overview.services) {
             text.push_str(line);
+            let rollout = status.rollout.as_ref().filter(|rollout| is_recent(rollout));
+            text.extend(rollout.map(|rollout| rollout_line("  ", rollout)));
             let shown = status.alarms.iter().take(ALARMS_SHOWN);
             text.extend(shown.map(|alarm| alarm::text("  ", alarm)));
             if status.alarms.len() > ALARMS_SHOWN {
@@ -113,10 +121,13 @@ impl Listing {
     }
 }
 
+fn is_recent(rollout: &Rollout) -> bool {
+    let age = rollout.changed_at().and_then(|at| at.elapsed().ok());
+    !has_ended(rollout) || age.unwrap_or_default() < ROLLOUT_SHOWN_FOR
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use trimtab_proto::v1::ServiceTotals;
 
     use super::*;

@@ -8,7 +8,7 @@ use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
 
-use super::{HIDDEN_AFTER, error_cell};
+use super::{HIDDEN_AFTER, error_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
@@ -34,6 +34,9 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     let mut text = wrapped(&format!("{}:", status.service), PLAIN, &route);
     if let Some(unusual) = route::unusual(status.route()) {
         text.push_str(&wrapped("policy:", PLAIN, &unusual));
+    }
+    if let Some(rollout) = &status.rollout {
+        text.push_str(&rollout_line("", rollout));
     }
     text.push_str(&callers(status));
     text.push_str(&alarm::list(&status.alarms));

@@ -1,0 +1,80 @@
+//! `trimtab rollout`: ships a release in steps, and takes it back if its calls fail.
+
+use clap::{Args, Subcommand};
+use trimtab_proto::v1::RolloutAction;
+
+use crate::context::Context;
+use crate::error::CliError;
+
+mod callers;
+mod check;
+mod progress;
+mod screen;
+mod start;
+mod status;
+mod steer;
+mod wait;
+
+pub(crate) const EXAMPLES: &str = "\
+The registry gives the new group, the canary, more calls step by step. It compares the canary with
+the old groups, the control, by what callers report. It rolls back a canary that fails more calls,
+and holds one that is slower or has too few calls. The rollout does not depend on this command.
+
+A rollout of several services moves as one. Name any of its services to show or steer it.
+
+Examples:
+  trimtab rollout start catalog v42 --wait    exit code 0: shipped, 17: rolled back, 18: held
+  trimtab rollout status                      live and recent rollouts
+  trimtab rollout status catalog --watch
+  trimtab rollout promote catalog             make the next step now
+  trimtab rollout abort catalog               go back now";
+
+#[derive(Debug, Args)]
+pub(crate) struct RolloutArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Start to ship a release, of one service or of several at once
+    #[command(after_help = start::EXAMPLES)]
+    Start(Box<start::StartArgs>),
+    /// Show a rollout and its evidence, or list rollouts
+    Status(status::StatusArgs),
+    /// Wait until a rollout is shipped, rolled back, held or paused
+    #[command(after_help = wait::EXAMPLES)]
+    Wait(wait::WaitArgs),
+    /// Stay at the current step. Failures still roll the release back
+    Pause(steer::SteerArgs),
+    /// End a pause. The step must still pass the analysis
+    Resume(steer::SteerArgs),
+    /// Make the next step now, whatever the analysis says
+    Promote {
+        /// Give the canary all calls now
+        #[arg(long)]
+        all: bool,
+
+        #[command(flatten)]
+        args: steer::MoveArgs,
+    },
+    /// Roll the release back now, also if it is shipped
+    Abort(steer::MoveArgs),
+}
+
+pub(crate) async fn run(args: &RolloutArgs, context: &Context) -> Result<(), CliError> {
+    match &args.verb {
+        Verb::Start(args) => start::run(args, context).await,
+        Verb::Status(args) => status::run(args, context).await,
+        Verb::Wait(args) => wait::run(args, context).await,
+        Verb::Pause(args) => steer::set_state(args, RolloutAction::Pause, context).await,
+        Verb::Resume(args) => steer::set_state(args, RolloutAction::Resume, context).await,
+        Verb::Promote { all: false, args } => {
+            steer::move_calls(args, RolloutAction::Promote, context).await
+        }
+        Verb::Promote { all: true, args } => {
+            steer::move_calls(args, RolloutAction::PromoteAll, context).await
+        }
+        Verb::Abort(args) => steer::move_calls(args, RolloutAction::Abort, context).await,
+    }
+}

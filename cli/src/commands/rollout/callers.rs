@@ -1,0 +1,50 @@
+//! Confirms that callers use the weights of a rollout.
+
+use tokio::time::Instant;
+use trimtab_admin::rollout::RolloutKey;
+use trimtab_proto::v1::{Rollout, RolloutState};
+
+use crate::context::Context;
+use crate::error::{CliError, ExitCode};
+use crate::output::rollout::{has_ended, sentence};
+use crate::{replaced, wait};
+
+/// Waits until all callers use the last weights of the rollout. `since` is the start of the time
+/// that the report shows.
+pub(super) async fn confirm(
+    context: &Context,
+    rollout: &Rollout,
+    since: Instant,
+) -> Result<(), CliError> {
+    if rollout.route_revision == 0 {
+        return Ok(());
+    }
+    let check = async || check_in_effect(context, rollout).await;
+    let services = services(rollout);
+    wait::for_acks(context, &services, rollout.route_revision, since, check).await
+}
+
+/// Checks that no other change has undone the last move of the rollout. Its own later steps do not
+/// undo it.
+pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
+    if has_ended(rollout) {
+        return replaced::check_routes(context, &services(rollout), rollout.route_revision).await;
+    }
+    let admin = context.admin.clone().with_deadline(replaced::ASK_WITHIN);
+    // If no replica answers, it is not known whether the step was undone.
+    let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
+        return Ok(());
+    };
+    match now.rollout().state() {
+        RolloutState::RolledBack | RolloutState::TakenOver => {
+            let message = format!("the step was made, and then: {}", sentence(now.rollout()));
+            Err(CliError::new(ExitCode::Replaced, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn services(rollout: &Rollout) -> Vec<String> {
+    let targets = rollout.targets.iter();
+    targets.map(|target| target.service.clone()).collect()
+}

@@ -1,0 +1,216 @@
+//! `--check`: runs a command after each step, and resumes or aborts the rollout by its exit code.
+
+use std::io;
+use std::process::{ExitStatus, Stdio};
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use tokio::process::{Child, Command};
+use trimtab_admin::AdminClient;
+use trimtab_admin::change::ChangeOptions;
+use trimtab_admin::rollout::{RolloutKey, Steering};
+use trimtab_client::Error;
+use trimtab_proto::v1::{Rollout, RolloutAction, RolloutCause, RolloutState, RolloutTarget};
+
+use super::progress::Progress;
+use crate::error::{CliError, ExitCode};
+use crate::output::rollout::{has_ended, service, share};
+
+#[derive(Debug, Args)]
+pub(super) struct CheckArgs {
+    /// Run this shell command when a step has passed: exit code 0 continues, any other rolls back.
+    /// It gets TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES and _SHARE. Implies waiting
+    #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
+    check: Option<String>,
+}
+
+/// Runs the checks of one rollout.
+#[derive(Debug)]
+pub(super) struct CheckRunner {
+    command: String,
+    actor: String,
+    /// Stays until the registry has its result, or does not need it any more.
+    run: Option<Run>,
+}
+
+/// The check of one step. Dropping it stops the command.
+#[derive(Debug)]
+struct Run {
+    step: u32,
+    /// For messages: "the check at 5%".
+    name: String,
+    shell: Child,
+}
+
+/// The index of the step whose check the rollout waits for.
+pub(super) fn awaited_step(rollout: &Rollout) -> Option<u32> {
+    let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
+    rollout.step.filter(|_| waits)
+}
+
+// === impl CheckArgs ===
+
+impl CheckArgs {
+    pub(super) fn is_set(&self) -> bool {
+        self.check.is_some()
+    }
+
+    /// `actor` is the author of the results in the history.
+    pub(super) fn runner(&self, actor: &str) -> Option<CheckRunner> {
+        Some(CheckRunner {
+            command: self.check.clone()?,
+            actor: actor.to_owned(),
+            run: None,
+        })
+    }
+}
+
+// === impl CheckRunner ===
+
+impl CheckRunner {
+    pub(super) fn is_running(&self) -> bool {
+        self.run.is_some()
+    }
+
+    /// Starts, stops or reports a check, as the newest state of the rollout requires. It does not
+    /// wait for the command. Returns true if it has sent a result, so that `rollout` is out of
+    /// date.
+    pub(super) async fn advance(
+        &mut self,
+        admin: &AdminClient,
+        rollout: &Rollout,
+        progress: &mut Progress,
+    ) -> Result<bool, CliError> {
+        if !rollout.plan().pause_for_checks {
+            return Err(has_no_checks(rollout));
+        }
+        let awaited = awaited_step(rollout);
+        let Some(run) = &mut self.run else {
+            if let Some(step) = awaited {
+                let run = Run::start(&self.command, rollout, step, progress)?;
+                self.run = Some(run);
+            }
+            return Ok(false);
+        };
+        let is_awaited = awaited == Some(run.step);
+        // A failed check counts even if a person has continued the rollout since.
+        let counts = |status: &ExitStatus| is_awaited || !(status.success() || has_ended(rollout));
+        let Some(status) = run.shell.try_wait()?.filter(counts) else {
+            self.run.take_if(|_| !is_awaited);
+            return Ok(false);
+        };
+        let reported = run.report(status, &self.actor, admin, rollout, progress);
+        if reported.await? {
+            self.run = None;
+        }
+        Ok(true)
+    }
+}
+
+fn has_no_checks(rollout: &Rollout) -> CliError {
+    let message = format!(
+        "rollout {} was started without --check, so it does not pause for checks. It is unchanged",
+        rollout.id
+    );
+    let service = service(rollout);
+    CliError::new(ExitCode::Refused, message)
+        .hint(format!(
+            "to wait without checks: trimtab rollout wait {service}"
+        ))
+        .hint(format!("to go back: trimtab rollout abort {service}"))
+}
+
+// === impl Run ===
+
+impl Run {
+    fn start(
+        command: &str,
+        rollout: &Rollout,
+        step: u32,
+        progress: &mut Progress,
+    ) -> Result<Self, CliError> {
+        let share = share(rollout).map(|share| share.to_string());
+        let share = share.unwrap_or_default();
+        let name = format!("the check at {share}");
+        progress.line(&format!("{name} begins"))?;
+        let list = |field: fn(&RolloutTarget) -> &str| {
+            let names: Vec<&str> = rollout.targets.iter().map(field).collect();
+            names.join(" ")
+        };
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", command])
+            .env("TRIMTAB_ROLLOUT_ID", rollout.id.to_string())
+            .env("TRIMTAB_ROLLOUT_SERVICES", list(|target| &target.service))
+            .env("TRIMTAB_ROLLOUT_CANARIES", list(|target| &target.canary))
+            .env("TRIMTAB_ROLLOUT_SHARE", share)
+            .stdin(Stdio::null())
+            // Our stdout has only the result.
+            .stdout(io::stderr());
+        // Otherwise Ctrl-C would end the command, and that would look like a failed check.
+        #[cfg(unix)]
+        shell.process_group(0);
+        let shell = shell.spawn().map_err(|error| {
+            let message = format!("cannot start sh for {name}: {error}. The rollout stays paused");
+            CliError::new(ExitCode::Failed, message)
+        })?;
+        Ok(Self { step, name, shell })
+    }
+
+    /// Resumes or aborts the rollout. Returns false if this must be tried again.
+    async fn report(
+        &self,
+        status: ExitStatus,
+        actor: &str,
+        admin: &AdminClient,
+        rollout: &Rollout,
+        progress: &mut Progress,
+    ) -> Result<bool, CliError> {
+        let (action, checked_step, reason) = if status.success() {
+            let reason = format!("{} passed", self.name);
+            (RolloutAction::Resume, Some(self.step), reason)
+        } else {
+            let reason = format!("{} failed with {status}", self.name);
+            (RolloutAction::Abort, None, reason)
+        };
+        progress.line(&reason)?;
+        let steering = Steering {
+            expected_id: Some(rollout.id),
+            checked_step,
+            ..Steering::new(service(rollout), action)
+        };
+        let options = ChangeOptions {
+            actor: actor.to_owned(),
+            reason,
+            ..ChangeOptions::default()
+        };
+        let refusal = match admin.steer_rollout(&steering, &options).await {
+            Ok(_) => return Ok(true),
+            // The control has no ready instance. A person must decide.
+            Err(error @ Error::NotReady(_)) => error,
+            Err(Error::Conflict(_)) => return Ok(false),
+            Err(error) if error.is_transient() => return Ok(false),
+            Err(error) => error,
+        };
+        let now = admin.rollout(&RolloutKey::Id(rollout.id)).await;
+        if now.is_ok_and(|now| has_ended(now.rollout())) {
+            return Ok(true);
+        }
+        let hint = format!("{}, but the rollout is unchanged", options.reason);
+        Err(CliError::from(refusal).hint(hint))
+    }
+}
+
+#[cfg(unix)]
+impl Drop for Run {
+    fn drop(&mut self) {
+        use rustix::process::{Pid, Signal, kill_process_group};
+
+        // A shell that was waited for has no id.
+        let id = self.shell.id().and_then(|id| i32::try_from(id).ok());
+        if let Some(group) = id.and_then(Pid::from_raw) {
+            // This fails if all processes of the group have ended.
+            let _ = kill_process_group(group, Signal::TERM);
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Shows what a rollout does while a command waits for it.
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trimtab_client::Error;
+use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
+
+use super::screen;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::Output;
+use crate::output::live::Live;
+use crate::output::rollout::sentence;
+
+/// The longest time without a line in the log of a job. Some CI systems end silent jobs.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Prints a line to stderr for each change of step, state or cause. On a terminal it also keeps the
+/// screen of the rollout below these lines.
+#[derive(Debug)]
+pub(super) struct Progress {
+    output: Output,
+    uses_tls: bool,
+    /// `None` without a terminal.
+    live: Option<Live>,
+    started: Instant,
+    last_line: Instant,
+    last: Option<Rollout>,
+    /// The last error, while the registry does not answer.
+    outage: Option<String>,
+}
+
+impl Progress {
+    pub(super) fn new(context: &Context) -> Self {
+        let output = context.output;
+        let draws = output.is_attended() && io::stdout().is_terminal() && !output.is_json();
+        Self {
+            output,
+            uses_tls: context.uses_tls,
+            live: draws.then(Live::default),
+            started: Instant::now(),
+            last_line: Instant::now(),
+            last: None,
+            outage: None,
+        }
+    }
+
+    /// The newest state that was shown.
+    pub(super) fn last(&self) -> Option<&Rollout> {
+        self.last.as_ref()
+    }
+
+    /// Why the registry does not answer. `None` while it does.
+    pub(super) fn outage(&self) -> Option<&str> {
+        self.outage.as_deref()
+    }
+
+    /// Shows a state. While a check runs, it has the terminal for its own output.
+    pub(super) fn show(&mut self, rollout: Rollout, check_runs: bool) -> Result<(), CliError> {
+        let was_away = self.outage.take().is_some();
+        let has_changed = self.last.as_ref().map(position) != Some(position(&rollout));
+        let is_silent = self.live.is_none() && self.last_line.elapsed() >= SILENCE_MAX;
+        if was_away || has_changed || is_silent {
+            self.line(&sentence(&rollout))?;
+        }
+        if let Some(live) = &mut self.live
+            && !check_runs
+        {
+            let screen = screen::text(&rollout, self.uses_tls);
+            self.output.redraw(live, &screen)?;
+        }
+        self.last = Some(rollout);
+        Ok(())
+    }
+
+    /// Says once for each outage that the registry does not answer.
+    pub(super) fn show_outage(&mut self, error: &Error) -> Result<(), CliError> {
+        if self.outage.replace(error.to_string()).is_none() {
+            self.erase()?;
+            self.output.warn(&format!(
+                "{error}. Without a quorum the rollout does not move, and is not rolled back. \
+                 Still waiting"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Prints a line, with the minutes and seconds since the wait began.
+    pub(super) fn line(&mut self, text: &str) -> Result<(), CliError> {
+        self.erase()?;
+        self.last_line = Instant::now();
+        let waited = self.started.elapsed().as_secs();
+        let (minutes, seconds) = (waited / 60, waited % 60);
+        self.output
+            .note(&format!("{minutes:>2}:{seconds:02}  {text}"));
+        Ok(())
+    }
+
+    /// Removes the screen from the terminal.
+    pub(super) fn erase(&mut self) -> Result<(), CliError> {
+        match &mut self.live {
+            Some(live) => self.output.redraw(live, ""),
+            None => Ok(()),
+        }
+    }
+}
+
+fn position(rollout: &Rollout) -> (Option<u32>, RolloutState, RolloutCause) {
+    (rollout.step, rollout.state(), rollout.cause())
+}

@@ -1,0 +1,256 @@
+//! Shows one rollout on a terminal: its state, its steps, its evidence and the next commands.
+
+use std::fmt::Write;
+
+use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget};
+
+use super::check::awaited_step;
+use crate::output::format::{author, format_age, format_seconds};
+use crate::output::percent::{Percent, WHOLE};
+use crate::output::rollout::{canaries, has_ended, sentence, service, style};
+use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
+
+mod analysis;
+
+/// `uses_tls`: this command does.
+pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
+    let mut text = headline(rollout);
+    let author = author(uses_tls, &rollout.identity, &rollout.actor, &rollout.reason);
+    let started = format!("started {}{author}", format_age(rollout.started_at()));
+    text += &wrapped(&format!("rollout {}:", rollout.id), FAINT, &started);
+    text += &steps(rollout);
+    for target in &rollout.targets {
+        text += &analysis::text(rollout, target);
+    }
+    text + &safety(rollout) + &warnings(rollout) + &next_commands(rollout)
+}
+
+/// Shows the result of a change. After a dry run, the rollout is not in this state, so there are no
+/// next commands.
+pub(super) fn of_change(rollout: &Rollout, dry_run: bool, uses_tls: bool) -> String {
+    if dry_run {
+        wrapped("would be:", NOTICE, &sentence(rollout)) + &steps(rollout) + &warnings(rollout)
+    } else {
+        text(rollout, uses_tls)
+    }
+}
+
+fn headline(rollout: &Rollout) -> String {
+    let label = match rollout.targets.as_slice() {
+        [only] => format!("{}:", only.service),
+        several => format!("{} services:", several.len()),
+    };
+    wrapped(&label, style(rollout), &sentence(rollout))
+}
+
+/// Lists the shares of the plan, with the current one in brackets.
+fn steps(rollout: &Rollout) -> String {
+    let steps = &rollout.plan().steps_basis_points;
+    let current = match rollout.state() {
+        RolloutState::Done => Some(steps.len()),
+        _ => rollout.step.map(|step| step as usize),
+    };
+    let mut text = String::new();
+    for (index, share) in steps.iter().chain([&WHOLE]).enumerate() {
+        let share = Percent::from_basis_points(*share);
+        let _ = if current == Some(index) {
+            write!(text, "[{share}] ")
+        } else {
+            write!(text, "{share} ")
+        };
+    }
+    wrapped("steps:", FAINT, &text)
+}
+
+/// Says how near a rollback is and whether it is possible, or when the controls are torn down.
+fn safety(rollout: &Rollout) -> String {
+    if let Some(left) = rollout.teardown_in() {
+        let when = if left.is_zero() {
+            "as soon as possible".to_owned()
+        } else {
+            format!("in {}", format_seconds(left))
+        };
+        let teardown = format!("{} {when}", controls(rollout, |_| true));
+        return wrapped("teardown:", PLAIN, &teardown);
+    }
+    if has_ended(rollout) || rollout.step.is_none() {
+        return String::new();
+    }
+    let result = if rollout.plan().report_only {
+        "held, because of --report-only"
+    } else {
+        "rolled back"
+    };
+    let evidence = rollout.evidence_percent;
+    let evidence = format!("{evidence}% against the release. At 100% it is {result}");
+    let way_back = match controls(rollout, |target| !target.can_roll_back).as_str() {
+        "" => {
+            let able = format!("{} can take all calls", controls(rollout, |_| true));
+            wrapped("rollback:", PLAIN, &able)
+        }
+        small => {
+            let unable = format!("{small} cannot take all calls: too few instances are ready");
+            wrapped("rollback:", NOTICE, &unable)
+        }
+    };
+    wrapped("evidence:", PLAIN, &evidence) + &way_back
+}
+
+/// Names the controls of the selected targets: "v41", or "v16 of cart, v41 of catalog".
+fn controls(rollout: &Rollout, select: impl Fn(&&RolloutTarget) -> bool) -> String {
+    let name = |target: &RolloutTarget| match (target.controls.join(" + "), rollout.targets.len()) {
+        (controls, 1) => controls,
+        (controls, _) => format!("{controls} of {}", target.service),
+    };
+    let names: Vec<String> = rollout.targets.iter().filter(select).map(name).collect();
+    names.join(", ")
+}
+
+fn warnings(rollout: &Rollout) -> String {
+    let warnings = rollout.warnings.iter();
+    warnings
+        .map(|warning| wrapped("warning:", NOTICE, warning))
+        .collect()
+}
+
+fn next_commands(rollout: &Rollout) -> String {
+    let commands = choices(rollout);
+    let widths = commands.iter().map(|(command, _)| command.chars().count());
+    let width = widths.max().unwrap_or_default();
+    let mut text = String::new();
+    for (command, purpose) in commands {
+        let _ = writeln!(
+            text,
+            "  trimtab {command:width$}  {FAINT}{purpose}{FAINT:#}"
+        );
+    }
+    text
+}
+
+/// The commands that make sense in this state, each with its purpose.
+fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
+    let service = service(rollout);
+    let steer = |verb: &str, purpose| (format!("rollout {verb} {service}"), purpose);
+    let abort = steer("abort", "to go back");
+    match rollout.state() {
+        RolloutState::Starting | RolloutState::Unspecified => vec![abort],
+        RolloutState::Progressing => vec![steer("pause", "to stay at this step"), abort],
+        RolloutState::Paused if awaited_step(rollout).is_some() => {
+            let check = format!("rollout wait {service} --check COMMAND");
+            let resume = steer("resume", "to skip this check");
+            vec![(check, "if its job has ended"), resume, abort]
+        }
+        RolloutState::Paused => vec![steer("resume", "to continue"), abort],
+        RolloutState::Held => vec![steer("promote", "to make the next step anyway"), abort],
+        RolloutState::Done if rollout.targets.iter().all(|target| target.can_roll_back) => {
+            teardowns(rollout).chain([abort]).collect()
+        }
+        RolloutState::Done => Vec::new(),
+        RolloutState::RolledBack => {
+            let retry = format!("rollout start {} --retry", canaries(rollout));
+            vec![(retry, "to try again")]
+        }
+        RolloutState::TakenOver => vec![(format!("history {service}"), "to see the change")],
+    }
+}
+
+/// The teardown of each control, unless the rollout does that itself.
+fn teardowns(rollout: &Rollout) -> impl Iterator<Item = (String, &'static str)> {
+    let is_manual = rollout.plan().teardown_after.is_none();
+    let targets = rollout.targets.iter().filter(move |_| is_manual);
+    targets.flat_map(|target| {
+        target.controls.iter().map(|control| {
+            let command = format!("teardown {} {control} --wait", target.service);
+            (command, "to stop the old release")
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use trimtab_proto::v1::JudgedCalls;
+
+    use super::*;
+    use crate::output::table::WIDTH;
+    use crate::testing::rollout;
+
+    fn plain(rollout: &Rollout) -> String {
+        anstream::adapter::strip_str(&text(rollout, false)).to_string()
+    }
+
+    fn with_latency(latency_mean: Option<Duration>) -> Rollout {
+        let mut rollout = rollout();
+        let analysis = rollout.targets[0].analysis.as_mut().unwrap();
+        for calls in [&mut analysis.canary, &mut analysis.control] {
+            *calls = calls.map(|calls| JudgedCalls {
+                latency_p50: None,
+                latency_p95: None,
+                latency_mean: latency_mean.and_then(|mean| mean.try_into().ok()),
+                ..calls
+            });
+        }
+        rollout
+    }
+
+    #[test]
+    fn progressing_rollout_shows_its_step_and_its_evidence() {
+        assert_eq!(
+            plain(&rollout()),
+            "\
+catalog: v42 at 25%, next 50% in 18 s
+rollout 8790: started 3 min ago by anna: release 42
+steps: 1% 5% [25%] 50% 90% 100%
+STEP AT 25%    v42     v41  LIMIT
+calls        3,441  10,323
+failed       0.12%   0.09%  0.20%  4 seen, 7 tolerated
+p50          21 ms   20 ms  41 ms
+p95          58 ms   54 ms      -
+evidence: 0% against the release. At 100% it is rolled back
+rollback: v41 can take all calls
+  trimtab rollout pause catalog  to stay at this step
+  trimtab rollout abort catalog  to go back
+"
+        );
+    }
+
+    #[test]
+    fn held_rollout_has_its_cause_first_and_both_choices_last() {
+        let mut held = rollout();
+        held.set_state(RolloutState::Held);
+        held.message = "p50 is 31 ms, v41 20 ms".into();
+        held.targets[0].can_roll_back = false;
+        let shown = plain(&held);
+        let headline = "catalog: v42 HELD at 25%: p50 is 31 ms, v41 20 ms\n";
+        assert!(shown.starts_with(headline), "{shown}");
+        let end = "\
+rollback: v41 cannot take all calls: too few instances are ready
+  trimtab rollout promote catalog  to make the next step anyway
+  trimtab rollout abort catalog    to go back
+";
+        assert!(shown.ends_with(end), "{shown}");
+    }
+
+    #[test]
+    fn latency_that_is_estimated_or_unknown_is_named_so() {
+        let shown = plain(&with_latency(Some(Duration::from_millis(20))));
+        assert!(shown.contains("~20 ms"), "{shown}");
+        assert!(shown.contains("estimated"), "{shown}");
+        let shown = plain(&with_latency(None));
+        assert!(shown.contains("unknown"), "{shown}");
+        assert!(!shown.contains("p50"), "{shown}");
+    }
+
+    #[test]
+    fn every_line_fits_the_terminal() {
+        let mut rollout = with_latency(Some(Duration::from_millis(20)));
+        rollout.targets[0].canary = "v42-2026-12-23-build-4711".into();
+        rollout.targets[0].controls = vec!["v41-2026-12-22-build-4710".into(); 2];
+        rollout.targets.push(rollout.targets[0].clone());
+        rollout.message = "the canary is slower than the limit. ".repeat(4);
+        let shown = plain(&rollout);
+        let widest = shown.lines().map(|line| line.chars().count()).max();
+        assert!(widest <= Some(WIDTH), "{shown}");
+    }
+}

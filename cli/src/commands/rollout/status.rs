@@ -1,0 +1,94 @@
+//! `trimtab rollout status`: shows the newest rollout of a service, or lists rollouts.
+
+use clap::Args;
+use serde::Serialize;
+use trimtab_admin::AdminClient;
+use trimtab_admin::rollout::RolloutKey;
+use trimtab_client::Error;
+use trimtab_proto::v1::{GetRolloutResponse, ListRolloutsResponse, Rollout};
+
+use super::screen;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::format::format_age;
+use crate::output::rollout::{canaries, has_ended, state, style};
+use crate::output::table::{BAD, Cell, Table, wrapped};
+use crate::repeat;
+
+const STALE: &str = "the replica that answered has no leader, so this may be old. Without a \
+                     quorum no rollout moves, and none is rolled back";
+
+#[derive(Debug, Args)]
+pub(super) struct StatusArgs {
+    /// The service [default: list the live rollouts, and the last 10 that ended]
+    service: Option<String>,
+
+    /// List the live rollout of the service, and its last 10 that ended
+    #[arg(long)]
+    list: bool,
+
+    /// Repeat every second, until Ctrl-C
+    #[arg(long)]
+    watch: bool,
+}
+
+/// The data that is shown.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+enum Shown {
+    One(Box<GetRolloutResponse>),
+    List(ListRolloutsResponse),
+}
+
+pub(super) async fn run(args: &StatusArgs, context: &Context) -> Result<(), CliError> {
+    let look = async |admin: &AdminClient| look(args, admin).await;
+    let text = |shown: &Shown| shown.text(context.uses_tls);
+    if args.watch {
+        return repeat::every_second(context, look, text).await;
+    }
+    context.output.result(&look(&context.admin).await?, text)
+}
+
+async fn look(args: &StatusArgs, admin: &AdminClient) -> Result<Shown, Error> {
+    Ok(match &args.service {
+        Some(service) if !args.list => {
+            let key = RolloutKey::Service(service.clone());
+            Shown::One(Box::new(admin.rollout(&key).await?))
+        }
+        service => Shown::List(admin.list_rollouts(service.as_deref()).await?),
+    })
+}
+
+impl Shown {
+    fn text(&self, uses_tls: bool) -> String {
+        let (possibly_stale, text) = match self {
+            Self::One(one) => (one.possibly_stale, screen::text(one.rollout(), uses_tls)),
+            Self::List(list) => (list.possibly_stale, list_text(&list.rollouts)),
+        };
+        if possibly_stale {
+            wrapped("alarm:", BAD, STALE) + &text
+        } else {
+            text
+        }
+    }
+}
+
+/// Lists the live rollouts first.
+fn list_text(rollouts: &[Rollout]) -> String {
+    if rollouts.is_empty() {
+        return "no rollouts. To start one: trimtab rollout start SERVICE GROUP\n".to_owned();
+    }
+    let mut rollouts: Vec<&Rollout> = rollouts.iter().collect();
+    rollouts.sort_by_key(|rollout| has_ended(rollout));
+    let mut table = Table::new(&[">ID", "RELEASE", "STATE", ">STARTED"]);
+    for rollout in rollouts {
+        table.row([
+            rollout.id.to_string().into(),
+            canaries(rollout).into(),
+            Cell::styled(state(rollout), style(rollout)),
+            format_age(rollout.started_at()).into(),
+        ]);
+    }
+    table.fit(1, 16);
+    table.render()
+}

@@ -1,0 +1,183 @@
+//! `trimtab rollout wait`: follows a rollout until it is shipped, rolled back, held or paused.
+
+use std::future::pending;
+use std::time::Duration;
+
+use clap::Args;
+use serde::Serialize;
+use tokio::time::{Instant, sleep};
+use trimtab_admin::AdminClient;
+use trimtab_admin::rollout::RolloutKey;
+use trimtab_client::registry::DEFAULT_DEADLINE;
+use trimtab_proto::v1::{Rollout, RolloutState};
+
+use super::check::{CheckArgs, CheckRunner, awaited_step};
+use super::progress::Progress;
+use super::{callers, screen};
+use crate::actor::default_actor;
+use crate::context::Context;
+use crate::error::{CliError, ExitCode};
+use crate::output::format::format_seconds;
+use crate::output::rollout::{has_ended, sentence, service, summary};
+use crate::signals::asked_to_stop;
+
+/// The interval between requests.
+const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) const EXAMPLES: &str = "\
+Follows the newest rollout of the service, also while the registry has no leader or restarts. There
+is no time limit without --timeout. Ctrl-C and --timeout end only the wait: the rollout goes on.
+
+Exit codes:
+  0   shipped, and all callers use the new release
+  7   shipped, but not every caller confirmed it within 30 seconds
+  14  shipped, but another change has replaced the route since
+  17  not shipped: rolled back, or taken over by another change
+  18  not finished: held, paused, or the wait was ended. A pause for --check does not end the wait
+
+Examples:
+  trimtab rollout wait catalog --timeout 45m
+  trimtab rollout wait catalog --check ./smoke-test    take over the checks of a job that ended";
+
+#[derive(Debug, Args)]
+pub(super) struct WaitArgs {
+    /// A service of the rollout
+    service: String,
+
+    #[command(flatten)]
+    check: CheckArgs,
+}
+
+/// The result in JSON. The other rollout commands have the same field.
+#[derive(Debug, Serialize)]
+struct Answer<'a> {
+    rollout: &'a Rollout,
+}
+
+pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
+    let key = RolloutKey::Service(args.service.clone());
+    for_answer(context, key, args.check.runner(&default_actor())).await
+}
+
+/// Follows a rollout, and prints how it ended. Succeeds only if it is shipped.
+pub(super) async fn for_answer(
+    context: &Context,
+    key: RolloutKey,
+    check: Option<CheckRunner>,
+) -> Result<(), CliError> {
+    let admin = context.admin.clone().with_deadline(DEFAULT_DEADLINE);
+    let mut progress = Progress::new(context);
+    let interrupted = asked_to_stop()?;
+    let ended = tokio::select! {
+        // A signal that also ends the check must not abort the rollout.
+        biased;
+        () = interrupted => Err("interrupted".to_owned()),
+        followed = follow(&admin, key, check, &mut progress) => Ok(followed),
+        limit = time_limit(context) => Err(format!("no answer within {}", format_seconds(limit))),
+    };
+    progress.erase()?;
+    match ended {
+        Ok(followed) => conclude(context, &followed?).await,
+        Err(why) => give_up(context, &why, &progress),
+    }
+}
+
+/// Resolves when `--timeout` is over, with its value.
+async fn time_limit(context: &Context) -> Duration {
+    let Some(limit) = context.timeout() else {
+        return pending().await;
+    };
+    sleep(context.wait_left()).await;
+    limit
+}
+
+/// Returns the rollout when it has ended, or waits for a person.
+async fn follow(
+    admin: &AdminClient,
+    mut key: RolloutKey,
+    mut check: Option<CheckRunner>,
+    progress: &mut Progress,
+) -> Result<Rollout, CliError> {
+    loop {
+        match admin.linearizable_rollout(&key).await {
+            Ok(rollout) => {
+                // A newer rollout of the service must not give the answer for this one.
+                key = RolloutKey::Id(rollout.id);
+                let is_outdated = match &mut check {
+                    Some(check) => check.advance(admin, &rollout, progress).await?,
+                    None => false,
+                };
+                if !is_outdated {
+                    if is_answer(&rollout) {
+                        return Ok(rollout);
+                    }
+                    progress.show(rollout, check.as_ref().is_some_and(CheckRunner::is_running))?;
+                }
+            }
+            Err(error) if error.is_transient() => progress.show_outage(&error)?,
+            Err(error) => return Err(error.into()),
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}
+
+fn is_answer(rollout: &Rollout) -> bool {
+    match rollout.state() {
+        RolloutState::Held => true,
+        RolloutState::Paused => awaited_step(rollout).is_none(),
+        _ => has_ended(rollout),
+    }
+}
+
+/// Prints the answer, and waits for the callers if the rollout has ended by its own move.
+async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
+    let printed = print(context, rollout);
+    let context = context.for_next_change();
+    let confirm = async || callers::confirm(&context, rollout, Instant::now()).await;
+    // A closed stdout has the exit code 0, so it must not replace any answer.
+    let (exit, answer) = match rollout.state() {
+        RolloutState::Done => return confirm().await.and(printed),
+        RolloutState::RolledBack => {
+            if let Err(unconfirmed) = confirm().await {
+                context.output.warn(unconfirmed.message());
+            }
+            (ExitCode::RolledBack, "not shipped")
+        }
+        RolloutState::TakenOver => (ExitCode::RolledBack, "not shipped"),
+        _ => (ExitCode::Held, "not finished"),
+    };
+    let message = format!("{answer}: {}", summary(rollout));
+    Err(CliError::new(exit, message))
+}
+
+/// Prints the last known state of a rollout that has no answer yet.
+fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliError> {
+    let outage = progress.outage();
+    let Some(rollout) = progress.last() else {
+        let cause = outage.unwrap_or("no replica has answered");
+        let message = format!("{why}, and the state of the rollout is unknown: {cause}");
+        return Err(CliError::new(ExitCode::Held, message));
+    };
+    // As in `conclude`, the answer counts more than a closed stdout.
+    let _ = print(context, rollout);
+    let message = match outage {
+        None => format!("{why}; the rollout goes on: {}", sentence(rollout)),
+        Some(outage) => format!("{why}; the state that is shown may be old: {outage}"),
+    };
+    let check = if rollout.plan().pause_for_checks {
+        " --check COMMAND"
+    } else {
+        ""
+    };
+    let service = service(rollout);
+    Err(CliError::new(ExitCode::Held, message)
+        .hint(format!(
+            "to wait again: trimtab rollout wait {service}{check}"
+        ))
+        .hint(format!("to go back: trimtab rollout abort {service}")))
+}
+
+fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
+    let text = |_: &Answer<'_>| screen::text(rollout, context.uses_tls);
+    context.output.result(&Answer { rollout }, text)
+}

@@ -1,0 +1,99 @@
+//! Formats the state of a rollout in one sentence.
+
+use std::time::Duration;
+
+use anstyle::Style;
+use trimtab_proto::v1::{Rollout, RolloutState};
+
+use crate::output::format::format_seconds;
+use crate::output::percent::{Percent, WHOLE};
+use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
+
+/// Whether the rollout is done, rolled back or taken over.
+pub(crate) fn has_ended(rollout: &Rollout) -> bool {
+    matches!(
+        rollout.state(),
+        RolloutState::Done | RolloutState::RolledBack | RolloutState::TakenOver
+    )
+}
+
+/// The colour of the state.
+pub(crate) fn style(rollout: &Rollout) -> Style {
+    match rollout.state() {
+        RolloutState::Done => GOOD,
+        RolloutState::Held | RolloutState::RolledBack => BAD,
+        RolloutState::Paused | RolloutState::TakenOver | RolloutState::Unspecified => NOTICE,
+        RolloutState::Starting | RolloutState::Progressing => PLAIN,
+    }
+}
+
+/// The share of the current step, or of the last step that an ended rollout reached. `None` before
+/// the first step.
+pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
+    let steps = &rollout.plan().steps_basis_points;
+    let share = steps.get(rollout.step? as usize)?;
+    Some(Percent::from_basis_points(*share))
+}
+
+/// Describes the state without the canaries: "at 25%, next 50% in 18 s", or "HELD at 50%".
+pub(crate) fn state(rollout: &Rollout) -> String {
+    let at = match share(rollout) {
+        Some(share) => format!("at {share}"),
+        None => "before its first step".to_owned(),
+    };
+    let took = rollout.changed_at().zip(rollout.started_at());
+    let took = took.and_then(|(changed, started)| changed.duration_since(started).ok());
+    let took = format_seconds(took.unwrap_or_default());
+    match rollout.state() {
+        RolloutState::Starting => "waits for its first step".to_owned(),
+        RolloutState::Progressing => format!("{at}, {}", next_step(rollout)),
+        RolloutState::Paused => format!("PAUSED {at}"),
+        RolloutState::Held => format!("HELD {at}"),
+        RolloutState::Done => format!("SHIPPED after {took}"),
+        RolloutState::RolledBack => format!("ROLLED BACK after {took} {at}"),
+        RolloutState::TakenOver => format!("TAKEN OVER after {took} {at}"),
+        RolloutState::Unspecified => format!("{at}, in a state that this release does not know"),
+    }
+}
+
+fn next_step(rollout: &Rollout) -> String {
+    let index = rollout.step.map_or(0, |step| step as usize + 1);
+    let next = rollout.plan().steps_basis_points.get(index);
+    let next = Percent::from_basis_points(next.copied().unwrap_or(WHOLE));
+    let needed = rollout.step_time().unwrap_or_default();
+    match needed.saturating_sub(rollout.step_elapsed().unwrap_or_default()) {
+        Duration::ZERO => format!("next {next}"),
+        left => format!("next {next} in {}", format_seconds(left)),
+    }
+}
+
+/// Describes the canaries and the state: "v42 HELD at 50%". With several services, each canary has
+/// its service.
+pub(crate) fn summary(rollout: &Rollout) -> String {
+    let canaries = match rollout.targets.as_slice() {
+        [only] => only.canary.clone(),
+        _ => canaries(rollout),
+    };
+    format!("{canaries} {}", state(rollout))
+}
+
+/// Like [`summary`], with the cause or the verdict.
+pub(crate) fn sentence(rollout: &Rollout) -> String {
+    match rollout.message.as_str() {
+        "" => summary(rollout),
+        message => format!("{}: {message}", summary(rollout)),
+    }
+}
+
+/// Lists the canaries as `trimtab rollout start` takes them: "cart=v17 catalog=v42".
+pub(crate) fn canaries(rollout: &Rollout) -> String {
+    let targets = rollout.targets.iter();
+    let pairs = targets.map(|target| format!("{}={}", target.service, target.canary));
+    pairs.collect::<Vec<_>>().join(" ")
+}
+
+/// The first service. Commands accept it for the whole rollout.
+pub(crate) fn service(rollout: &Rollout) -> &str {
+    let first = rollout.targets.first();
+    first.map_or("", |target| &target.service)
+}

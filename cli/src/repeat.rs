@@ -1,0 +1,52 @@
+//! Shows a result again and again, for `--watch`.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::time::sleep;
+use trimtab_admin::AdminClient;
+use trimtab_client::Error;
+
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::live::Live;
+use crate::output::table::{BAD, wrapped};
+
+/// The interval between requests.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Shows the result of `look` every second. While the registry is unavailable, the last known
+/// result stays.
+pub(crate) async fn every_second<T: Serialize>(
+    context: &Context,
+    look: impl AsyncFn(&AdminClient) -> Result<T, Error>,
+    text: impl Fn(&T) -> String,
+) -> Result<(), CliError> {
+    let output = context.output;
+    let mut live = Live::default();
+    let mut last = String::new();
+    loop {
+        // Each request has the whole time of `--timeout`.
+        let admin = context.admin.clone();
+        let admin = match context.timeout() {
+            Some(timeout) => admin.with_total_deadline(timeout),
+            None => admin,
+        };
+        match look(&admin).await {
+            Ok(shown) if output.is_json() => output.line(&shown, |_| String::new())?,
+            Ok(shown) => {
+                last = text(&shown);
+                output.redraw(&mut live, &last)?;
+            }
+            Err(error) if error.is_transient() && output.is_json() => {
+                output.warn(&error.to_string());
+            }
+            Err(error) if error.is_transient() => {
+                let away = wrapped("alarm:", BAD, &format!("this may be old: {error}"));
+                output.redraw(&mut live, &(away + &last))?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,203 @@
+//! Starts, steers and reads rollouts. A rollout moves calls to new groups in steps, and rolls them
+//! back if they fail.
+
+use std::time::Duration;
+
+use trimtab_client::Error;
+use trimtab_proto::v1 as wire;
+use trimtab_proto::v1::get_rollout_request::Key;
+
+use crate::AdminClient;
+use crate::change::ChangeOptions;
+use crate::convert::duration_to_wire;
+use crate::stubs::{rollouts, routing};
+
+/// The start of a rollout.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Start {
+    /// The new group of each service: 1 to 64.
+    pub canaries: Vec<wire::GroupRef>,
+    /// The steps and options.
+    pub plan: Plan,
+    /// Roll back the other live rollouts of these services, in the same change.
+    pub replace: bool,
+}
+
+/// The steps of a rollout and its options. What is empty or `None` has the default of the registry.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Plan {
+    /// The share of the canaries in each step: 1 to 20 rising numbers below 10,000. The last step
+    /// of at most 5,000 is the bake, and must exist. Default: 100, 500, 2,500, 5,000, 9,000.
+    pub steps_basis_points: Vec<u32>,
+    /// The minimum time of each step before the bake, 1 s to 24 h. Each later step takes twice as
+    /// long. Default: 1 minute.
+    pub step_time: Option<Duration>,
+    /// The minimum time of the bake, 1 s to 24 h. Default: 10 minutes.
+    pub bake: Option<Duration>,
+    /// Pause when one of these steps has passed.
+    pub pause_at_basis_points: Vec<u32>,
+    /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
+    pub pause_for_checks: bool,
+    /// How much slower than the control a canary may be in the bake, 1 to 10,000. Default: 20.
+    pub max_slowdown_percent: Option<u32>,
+    /// What happens if a canary is slower than the limit. Default: the rollout is held.
+    pub if_slower: wire::IfSlower,
+    /// What happens if too few calls are reported. Default: the rollout is held.
+    pub if_no_data: wire::IfNoData,
+    /// Hold the rollout where it would be rolled back.
+    pub report_only: bool,
+    /// Do not judge responses such as 4xx, `NOT_FOUND` and `UNIMPLEMENTED`.
+    pub ignore_client_errors: bool,
+    /// Tear down the controls this long after the rollout is done, 1 s to 30 days.
+    pub teardown_after: Option<Duration>,
+}
+
+/// A pause, resume, promotion or abort of the newest rollout of a service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Steering {
+    /// Any service of the rollout.
+    pub service: String,
+    /// What to do.
+    pub action: wire::RolloutAction,
+    /// Refuse the change unless the newest rollout has this id.
+    pub expected_id: Option<u64>,
+    /// Refuse the change unless the rollout waits for the check of the step with this index.
+    pub checked_step: Option<u32>,
+}
+
+/// Selects a rollout.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RolloutKey {
+    /// The newest rollout of this service.
+    Service(String),
+    /// The rollout with this id.
+    Id(u64),
+}
+
+// === impl AdminClient ===
+
+impl AdminClient {
+    /// Starts a rollout, or joins the live rollout of the same canaries. It continues without this
+    /// process.
+    pub async fn start_rollout(
+        &self,
+        start: &Start,
+        options: &ChangeOptions,
+    ) -> Result<wire::StartRolloutResponse, Error> {
+        let plan = start.plan.to_wire()?;
+        self.change("StartRollout", options, |channel, options| {
+            let request = wire::StartRolloutRequest {
+                canaries: start.canaries.clone(),
+                plan: Some(plan.clone()),
+                replace: start.replace,
+                options: Some(options),
+            };
+            async move { rollouts(channel).start_rollout(request).await }
+        })
+        .await
+    }
+
+    /// Pauses, resumes, promotes or aborts a rollout, for all of its services.
+    ///
+    /// If another request comes first, an abort without conditions is sent again until the
+    /// deadline, as a rollback is.
+    pub async fn steer_rollout(
+        &self,
+        steering: &Steering,
+        options: &ChangeOptions,
+    ) -> Result<wire::SteerRolloutResponse, Error> {
+        let is_pinned = steering.expected_id.is_some() || steering.checked_step.is_some();
+        let insists = steering.action == wire::RolloutAction::Abort && !is_pinned;
+        self.change_or_insist("SteerRollout", options, insists, |channel, options| {
+            let request = wire::SteerRolloutRequest {
+                service: steering.service.clone(),
+                action: steering.action.into(),
+                expected_id: steering.expected_id.unwrap_or(0),
+                checked_step: steering.checked_step,
+                options: Some(options),
+            };
+            async move { rollouts(channel).steer_rollout(request).await }
+        })
+        .await
+    }
+
+    /// A rollout, with its newest analysis.
+    pub async fn rollout(&self, key: &RolloutKey) -> Result<wire::GetRolloutResponse, Error> {
+        self.read_fresh("GetRollout", |channel| async move {
+            rollouts(channel).get_rollout(key.to_wire()).await
+        })
+        .await
+    }
+
+    /// Like [`AdminClient::rollout`], with every change that was acknowledged before. Use it to
+    /// decide whether a rollout has ended. A registry without a quorum does not answer.
+    pub async fn linearizable_rollout(&self, key: &RolloutKey) -> Result<wire::Rollout, Error> {
+        let answer = self.read("GetRollout", |channel| async move {
+            // The replica answers this when it has applied all acknowledged changes.
+            let barrier = wire::GetRevisionRequest {};
+            routing(channel.clone()).get_revision(barrier).await?;
+            rollouts(channel).get_rollout(key.to_wire()).await
+        });
+        let rollout = answer.await?.rollout;
+        rollout.ok_or_else(|| Error::Malformed("rollout".to_owned()))
+    }
+
+    /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
+    pub async fn list_rollouts(
+        &self,
+        service: Option<&str>,
+    ) -> Result<wire::ListRolloutsResponse, Error> {
+        self.read_fresh("ListRollouts", |channel| {
+            let service = service.unwrap_or_default().to_owned();
+            let request = wire::ListRolloutsRequest { service };
+            async move { rollouts(channel).list_rollouts(request).await }
+        })
+        .await
+    }
+}
+
+// === impl Plan ===
+
+impl Plan {
+    fn to_wire(&self) -> Result<wire::RolloutPlan, Error> {
+        Ok(wire::RolloutPlan {
+            steps_basis_points: self.steps_basis_points.clone(),
+            step_time: duration_to_wire("plan.step_time", self.step_time)?,
+            bake: duration_to_wire("plan.bake", self.bake)?,
+            pause_at_basis_points: self.pause_at_basis_points.clone(),
+            pause_for_checks: self.pause_for_checks,
+            max_slowdown_percent: self.max_slowdown_percent,
+            if_slower: self.if_slower.into(),
+            if_no_data: self.if_no_data.into(),
+            report_only: self.report_only,
+            ignore_client_errors: self.ignore_client_errors,
+            teardown_after: duration_to_wire("plan.teardown_after", self.teardown_after)?,
+        })
+    }
+}
+
+// === impl Steering ===
+
+impl Steering {
+    /// Creates a request without conditions.
+    pub fn new(service: impl Into<String>, action: wire::RolloutAction) -> Self {
+        Self {
+            service: service.into(),
+            action,
+            expected_id: None,
+            checked_step: None,
+        }
+    }
+}
+
+// === impl RolloutKey ===
+
+impl RolloutKey {
+    fn to_wire(&self) -> wire::GetRolloutRequest {
+        let key = match self {
+            Self::Service(service) => Key::Service(service.clone()),
+            Self::Id(id) => Key::Id(*id),
+        };
+        wire::GetRolloutRequest { key: Some(key) }
+    }
+}
