@@ -37,6 +37,10 @@ impl fmt::Display for Action {
             Self::Switch(GroupRef { service, group }) => {
                 write!(f, "trimtab switch {service} {group}")
             }
+            Self::Drain(InstanceRef {
+                service,
+                instance_id,
+            }) => write!(f, "trimtab instance drain {service} {instance_id}"),
             Self::Undrain(InstanceRef {
                 service,
                 instance_id,

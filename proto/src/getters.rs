@@ -24,7 +24,7 @@ parsed! {
     CallerBehind { behind_for }
     CanaryAnalysis { latency_p50_limit, latency_p95_limit, latency_mean_limit }
     DescribeResponse { window, settles_within, registers_within, gone_for }
-    GroupStatus { latency_p50, latency_p99, streams_end_within, gone_for }
+    GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
     JudgedCalls { latency_p50, latency_p95, latency_mean }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }

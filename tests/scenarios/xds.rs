@@ -358,6 +358,7 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
             total_requests_in_progress: 2,
             ..UpstreamLocalityStats::default()
         }],
+        ..ClusterStats::default()
     };
     reports.send(vec![stats]).await;
     let operator = cluster.operator();
@@ -400,6 +401,7 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
             total_error_requests: 1,
             ..UpstreamLocalityStats::default()
         }],
+        ..ClusterStats::default()
     };
     reports.send(vec![stats]).await;
     let operator = cluster.operator();

@@ -157,6 +157,8 @@ pub struct LoadResponse {
     pub totals: ::prost::alloc::vec::Vec<LoadTotals>,
     #[prost(fixed64, tag = "2")]
     pub process_id: u64,
+    #[prost(message, repeated, tag = "3")]
+    pub by_name: ::prost::alloc::vec::Vec<LoadTotals>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadTotals {
@@ -174,6 +176,10 @@ pub struct LoadTotals {
     pub before_window: ::core::option::Option<CallTotals>,
     #[prost(message, optional, tag = "7")]
     pub last_call_age: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint64, tag = "8")]
+    pub earlier_calls: u64,
+    #[prost(uint64, tag = "9")]
+    pub earlier_errors: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallTotals {
@@ -191,6 +197,8 @@ pub struct CallTotals {
     pub unreachable: u64,
     #[prost(uint64, tag = "7")]
     pub in_flight_millis: u64,
+    #[prost(uint64, tag = "8")]
+    pub ambiguous_errors: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AlarmsRequest {

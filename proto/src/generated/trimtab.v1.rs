@@ -1872,7 +1872,7 @@ pub struct Alarm {
     pub message: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub advice: ::prost::alloc::string::String,
-    #[prost(oneof = "alarm::Action", tags = "9, 10, 11, 12")]
+    #[prost(oneof = "alarm::Action", tags = "9, 10, 11, 12, 13")]
     pub action: ::core::option::Option<alarm::Action>,
 }
 /// Nested message and enum types in `Alarm`.
@@ -1889,6 +1889,8 @@ pub mod alarm {
         Undrain(super::InstanceRef),
         #[prost(string, tag = "12")]
         Command(::prost::alloc::string::String),
+        #[prost(message, tag = "13")]
+        Drain(super::InstanceRef),
     }
 }
 #[derive(serde::Serialize)]
@@ -1964,6 +1966,7 @@ pub enum AlarmKind {
     CallersBehind = 13,
     UpdatesRejected = 14,
     CallersUnknown = 15,
+    InstanceFails = 16,
     RolloutHeld = 17,
     ControlTooSmall = 18,
     NoLeader = 32,
@@ -2006,6 +2009,7 @@ impl AlarmKind {
             Self::CallersBehind => "ALARM_KIND_CALLERS_BEHIND",
             Self::UpdatesRejected => "ALARM_KIND_UPDATES_REJECTED",
             Self::CallersUnknown => "ALARM_KIND_CALLERS_UNKNOWN",
+            Self::InstanceFails => "ALARM_KIND_INSTANCE_FAILS",
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
             Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
@@ -2045,6 +2049,7 @@ impl AlarmKind {
             "ALARM_KIND_CALLERS_BEHIND" => Some(Self::CallersBehind),
             "ALARM_KIND_UPDATES_REJECTED" => Some(Self::UpdatesRejected),
             "ALARM_KIND_CALLERS_UNKNOWN" => Some(Self::CallersUnknown),
+            "ALARM_KIND_INSTANCE_FAILS" => Some(Self::InstanceFails),
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
             "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
@@ -2924,6 +2929,16 @@ pub struct GroupStatus {
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(bool, tag = "20")]
     pub is_lost: bool,
+    #[prost(uint64, tag = "21")]
+    pub client_errors: u64,
+    #[prost(uint64, tag = "22")]
+    pub unreachable: u64,
+    #[prost(message, optional, tag = "23")]
+    #[serde(
+        rename = "latency_estimate_ms",
+        serialize_with = "crate::json::milliseconds"
+    )]
+    pub latency_estimate: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

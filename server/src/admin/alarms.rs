@@ -25,6 +25,7 @@ pub(crate) mod other_replicas;
 pub(crate) mod replica;
 pub(crate) mod route;
 pub(crate) mod service;
+pub(crate) mod sick_instances;
 
 /// Sorts the most severe alarms first. Alarms of one severity keep their order.
 pub(crate) fn sort(alarms: &mut [Alarm]) {

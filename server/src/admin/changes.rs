@@ -32,7 +32,7 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command =
             convert::shift(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        let (failures, silent) = self.find_failures(&command).await?;
+        let (failures, notes) = self.find_failures(&command).await?;
         if let (Some(failures), false) = (&failures, command.change.force) {
             let hint = "To change the route anyway, use --force";
             return Err(Status::failed_precondition(format!("{failures}. {hint}")));
@@ -40,8 +40,8 @@ impl Admin {
         match self.decide(Command::Shift(command), dry_run).await? {
             Outcome::Shifted(outcome) => {
                 let (revision, changes) = routed(&outcome);
-                let silent = silent.into_iter().filter(|_| !changes.is_empty());
-                let warnings = outcome.warnings.into_iter().chain(failures).chain(silent);
+                let notes = notes.into_iter().filter(|_| !changes.is_empty());
+                let warnings = outcome.warnings.into_iter().chain(failures).chain(notes);
                 let warnings = warnings.collect();
                 Ok(ShiftResponse {
                     revision,
@@ -170,7 +170,7 @@ impl Admin {
     }
 
     /// Finds a release that would get more calls although it clearly fails more of them. Load is
-    /// not part of the replicated state, so `apply` cannot check this.
+    /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
     async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
         let services = shift.shifts.iter().map(|shift| shift.service.clone());
         let load = self.load(&services.collect::<Vec<_>>(), LOADS_WITHIN).await;
@@ -179,21 +179,27 @@ impl Admin {
         let silent = silent.map(|replica| {
             format!("replica {replica} did not answer: failed calls that its callers reported are not known")
         });
-        let silent = silent.collect();
-        if !error_rate_guard::may_refuse(&load) {
-            return Ok((None, silent));
+        let mut warnings: Vec<String> = silent.collect();
+        if !error_rate_guard::has_faults(&load) {
+            return Ok((None, warnings));
         }
         // A dry run returns the resulting weights, also for an even share, and detects repeated
         // requests. `force` skips the other guards, which are checked later.
         let mut plan = shift.clone();
         plan.change.force = true;
-        match self.decide(Command::Shift(plan), true).await? {
-            Outcome::Shifted(planned) if planned.effect == Effect::Changed => {
-                let failures = error_rate_guard::find(&planned.changes, &load);
-                Ok((failures, silent))
+        let changes = match self.decide(Command::Shift(plan), true).await? {
+            Outcome::Shifted(planned) if planned.effect == Effect::Changed => planned.changes,
+            _ => return Ok((None, warnings)),
+        };
+        let mut failures = None;
+        for change in changes.iter() {
+            if let Ok(view) = self.context.applied_view(&change.service) {
+                let load = load.of(&change.service);
+                failures = failures.or_else(|| error_rate_guard::refusal(change, &view, load));
+                warnings.extend(error_rate_guard::warnings(change, &view, load));
             }
-            _ => Ok((None, silent)),
         }
+        Ok((failures, warnings))
     }
 
     /// Refuses a teardown while callers may still use the group. Sets the expected route revision

@@ -164,7 +164,7 @@ fn describe(
         instances: view
             .instances
             .iter()
-            .map(|instance| detail(instance, &load.instance_errors))
+            .map(|instance| detail(instance, load))
             .collect(),
         unreachable_replicas: acks.unreachable.clone(),
         callers_behind: callers_behind::messages(&behind),
@@ -192,7 +192,12 @@ pub(crate) fn overview(
     };
     let is_settled = details.settles_within.is_zero();
     let groups = view.groups.iter();
-    let calls_in_all: u64 = groups.clone().map(|(group, _)| load_of(group).calls).sum();
+    let by_weight = |group: &GroupName| load.calls_by_weight(&Some(group.clone()));
+    // u128, because a caller can report huge counts.
+    let calls_in_all: u128 = groups
+        .clone()
+        .map(|(group, _)| u128::from(by_weight(group)))
+        .sum();
     let mut tallies: BTreeMap<&GroupName, Tally> = BTreeMap::new();
     for instance in view.instances.iter() {
         tallies.entry(instance.group()).or_default().count(instance);
@@ -205,9 +210,11 @@ pub(crate) fn overview(
             *state
         };
         let status = group_status(group, state, tally, view.route.weights.get(group));
-        let status = with_load(status, load_of(group), calls_in_all);
+        let status = with_load(status, load_of(group));
+        let share = (u128::from(by_weight(group)) * u128::from(WHOLE)).checked_div(calls_in_all);
+        let share = share.and_then(|share| u32::try_from(share).ok());
         GroupStatus {
-            observed_basis_points: status.observed_basis_points.filter(|_| is_settled),
+            observed_basis_points: share.filter(|_| is_settled),
             gone_for: details
                 .stored
                 .gone
@@ -287,10 +294,7 @@ pub(super) fn group_status(
     }
 }
 
-fn with_load(status: GroupStatus, load: Load, calls_in_all: u64) -> GroupStatus {
-    // u128, because a caller can report huge counts.
-    let share = u128::from(load.calls) * u128::from(WHOLE);
-    let observed = share.checked_div(u128::from(calls_in_all));
+fn with_load(status: GroupStatus, load: Load) -> GroupStatus {
     // Some callers do not report latencies.
     let timed = match load.latencies.calls() {
         0 if load.latency_total.is_zero() => 0,
@@ -299,9 +303,11 @@ fn with_load(status: GroupStatus, load: Load, calls_in_all: u64) -> GroupStatus 
     };
     let timed = u32::try_from(timed).unwrap_or(u32::MAX);
     GroupStatus {
-        observed_basis_points: observed.and_then(|share| u32::try_from(share).ok()),
         calls: load.calls,
         errors: load.errors,
+        client_errors: load.client_errors,
+        unreachable: load.unreachable,
+        latency_estimate: load.latency_estimate().map(convert::duration),
         latency_mean: load.latency_total.checked_div(timed).map(convert::duration),
         last_call_age: load.last_call_age.map(convert::duration),
         latency_p50: load.latencies.quantile(0.5).map(convert::duration),
@@ -310,11 +316,11 @@ fn with_load(status: GroupStatus, load: Load, calls_in_all: u64) -> GroupStatus 
     }
 }
 
-/// Describes an instance. `errors` has the failed calls by instance.
-fn detail(instance: &Instance, errors: &BTreeMap<String, u64>) -> InstanceDetail {
-    let errors = errors.get(&instance.id().to_string()).copied();
+fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
+    let of_group = load.instances.get(instance.group());
+    let faults = of_group.and_then(|instances| instances.get(instance.id()));
     InstanceDetail {
-        errors: errors.unwrap_or_default(),
+        errors: faults.map_or(0, |faults| faults.errors),
         instance: Some(convert::instance(instance)),
         lease: instance.lease.0,
         ttl: Some(convert::duration(Duration::from_millis(

@@ -1,63 +1,82 @@
-//! Refuses to shift traffic to a release that clearly fails more calls than the others (pure).
+//! Refuses to shift traffic to a release that clearly fails more calls than the others, or returns
+//! clearly more client errors (pure).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
+use trimtab_registry::view::ServiceView;
 
-use crate::load::canary_analysis::{failed_part, fails_less};
+use crate::admin::alarms;
 use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
 use crate::load::group_load::{Called, Load};
+use crate::load::release_comparison::{FAILED_MIN, Fault};
+use crate::load::sick_instances::Diagnosis;
 
-/// Whether any release clearly fails more calls than another one of its service. If not, [`find`]
-/// allows all changes.
-pub(crate) fn may_refuse(load: &ClusterLoad) -> bool {
-    let mut samples = load.services().flat_map(ServiceLoad::samples);
-    samples.any(|loads| {
-        let named = || loads.iter().filter(|(called, _)| called.is_some());
-        named().any(|(_, load)| fails_less(load, named()).is_some())
+/// Whether any release has enough faults for a refusal or a warning.
+pub(crate) fn has_faults(load: &ClusterLoad) -> bool {
+    let mut loads = load.services().flat_map(|service| service.groups.values());
+    loads.any(|load| {
+        Fault::ALL
+            .iter()
+            .any(|fault| fault.rate(load).faults >= FAILED_MIN)
     })
 }
 
-/// Compares releases that gain weight with those that lose weight. Returns the first that clearly
-/// fails more calls, with the numbers.
-pub(crate) fn find(changes: &[Arc<RouteChange>], load: &ClusterLoad) -> Option<String> {
-    changes.iter().find_map(|change| {
-        let check = |loads: &_| find_in(change, loads).into_iter().collect();
-        let (mut findings, source) = load.of(&change.service).findings(check);
-        let finding: String = findings.pop()?;
-        Some(match source {
-            Some(source) => format!("{finding}. {source}"),
-            None => finding,
-        })
+/// Compares releases that gain weight with those that lose weight. Returns the first that is
+/// clearly worse, with the numbers.
+pub(crate) fn refusal(
+    change: &RouteChange,
+    view: &ServiceView,
+    load: &ServiceLoad,
+) -> Option<String> {
+    Fault::ALL.into_iter().find_map(|fault| {
+        let diagnosis = Diagnosis::of(view, load, fault);
+        let check = |loads: &_| Vec::from_iter(compare(change, &diagnosis, loads));
+        load.findings(fault, check, |finding| finding).pop()
     })
 }
 
-fn find_in(change: &RouteChange, loads: &BTreeMap<Called, Load>) -> Option<String> {
-    let gain = |group: &GroupName| {
-        let before = change.before.as_ref();
-        let before = before.map_or(0, |route| route.weights.get(group));
-        i64::from(change.after.weights.get(group)) - i64::from(before)
-    };
-    let loads = loads.iter();
-    let loads = loads.filter_map(|(called, load)| Some((called.as_ref()?, load)));
-    let loads: Vec<(&GroupName, &Load)> = loads.collect();
-    for (group, load) in loads.iter().filter(|(group, _)| gain(group) > 0) {
-        let replaced = loads.iter().copied().filter(|(group, _)| gain(group) < 0);
-        let Some((other, other_load)) = fails_less(load, replaced) else {
-            continue;
-        };
+/// Names the sick instances of the releases that gain weight.
+pub(crate) fn warnings(
+    change: &RouteChange,
+    view: &ServiceView,
+    load: &ServiceLoad,
+) -> Vec<String> {
+    let sick = alarms::sick_instances::alarms(view, load).into_iter();
+    let gaining = sick
+        .filter(|alarm| GroupName::parse(&alarm.group).is_ok_and(|group| gain(change, &group) > 0));
+    gaining.map(|alarm| alarm.to_string()).collect()
+}
+
+fn gain(change: &RouteChange, group: &GroupName) -> i64 {
+    let before = change.before.as_ref();
+    let before = before.map_or(0, |route| route.weights.get(group));
+    i64::from(change.after.weights.get(group)) - i64::from(before)
+}
+
+fn compare(
+    change: &RouteChange,
+    diagnosis: &Diagnosis<'_>,
+    loads: &BTreeMap<Called, Load>,
+) -> Option<String> {
+    let rates = diagnosis.rates(loads);
+    let mut gaining = rates.iter().filter(|(group, _)| gain(change, group) > 0);
+    gaining.find_map(|(group, rate)| {
+        let losing = rates
+            .iter()
+            .copied()
+            .filter(|(group, _)| gain(change, group) < 0);
+        let (other, lower) = rate.clearly_lower(losing)?;
         let service = &change.service;
-        let percent = |load: &Load| format!("{:.1}%", failed_part(load) * 100.0);
-        return Some(format!(
-            "group {group} of service {service} fails {} of its {} calls, and group {other} {} \
-                 of {}. To take {group} back: trimtab rollback {service} {group}",
-            percent(load),
-            load.calls,
-            percent(other_load),
-            other_load.calls,
-        ));
-    }
-    None
+        Some(format!(
+            "group {group} of service {service} {} {} of its {} calls, and group {other} {} of {}. \
+             To take {group} back: trimtab rollback {service} {group}",
+            diagnosis.fault.verb(),
+            rate.percent(),
+            rate.calls,
+            lower.percent(),
+            lower.calls,
+        ))
+    })
 }

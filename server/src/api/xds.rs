@@ -2,7 +2,9 @@
 
 mod codec;
 mod error;
+mod given_up;
 mod host_resolver;
+mod load_reader;
 mod load_reports;
 pub mod names;
 mod node_info;

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use trimtab_proto::internal::v1::{LoadRequest, LoadResponse, LoadTotals};
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
 use crate::load::group_load::{Called, Load};
+use crate::load::release_comparison::{Fault, Rate};
 use crate::load::reports::Reports;
 use crate::load::{convert, totals};
 use crate::raft::transport::Peers;
@@ -23,16 +24,26 @@ pub struct ClusterLoad {
 
 #[derive(Clone, Debug, Default)]
 pub struct ServiceLoad {
+    /// All calls, also those that named their group.
     pub groups: BTreeMap<Called, Load>,
-    /// Failed calls by instance.
-    pub instance_errors: BTreeMap<String, u64>,
-    /// The calls of the identities that reported failed calls. Empty without TLS.
+    /// The number of calls that named their group.
+    pub by_name: BTreeMap<Called, u64>,
+    /// The faults of single instances.
+    pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
+    /// The failures of the service in the minutes before the window.
+    pub earlier: Rate,
+    /// The calls of the identities that reported faults. Empty without TLS.
     pub identities: BTreeMap<String, BTreeMap<Called, Load>>,
 }
 
 static NO_LOAD: ServiceLoad = ServiceLoad {
     groups: BTreeMap::new(),
-    instance_errors: BTreeMap::new(),
+    by_name: BTreeMap::new(),
+    instances: BTreeMap::new(),
+    earlier: Rate {
+        calls: 0,
+        faults: 0,
+    },
     identities: BTreeMap::new(),
 };
 
@@ -65,9 +76,11 @@ impl ClusterLoad {
     }
 
     pub fn add_answer(&mut self, answer: LoadResponse) {
-        for totals in answer.totals {
+        let by_weight = answer.totals.into_iter().map(|totals| (totals, false));
+        let by_name = answer.by_name.into_iter().map(|totals| (totals, true));
+        for (totals, is_by_name) in by_weight.chain(by_name) {
             let service = self.services.entry(totals.service.clone()).or_default();
-            service.add(totals);
+            service.add(totals, is_by_name);
         }
     }
 
@@ -82,7 +95,7 @@ impl ClusterLoad {
 
 impl ServiceLoad {
     /// Ignores an invalid name.
-    fn add(&mut self, message: LoadTotals) {
+    fn add(&mut self, message: LoadTotals, is_by_name: bool) {
         let Ok(called) = convert::called(&message.group) else {
             return;
         };
@@ -92,13 +105,30 @@ impl ServiceLoad {
             ..totals::difference(&later.unwrap_or_default(), &earlier.unwrap_or_default())
         };
         if !message.instance_id.is_empty() {
-            let errors = self.instance_errors.entry(message.instance_id).or_default();
-            *errors = errors.saturating_add(load.errors);
+            if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
+                && load.faults() > 0
+            {
+                let sum = self
+                    .instances
+                    .entry(group)
+                    .or_default()
+                    .entry(id)
+                    .or_default();
+                *sum = sum.merge(load);
+            }
             return;
         }
         let groups = if message.identity.is_empty() {
+            self.earlier = self.earlier.merge(Rate {
+                calls: message.earlier_calls,
+                faults: message.earlier_errors,
+            });
+            if is_by_name {
+                let calls = self.by_name.entry(called.clone()).or_default();
+                *calls = calls.saturating_add(load.calls);
+            }
             &mut self.groups
-        } else if load.calls > 0 {
+        } else if load.calls > 0 || load.unreachable > 0 {
             self.identities.entry(message.identity).or_default()
         } else {
             return;
@@ -107,44 +137,49 @@ impl ServiceLoad {
         *sum = sum.merge(load);
     }
 
-    /// The calls to the groups: of all callers, then of each identity that reported failed calls.
-    /// So false reports of one identity cannot hide failures that another one reports.
-    pub fn samples(&self) -> impl Iterator<Item = &BTreeMap<Called, Load>> {
-        [&self.groups].into_iter().chain(self.identities.values())
+    /// The number of calls to a group that followed the weights.
+    pub fn calls_by_weight(&self, called: &Called) -> u64 {
+        let all = self.groups.get(called).map_or(0, |load| load.calls);
+        all.saturating_sub(self.by_name.get(called).copied().unwrap_or(0))
     }
 
     /// The findings of `check` for the calls of one identity: of those that have any, the identity
-    /// with most failed calls. Otherwise the findings for the calls of all callers. Also returns a
-    /// sentence about the identities that reported them.
+    /// with most faults. Otherwise the findings for the calls of all callers. Appends a sentence
+    /// about the identities that reported them to the `text` of each finding.
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.
-    pub fn findings<T>(
+    pub(crate) fn findings<T>(
         &self,
+        fault: Fault,
         check: impl Fn(&BTreeMap<Called, Load>) -> Vec<T>,
-    ) -> (Vec<T>, Option<String>) {
-        let errors = |loads: &BTreeMap<Called, Load>| {
-            let errors = loads.values().map(|load| load.errors);
-            errors.fold(0, u64::saturating_add)
+        text: impl Fn(&mut T) -> &mut String,
+    ) -> Vec<T> {
+        let faults = |loads: &BTreeMap<Called, Load>| {
+            let faults = loads.values().map(|load| fault.rate(load).faults);
+            faults.fold(0, u64::saturating_add)
         };
-        let all = self.identities.values().map(errors);
+        let all = self.identities.values().map(faults);
         let all = all.fold(0, u64::saturating_add);
         let reporter = (self.identities.iter())
-            .map(|(identity, loads)| (identity, errors(loads), check(loads)))
+            .map(|(identity, loads)| (identity, faults(loads), check(loads)))
             .filter(|(_, _, findings)| !findings.is_empty())
-            .max_by_key(|(_, errors, _)| *errors);
-        let (findings, source) = match reporter {
-            Some((identity, errors, own)) => (
+            .max_by_key(|(_, faults, _)| *faults);
+        let (mut findings, source) = match reporter {
+            Some((identity, faults, own)) => (
                 own,
-                format!("{identity} reported {errors} of the {all} failed calls"),
+                format!("{identity} reported {faults} of the {all} {}", fault.noun()),
             ),
             // Without TLS there are no identities.
-            None if all == 0 => return (check(&self.groups), None),
+            None if all == 0 => return check(&self.groups),
             None => (
                 check(&self.groups),
                 "Only the reports of several identities together show this".to_owned(),
             ),
         };
-        (findings, Some(source))
+        for finding in &mut findings {
+            text(finding).extend([". ", &source]);
+        }
+        findings
     }
 }

@@ -8,6 +8,7 @@ use trimtab_registry::name::GroupName;
 use trimtab_registry::rejection::Invalid;
 
 use crate::load::group_load::{Called, Load};
+use crate::load::report_limit::REPORT_INTERVAL;
 
 /// A duration that may be absent or, from a faulty sender, negative. Both mean none.
 pub(super) fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
@@ -22,6 +23,21 @@ pub(crate) fn called(group: &str) -> Result<Called, Invalid> {
     }
 }
 
+/// The time in flight that the calls in flight of one report stand for.
+pub(crate) fn time_in_flight(calls: u64) -> Duration {
+    REPORT_INTERVAL.saturating_mul(u32::try_from(calls).unwrap_or(u32::MAX))
+}
+
+/// The faults of an instance in a report.
+pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
+    Load {
+        calls: reported.errors.saturating_add(reported.client_errors),
+        errors: reported.errors,
+        client_errors: reported.client_errors,
+        ..Load::default()
+    }
+}
+
 /// The load in a report.
 pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Load, Invalid> {
     let latencies = Latencies::from_counts(&reported.latency_buckets).map_err(|too_many| {
@@ -31,9 +47,16 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Load, Invalid> {
             format!("must have at most {BUCKETS}"),
         )
     })?;
+    let errors = reported.errors.min(reported.calls);
+    // The extra report before an ack has only the calls in flight. It is no regular sample.
+    let is_sample = reported.last_call_age.is_some();
     Ok(Load {
         calls: reported.calls,
-        errors: reported.errors.min(reported.calls),
+        errors,
+        ambiguous_errors: 0,
+        client_errors: reported.client_errors.min(reported.calls - errors),
+        unreachable: reported.unreachable,
+        time_in_flight: time_in_flight(if is_sample { reported.in_flight } else { 0 }),
         latency_total: optional_duration(reported.latency_total).unwrap_or_default(),
         latencies,
         last_call_age: optional_duration(reported.last_call_age),

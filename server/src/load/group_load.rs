@@ -8,6 +8,9 @@ use trimtab_registry::name::GroupName;
 /// The time over which shares and error rates are measured.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
 
+/// An estimate of the latency needs this much time in flight. Its error is then about a half.
+const TIME_IN_FLIGHT_MIN: Duration = Duration::from_secs(4);
+
 /// The called group; `None` if the calls found no instance.
 pub type Called = Option<GroupName>;
 
@@ -18,7 +21,15 @@ pub struct Load {
     pub calls: u64,
     /// The failed ones of these calls.
     pub errors: u64,
-    /// Sum of their durations.
+    /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
+    pub ambiguous_errors: u64,
+    /// The calls with a response that blames the request. They are not in `errors`.
+    pub client_errors: u64,
+    /// Calls that could use no instance of the group. They are not in `calls`.
+    pub unreachable: u64,
+    /// Sum of the time that calls were in flight, estimated from one sample in each report.
+    pub time_in_flight: Duration,
+    /// Sum of the durations of `calls`.
     pub latency_total: Duration,
     /// Histogram of the latencies, if callers report them.
     pub latencies: Latencies,
@@ -27,12 +38,31 @@ pub struct Load {
 }
 
 impl Load {
+    /// The number of calls that failed, were unreachable, or had a client error.
+    pub(super) fn faults(&self) -> u64 {
+        (self.errors.saturating_add(self.unreachable)).saturating_add(self.client_errors)
+    }
+
+    /// The mean latency by Little's law. `None` if it is not needed, because most calls have a
+    /// reported latency, or if the samples are too few.
+    pub fn latency_estimate(&self) -> Option<Duration> {
+        let is_needed = self.latencies.calls() <= self.calls / 2;
+        // If no call has ended, the result is a lower bound.
+        let calls = u32::try_from(self.calls.max(1)).unwrap_or(u32::MAX);
+        (is_needed && self.time_in_flight >= TIME_IN_FLIGHT_MIN)
+            .then(|| self.time_in_flight / calls)
+    }
+
     pub fn merge(mut self, other: Load) -> Load {
         self.latencies.add(&other.latencies);
         Load {
             latencies: self.latencies,
             calls: self.calls.saturating_add(other.calls),
             errors: self.errors.saturating_add(other.errors),
+            ambiguous_errors: self.ambiguous_errors.saturating_add(other.ambiguous_errors),
+            client_errors: self.client_errors.saturating_add(other.client_errors),
+            unreachable: self.unreachable.saturating_add(other.unreachable),
+            time_in_flight: self.time_in_flight.saturating_add(other.time_in_flight),
             latency_total: self.latency_total.saturating_add(other.latency_total),
             last_call_age: match (self.last_call_age, other.last_call_age) {
                 (Some(a), Some(b)) => Some(a.min(b)),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::view::ServiceView;
 
 use crate::load::group_load::{Called, Load};
 use crate::load::totals::Series;
@@ -15,96 +16,160 @@ use crate::load::totals::Series;
 /// Maximum number of instances and of identities whose failed calls are counted for a service.
 const FAILING_MAX: usize = 64;
 
-#[derive(Debug, Default)]
-pub struct Reports(Mutex<HashMap<ServiceName, ServiceTotals>>);
+/// The totals of this replica.
+#[derive(Debug)]
+pub struct Reports {
+    /// Tells these totals from those of an earlier run of the replica.
+    process_id: u64,
+    services: Mutex<HashMap<ServiceName, ServiceTotals>>,
+}
+
+/// What a load in a report is about.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub struct Subject {
+    pub service: ServiceName,
+    /// Whether the calls named their group, instead of following the weights.
+    pub is_by_name: bool,
+    pub called: Called,
+    /// If set, the load has only the faults of this instance. The load of its group has them too.
+    pub instance: Option<InstanceId>,
+}
 
 #[derive(Debug, Default)]
 struct ServiceTotals {
+    by_weight: Totals,
+    by_name: Totals,
+}
+
+#[derive(Debug, Default)]
+struct Totals {
     groups: HashMap<Called, Series>,
-    /// Only failed calls: callers name no instance for the others.
-    instances: HashMap<InstanceId, Series>,
-    /// The calls of each identity from its first failed call on, without latencies.
+    /// Only faults: callers name no instance for the other calls.
+    instances: HashMap<(Called, InstanceId), Series>,
+    /// The calls of each identity from its first fault on, without latencies.
     identities: HashMap<String, HashMap<Called, Series>>,
 }
 
+// === impl Subject ===
+
+impl Subject {
+    /// Calls that were made with this view. Those to `GROUP.SERVICE` count for the service.
+    pub fn new(view: &ServiceView, called: Called) -> Subject {
+        Subject {
+            service: view.group_of.as_ref().unwrap_or(&view.service).clone(),
+            is_by_name: view.group_of.is_some(),
+            called,
+            instance: None,
+        }
+    }
+}
+
+// === impl Reports ===
+
+impl Default for Reports {
+    fn default() -> Reports {
+        Reports {
+            process_id: rand::random(),
+            services: Mutex::default(),
+        }
+    }
+}
+
 impl Reports {
-    /// Adds the loads of a report. Each group or service must exist, which limits the memory.
-    /// `identity` is that of the caller.
+    /// Adds the loads of a report. Each subject must exist, which limits the memory. `identity` is
+    /// that of the caller.
     pub fn report(
         &self,
         now: Duration,
         identity: Option<&str>,
-        loads: impl IntoIterator<Item = (ServiceName, Called, Load)>,
+        loads: impl IntoIterator<Item = (Subject, Load)>,
     ) {
         let mut loads: Vec<_> = loads.into_iter().collect();
-        // Failed calls come first, so that the other calls of the report count for the identity
-        // too.
-        loads.sort_by_key(|(_, _, load)| Reverse(load.errors));
-        let mut services = self.0.lock();
-        for (service, called, load) in loads {
-            let totals = services.entry(service).or_default();
-            if let Some(identity) = identity {
-                totals.add_to_identity(now, identity, &called, &load);
-            }
-            totals.groups.entry(called).or_default().add(now, &load);
-        }
-    }
-
-    /// Adds the failed calls of a report. Each instance must exist.
-    pub fn report_errors(&self, now: Duration, failed: Vec<(ServiceName, InstanceId, u64)>) {
-        let mut services = self.0.lock();
-        for (service, instance, errors) in failed {
-            let instances = &mut services.entry(service).or_default().instances;
-            if !instances.contains_key(&instance) {
-                make_room(instances, |series| series.recent_errors(now));
-            }
-            let load = Load {
-                calls: errors,
-                errors,
-                ..Load::default()
+        // Faults come first, so that the other calls of the report count for the identity too.
+        loads.sort_by_key(|(_, load)| Reverse(load.faults()));
+        let mut services = self.services.lock();
+        for (subject, load) in loads {
+            let service = services.entry(subject.service).or_default();
+            let totals = match (subject.is_by_name, &subject.called) {
+                (false, _) => &mut service.by_weight,
+                (true, Some(_)) => &mut service.by_name,
+                // A group without instances does not make the service fail.
+                (true, None) => continue,
             };
-            instances.entry(instance).or_default().add(now, &load);
+            if let Some(instance) = subject.instance {
+                totals.add_to_instance(now, (subject.called, instance), &load);
+                continue;
+            }
+            if let Some(identity) = identity {
+                totals.add_to_identity(now, identity, &subject.called, &load);
+            }
+            totals
+                .groups
+                .entry(subject.called)
+                .or_default()
+                .add(now, &load);
         }
     }
 
     /// Removes the totals of groups that ended.
     pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&Called) -> bool) {
-        let mut services = self.0.lock();
-        let Some(totals) = services.get_mut(service) else {
+        let mut services = self.services.lock();
+        let Some(ServiceTotals { by_weight, by_name }) = services.get_mut(service) else {
             return;
         };
-        totals.identities.retain(|_, groups| {
-            groups.retain(|called, _| keep(called));
-            !groups.is_empty()
-        });
-        totals.groups.retain(|called, _| keep(called));
-        if totals.groups.is_empty() {
+        by_weight.retain_groups(&keep);
+        by_name.retain_groups(&keep);
+        if by_weight.groups.is_empty() && by_name.groups.is_empty() {
             services.remove(service);
         }
     }
 
     pub fn totals(&self, now: Duration, services: &[ServiceName]) -> LoadResponse {
-        let mut totals = Vec::new();
+        let mut response = LoadResponse {
+            process_id: self.process_id,
+            ..LoadResponse::default()
+        };
         for service in services {
+            let of_service = |message| LoadTotals {
+                service: service.to_string(),
+                ..message
+            };
             // One service at a time, because the Raft thread takes this lock.
-            if let Some(of_service) = self.0.lock().get(service) {
-                totals.extend(of_service.messages(now).map(|message| LoadTotals {
-                    service: service.to_string(),
-                    ..message
-                }));
+            if let Some(ServiceTotals { by_weight, by_name }) = self.services.lock().get(service) {
+                response
+                    .totals
+                    .extend(by_weight.messages(now).map(of_service));
+                response
+                    .by_name
+                    .extend(by_name.messages(now).map(of_service));
             }
         }
-        LoadResponse {
-            totals,
-            process_id: 0,
-        }
+        response
     }
 }
 
-impl ServiceTotals {
+// === impl Totals ===
+
+impl Totals {
+    fn retain_groups(&mut self, keep: impl Fn(&Called) -> bool) {
+        self.identities.retain(|_, groups| {
+            groups.retain(|called, _| keep(called));
+            !groups.is_empty()
+        });
+        self.instances.retain(|(called, _), _| keep(called));
+        self.groups.retain(|called, _| keep(called));
+    }
+
+    fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
+        if !self.instances.contains_key(&instance) {
+            make_room(&mut self.instances, |series| series.recent_errors(now));
+        }
+        self.instances.entry(instance).or_default().add(now, load);
+    }
+
     fn add_to_identity(&mut self, now: Duration, identity: &str, called: &Called, load: &Load) {
         if !self.identities.contains_key(identity) {
-            if load.errors == 0 {
+            if load.faults() == 0 {
                 return;
             }
             make_room(&mut self.identities, |groups| {
@@ -116,6 +181,9 @@ impl ServiceTotals {
         let load = Load {
             calls: load.calls,
             errors: load.errors,
+            ambiguous_errors: load.ambiguous_errors,
+            client_errors: load.client_errors,
+            unreachable: load.unreachable,
             ..Load::default()
         };
         groups.entry(called.clone()).or_default().add(now, &load);
@@ -129,10 +197,13 @@ impl ServiceTotals {
                 .unwrap_or_default(),
             ..series.message(now)
         };
-        let instances = self.instances.iter().map(move |(id, series)| LoadTotals {
-            instance_id: id.to_string(),
-            ..series.message(now)
-        });
+        let instances = self
+            .instances
+            .iter()
+            .map(move |((called, id), series)| LoadTotals {
+                instance_id: id.to_string(),
+                ..of_group((called, series))
+            });
         let identities = self.identities.iter().flat_map(move |(identity, groups)| {
             groups.iter().map(move |group| LoadTotals {
                 identity: identity.clone(),
@@ -170,6 +241,15 @@ mod tests {
         Some(GroupName::parse("v1").expect("valid"))
     }
 
+    fn subject(called: Called) -> Subject {
+        Subject {
+            service: catalog(),
+            is_by_name: false,
+            called,
+            instance: None,
+        }
+    }
+
     fn at(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
@@ -181,6 +261,7 @@ mod tests {
             latency_total: Duration::from_millis(calls),
             latencies: Latencies::from_counts(&[0, calls as u32]).expect("few"),
             last_call_age: Some(Duration::from_millis(age_ms)),
+            ..Load::default()
         }
     }
 
@@ -193,8 +274,8 @@ mod tests {
     #[test]
     fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
         let reports = Reports::default();
-        reports.report(at(100), None, [(catalog(), v1(), calls(10, 1, 500))]);
-        reports.report(at(105), None, [(catalog(), v1(), calls(5, 0, 100))]);
+        reports.report(at(100), None, [(subject(v1()), calls(10, 1, 500))]);
+        reports.report(at(105), None, [(subject(v1()), calls(5, 0, 100))]);
         assert_eq!(recent(&reports, 106).groups[&v1()], calls(15, 1, 1_100));
         assert_eq!(recent(&reports, 112).groups[&v1()], calls(5, 0, 7_100));
         assert_eq!(recent(&reports, 300).groups[&v1()], calls(0, 0, 195_100));
@@ -211,7 +292,7 @@ mod tests {
         let report = |caller: usize, errors| {
             let load = calls(errors, errors, 0);
             let identity = caller.to_string();
-            reports.report(at(100), Some(&identity), [(catalog(), v1(), load)]);
+            reports.report(at(100), Some(&identity), [(subject(v1()), load)]);
         };
         report(0, 1_000);
         (1..=FAILING_MAX).for_each(|caller| report(caller, 1));
@@ -225,7 +306,7 @@ mod tests {
     #[test]
     fn calls_of_an_identity_are_forgotten_with_the_group() {
         let reports = Reports::default();
-        let loads = [v1(), None].map(|called| (catalog(), called, calls(5, 5, 0)));
+        let loads = [v1(), None].map(|called| (subject(called), calls(5, 5, 0)));
         reports.report(at(100), Some("web"), loads);
         assert_eq!(recent(&reports, 100).identities["web"].len(), 2);
         reports.retain_groups(&catalog(), Option::is_none);
@@ -233,9 +314,32 @@ mod tests {
     }
 
     #[test]
+    fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
+        let reports = Reports::default();
+        let by_name = Subject {
+            is_by_name: true,
+            ..subject(v1())
+        };
+        let instance = Subject {
+            instance: InstanceId::parse("a").ok(),
+            ..subject(v1())
+        };
+        let loads = [(by_name, calls(7, 0, 0)), (instance, calls(2, 2, 0))];
+        reports.report(at(1), None, loads);
+        let names = |totals: &[LoadTotals]| -> Vec<String> {
+            let name = |totals: &LoadTotals| format!("{}/{}", totals.group, totals.instance_id);
+            totals.iter().map(name).collect()
+        };
+        let response = reports.totals(at(1), &[catalog()]);
+        assert_eq!(names(&response.totals), ["v1/a"]);
+        assert_eq!(names(&response.by_name), ["v1/"]);
+        assert_eq!(recent(&reports, 1).calls_by_weight(&v1()), 0);
+    }
+
+    #[test]
     fn report_without_calls_does_not_look_like_a_call() {
         let reports = Reports::default();
-        reports.report(at(1), None, [(catalog(), v1(), Load::default())]);
+        reports.report(at(1), None, [(subject(v1()), Load::default())]);
         assert_eq!(recent(&reports, 1).groups[&v1()].last_call_age, None);
     }
 }

@@ -14,19 +14,40 @@ use crate::load::group_load::{LOAD_WINDOW, Load};
 /// calls of other reports.
 const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
+/// Time between two marks. The earlier calls of a series are those since the older mark.
+const MARK_INTERVAL: Duration = Duration::from_secs(300);
+
 /// The totals of one group, instance or identity.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     totals: CallTotals,
     /// The totals at the start of each recent second that had a report, the oldest first.
     checkpoints: VecDeque<(u64, CallTotals)>,
+    /// The totals at two earlier times, the older first.
+    marks: [Mark; 2],
     last_call: Option<Duration>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Mark {
+    at: Duration,
+    calls: u64,
+    errors: u64,
 }
 
 impl Series {
     pub(super) fn add(&mut self, now: Duration, load: &Load) {
         let called_at = load.last_call_age.map(|age| now.saturating_sub(age));
         self.last_call = self.last_call.max(called_at);
+        if now >= self.marks[1].at + MARK_INTERVAL {
+            let before = self.before_window(now);
+            let mark = Mark {
+                at: now,
+                calls: before.calls,
+                errors: before.errors,
+            };
+            self.marks = [self.marks[1], mark];
+        }
         let second = now.as_secs();
         if self
             .checkpoints
@@ -56,9 +77,12 @@ impl Series {
 
     /// The message, without the names of what was called.
     pub(super) fn message(&self, now: Duration) -> LoadTotals {
+        let (before, [mark, _]) = (self.before_window(now), self.marks);
         LoadTotals {
+            earlier_calls: before.calls.wrapping_sub(mark.calls),
+            earlier_errors: before.errors.wrapping_sub(mark.errors),
             totals: Some(self.totals.clone()),
-            before_window: Some(self.before_window(now).clone()),
+            before_window: Some(before.clone()),
             last_call_age: self.last_call.map(|at| duration(now.saturating_sub(at))),
             ..LoadTotals::default()
         }
@@ -73,6 +97,14 @@ fn add(totals: &mut CallTotals, load: &Load) {
     let calls = load.calls.min(CALLS_PER_REPORT_MAX);
     totals.calls = totals.calls.wrapping_add(calls);
     totals.errors = totals.errors.wrapping_add(load.errors.min(calls));
+    let count = |total: &mut u64, count: u64| {
+        *total = total.wrapping_add(count.min(CALLS_PER_REPORT_MAX));
+    };
+    count(&mut totals.ambiguous_errors, load.ambiguous_errors);
+    count(&mut totals.client_errors, load.client_errors);
+    count(&mut totals.unreachable, load.unreachable);
+    let millis = u64::try_from(load.time_in_flight.as_millis());
+    count(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
     let micros = load.latency_total.as_micros() as u64;
     totals.latency_micros = totals.latency_micros.wrapping_add(micros);
     let counts = load.latencies.to_counts();
@@ -90,9 +122,18 @@ pub(super) fn difference(later: &CallTotals, earlier: &CallTotals) -> Load {
         u32::try_from(of(later).wrapping_sub(of(earlier))).unwrap_or(u32::MAX)
     });
     let micros = later.latency_micros.wrapping_sub(earlier.latency_micros);
+    let in_flight_millis = later
+        .in_flight_millis
+        .wrapping_sub(earlier.in_flight_millis);
     Load {
         calls: later.calls.wrapping_sub(earlier.calls),
         errors: later.errors.wrapping_sub(earlier.errors),
+        ambiguous_errors: later
+            .ambiguous_errors
+            .wrapping_sub(earlier.ambiguous_errors),
+        client_errors: later.client_errors.wrapping_sub(earlier.client_errors),
+        unreachable: later.unreachable.wrapping_sub(earlier.unreachable),
+        time_in_flight: Duration::from_millis(in_flight_millis),
         latency_total: Duration::from_micros(micros),
         latencies: Latencies::from_counts(&counts).unwrap_or_default(),
         last_call_age: None,
@@ -121,6 +162,20 @@ mod tests {
         assert_eq!(series.checkpoints.len(), 10);
         assert_eq!(series.recent_errors(Duration::from_secs(99)), 100);
         assert_eq!(series.recent_errors(Duration::from_secs(109)), 0);
+    }
+
+    #[test]
+    fn earlier_calls_are_those_of_at_most_ten_minutes_before_the_window() {
+        let mut series = Series::default();
+        for second in 0..3_600 {
+            let now = Duration::from_secs(second);
+            series.add(now, &failed(1));
+            let earlier = series.message(now).earlier_calls;
+            assert!(
+                (second.saturating_sub(9).min(290)..=600).contains(&earlier),
+                "{second}: {earlier}"
+            );
+        }
     }
 
     #[test]

@@ -51,6 +51,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
     text.push_str(&group_table(&shown, status.settles_within()));
+    text.push_str(&call_notes(&shown));
     for group in shown {
         if let Some(within) = group.streams_end_within() {
             let note = format!(
@@ -112,12 +113,42 @@ fn group_table(groups: &[&GroupStatus], settles_within: Option<Duration>) -> Str
             observed.unwrap_or(unknown.to_owned()).into(),
             format_count(group.calls).into(),
             error_cell(group.calls, group.errors),
-            latency_cell(group.latency_p50()),
+            median_cell(group),
             latency_cell(group.latency_p99()),
         ]);
     }
     table.fit(0, 10);
     table.render()
+}
+
+/// Says what the table has no column for, and where its latencies are not measured.
+fn call_notes(groups: &[&GroupStatus]) -> String {
+    let list = |item: fn(&GroupStatus) -> Option<String>| {
+        let items: Vec<String> = groups.iter().filter_map(|group| item(group)).collect();
+        items.join(", ")
+    };
+    let client_errors = list(|group| {
+        let percent = group.client_errors as f64 * 100.0 / group.calls.max(1) as f64;
+        (group.client_errors > 0).then(|| format!("{} {percent:.2}%", group.name))
+    });
+    let unreachable = list(|group| {
+        let calls = format_count(group.unreachable);
+        (group.unreachable > 0).then(|| format!("{} {calls}", group.name))
+    });
+    let estimated = list(|group| group.latency_estimate.map(|_| group.name.clone()));
+    let unknown = list(|group| {
+        let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
+        (group.calls > 0 && !is_known).then(|| group.name.clone())
+    });
+    let notes = [
+        ("client errors, such as 4xx or NOT_FOUND", client_errors),
+        ("calls that found the group unreachable", unreachable),
+        ("~ is a mean, estimated from the calls in flight", estimated),
+        ("latency is unknown, because callers report none", unknown),
+    ];
+    let notes = notes.iter().filter(|(_, groups)| !groups.is_empty());
+    let lines = notes.map(|(what, groups)| wrapped("note:", FAINT, &format!("{what}: {groups}")));
+    lines.collect()
 }
 
 /// Shows, for example, "3/4" or "gone 3 h".
@@ -234,12 +265,25 @@ fn state_cell(state: GroupState) -> Cell {
     Cell::styled(state.to_string(), style)
 }
 
+/// The median latency, or the estimated mean if most calls have no reported latency.
+fn median_cell(group: &GroupStatus) -> Cell {
+    match group.latency_estimate() {
+        Some(mean) => format!("~{}", format_latency(mean)).into(),
+        None => latency_cell(group.latency_p50()),
+    }
+}
+
 fn latency_cell(latency: Option<Duration>) -> Cell {
-    let shown = latency.map(|latency| match latency.as_secs_f64() * 1_000.0 {
+    latency
+        .map_or_else(|| NOTHING.to_owned(), format_latency)
+        .into()
+}
+
+fn format_latency(latency: Duration) -> String {
+    match latency.as_secs_f64() * 1_000.0 {
         short if short < 100.0 => format!("{short:.1}ms"),
         long => format!("{long:.0}ms"),
-    });
-    shown.unwrap_or_else(|| NOTHING.to_owned()).into()
+    }
 }
 
 #[cfg(test)]
@@ -269,6 +313,26 @@ v42    active    4/4        1%        1%    100  50.00%  0.9ms  7.8ms
 v43    dark      4/4        0%         -      0       -      -      -
 "
         );
+    }
+
+    #[test]
+    fn notes_name_client_errors_unreachable_calls_and_missing_latencies() {
+        let mut status = catalog();
+        for group in &mut status.groups {
+            (group.latency_p50, group.latency_p99) = (None, None);
+        }
+        status.groups[0].client_errors = 990;
+        status.groups[1].unreachable = 1_200;
+        status.groups[1].latency_estimate = Duration::from_millis(800).try_into().ok();
+        let shown = plain(&status, false);
+        assert!(shown.contains("50.00%  ~800ms"), "{shown}");
+        let notes = "\
+note: client errors, such as 4xx or NOT_FOUND: v41 10.00%
+note: calls that found the group unreachable: v42 1,200
+note: ~ is a mean, estimated from the calls in flight: v42
+note: latency is unknown, because callers report none: v41
+";
+        assert!(shown.ends_with(notes), "{shown}");
     }
 
     #[test]

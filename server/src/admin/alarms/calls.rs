@@ -4,22 +4,24 @@ use std::collections::BTreeMap;
 
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::policy::WarmUp;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, group_ref};
-use crate::load::canary_analysis::{failed_part, fails_less, may_be_chance, much_faster};
+use super::{alarm, group_ref, sick_instances};
 use crate::load::cluster_load::ServiceLoad;
 use crate::load::group_load::{Called, Load};
+use crate::load::release_comparison::{FAILED_MIN, Fault, Rate, may_be_chance, much_faster};
+use crate::load::sick_instances::Diagnosis;
 
 /// A service that fails at least this part of its calls has an alarm, also without another release
 /// to compare with.
 const FAILED_PART_ALARM: f64 = 0.05;
 
-/// Minimum number of failures. Fewer may have one cause, such as a broken connection.
-const FAILED_ALARM: u64 = 10;
+/// Failures above this part of the calls are never normal for a service.
+const FAILED_PART_NORMAL_MAX: f64 = 0.5;
 
 /// Smaller deviations of a share raise no alarm.
 const SHARE_TOLERANCE: f64 = 0.01;
@@ -42,38 +44,55 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Alarms about releases that clearly fail more calls than another release. If there are none:
-    /// an alarm if the whole service fails.
+    /// Alarms about sick instances, and about releases that are clearly worse than another release
+    /// without them. If no release fails more calls: an alarm if the whole service fails.
     pub(super) fn failures(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
-        let findings = |check: fn(&Calls<'_>) -> Vec<Alarm>| {
-            let (mut alarms, source) = load.findings(|loads| check(&Calls::of(view, loads)));
-            for alarm in &mut alarms {
-                alarm
-                    .message
-                    .extend(source.iter().flat_map(|source| [". ", source]));
-            }
-            alarms
+        let findings = |fault, check: &dyn Fn(&Calls<'_>) -> Vec<Alarm>| {
+            let check = |loads: &_| check(&Calls::of(view, loads));
+            load.findings(fault, check, |alarm| &mut alarm.message)
         };
-        let failing = findings(|calls| calls.failing_groups());
-        if !failing.is_empty() {
-            return failing;
+        let [failures, client_errors] = Fault::ALL.map(|fault| Diagnosis::of(view, load, fault));
+        let mut alarms = findings(Fault::Failure, &|calls| calls.worse_groups(&failures));
+        if alarms.is_empty() {
+            alarms = findings(Fault::Failure, &|calls| {
+                Vec::from_iter(calls.failure_of_all(&failures, load.earlier))
+            });
         }
-        findings(|calls| Vec::from_iter(calls.failure_of_all()))
+        alarms.extend(findings(Fault::ClientError, &|calls| {
+            calls.worse_groups(&client_errors)
+        }));
+        alarms.extend(sick_instances::alarms(view, load));
+        alarms
     }
 
-    fn failing_groups(&self) -> Vec<Alarm> {
-        (self.weighted())
-            .filter_map(|(group, load)| {
-                let (other, other_load) = fails_less(load, self.groups.iter().copied())?;
-                let message = format!(
-                    "{group} fails {} of its {} calls, {other} {}",
-                    percent(failed_part(load)),
-                    load.calls,
-                    percent(failed_part(other_load)),
-                );
-                Some(self.with_rollback(group, alarm(AlarmKind::ReleaseFails, message)))
-            })
-            .collect()
+    fn worse_groups(&self, diagnosis: &Diagnosis<'_>) -> Vec<Alarm> {
+        let worse = self.weighted().filter_map(|(group, load)| {
+            let rate = diagnosis.rate(group, load);
+            let others = self.groups.iter();
+            let others = others.map(|&(other, load)| (other, diagnosis.rate(other, load)));
+            let (other, lower) = rate.clearly_lower(others)?;
+            let mut message = format!(
+                "{group} {} {} of its {} calls, {other} {}",
+                diagnosis.fault.verb(),
+                rate.percent(),
+                rate.calls,
+                lower.percent(),
+            );
+            if diagnosis.fault == Fault::Failure && load.unreachable > 0 {
+                // Such a group has an alarm of its own.
+                if !self.has_ready_instance(group) {
+                    return None;
+                }
+                message += &format!("; {} found it unreachable", load.unreachable);
+            }
+            Some(self.with_rollback(group, alarm(AlarmKind::ReleaseFails, message)))
+        });
+        worse.collect()
+    }
+
+    fn has_ready_instance(&self, group: &GroupName) -> bool {
+        let mut instances = self.view.instances.iter();
+        instances.any(|instance| instance.group() == group && instance.status() == Status::Ready)
     }
 
     /// Alarms about releases that are clearly slower than another release.
@@ -81,37 +100,47 @@ impl<'a> Calls<'a> {
         let slow = self.weighted().filter_map(|(group, load)| {
             let (other, median) = much_faster(load, self.groups.iter().copied())?;
             let own = load.latencies.quantile(0.5)?;
-            let message = format!("{group} is slow: half of its calls take more than {own:.0?} ({other}: {median:.0?})");
-Some(Alarm { group: group.to_string(), ..alarm(AlarmKind::ReleaseSlow, message) })
+            let message = format!(
+                "{group} is slow: half of its calls take more than {own:.0?} ({other}: \
+                 {median:.0?})"
+            );
+            Some(Alarm {
+                group: group.to_string(),
+                ..alarm(AlarmKind::ReleaseSlow, message)
+            })
         });
         slow.collect()
     }
 
     /// Alarms about releases whose share of the calls differs much from their weight. Valid only
     /// when all counted calls are later than the last change of the route.
-    pub(super) fn shares(&self) -> Vec<Alarm> {
-        let policy = &self.view.route.policy;
-        let all: u64 = self.groups.iter().map(|(_, load)| load.calls).sum();
+    pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
+        let groups = load.groups.keys().filter(|called| called.is_some());
+        let all = groups.map(|called| load.calls_by_weight(called));
+        let all = all.fold(0, u64::saturating_add);
         // With warm-up, the share of a new group grows slowly.
-        if all == 0 || policy.warm_up != WarmUp::default() {
+        if all == 0 || view.route.policy.warm_up != WarmUp::default() {
             return Vec::new();
         }
-        let shares =
-            self.view.groups.iter().filter_map(|(group, _)| {
-                let calls = self.calls_to(group);
-                let intended = f64::from(self.view.route.weights.get(group)) / f64::from(WHOLE);
-                let seen = calls as f64 / all as f64;
-                let is_far = seen < intended / 2.0 || seen > 2.0 * intended + SHARE_TOLERANCE;
-                (is_far && !may_be_chance(calls, all, intended)).then(|| {
-                let message = format!(
-                    "{group} gets {} of the calls, and its share is {}: callers do not reach its \
-                     instances, or use an older route",
-                    percent(seen),
-                    percent(intended)
-                );
-Alarm { group: group.to_string(), ..alarm(AlarmKind::ShareMissed, message) }
+        let shares = view.groups.iter().filter_map(|(group, _)| {
+            let calls = load.calls_by_weight(&Some(group.clone()));
+            let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
+            let seen = calls as f64 / all as f64;
+            let is_far = seen < intended / 2.0 || seen > 2.0 * intended + SHARE_TOLERANCE;
+            if !is_far || may_be_chance(calls, all, intended) {
+                return None;
+            }
+            let message = format!(
+                "{group} gets {} of the calls, and its share is {}: callers do not reach its \
+                 instances, or use an older route",
+                percent(seen),
+                percent(intended)
+            );
+            Some(Alarm {
+                group: group.to_string(),
+                ..alarm(AlarmKind::ShareMissed, message)
             })
-            });
+        });
         shares.collect()
     }
 
@@ -121,36 +150,38 @@ Alarm { group: group.to_string(), ..alarm(AlarmKind::ShareMissed, message) }
         groups.filter(|(group, _)| weights.get(group) > 0)
     }
 
-    fn calls_to(&self, group: &GroupName) -> u64 {
-        let mut loads = self.groups.iter();
-        let load = loads.find(|(name, _)| *name == group);
-        load.map_or(0, |(_, load)| load.calls)
-    }
-
-    fn failure_of_all(&self) -> Option<Alarm> {
-        let weighted = self.weighted().map(|(_, load)| load);
-        let weighted: Vec<&Load> = weighted.filter(|load| load.calls > 0).collect();
+    /// `earlier` has the failures of the service before the window.
+    fn failure_of_all(&self, diagnosis: &Diagnosis<'_>, earlier: Rate) -> Option<Alarm> {
+        let weighted: Vec<_> = self.weighted().filter(|(_, load)| load.calls > 0).collect();
         let has_weighted = !weighted.is_empty();
         // Calls to a group without weight are from before a rollback, unless there are no others.
-        let loads: Vec<&Load> = if has_weighted {
-            weighted
+        let groups = if has_weighted {
+            &weighted
         } else {
-            self.groups.iter().map(|(_, load)| *load).collect()
+            &self.groups
         };
-        let sum = |of: fn(&Load) -> u64| -> u64 { loads.iter().map(|load| of(load)).sum() };
-        let load = Load {
-            calls: sum(|load| load.calls) + self.no_instance,
-            errors: sum(|load| load.errors) + self.no_instance,
-            ..Load::default()
+        let mut all = Rate {
+            calls: self.no_instance,
+            faults: self.no_instance,
         };
-        let part = failed_part(&load);
-        if load.errors < FAILED_ALARM || part < FAILED_PART_ALARM {
+        let mut certain = all;
+        for (group, load) in groups {
+            // A call that found its group unreachable went to another group, or found no instance.
+            let faults = diagnosis.rate(group, load).faults.min(load.errors);
+            let calls = load.calls;
+            all = all.merge(Rate { calls, faults });
+            let faults = faults.min(load.errors.saturating_sub(load.ambiguous_errors));
+            certain = certain.merge(Rate { calls, faults });
+        }
+        let is_much = |rate: Rate| rate.faults >= FAILED_MIN && rate.part() >= FAILED_PART_ALARM;
+        let is_unusual = all.part() > FAILED_PART_NORMAL_MAX || all.is_clearly_above(earlier);
+        if !(is_much(certain) || is_much(all) && is_unusual) {
             return None;
         }
-        let how_many = if load.errors == load.calls {
-            format!("all {} calls", load.calls)
+        let how_many = if all.faults == all.calls {
+            format!("all {} calls", all.calls)
         } else {
-            format!("{} of the {} calls", percent(part), load.calls)
+            format!("{} of the {} calls", all.percent(), all.calls)
         };
         let without = match self.no_instance {
             0 => String::new(),

@@ -32,11 +32,10 @@ pub(in crate::admin) fn alarms(
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     let contested = details.contested_ids.iter();
     alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
-    let calls = Calls::of(view, &load.groups);
     if follows_route && details.settles_within.is_zero() {
-        alarms.extend(calls.shares());
+        alarms.extend(Calls::shares(view, load));
     }
-    alarms.extend(calls.slowness());
+    alarms.extend(Calls::of(view, &load.groups).slowness());
     alarms.extend(groups.iter().filter_map(instances::suspect));
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
     alarms

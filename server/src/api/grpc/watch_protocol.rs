@@ -21,7 +21,7 @@ use trimtab_tls::Identity;
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
 use crate::load::report_limit::{REPORT_INTERVAL, ReportLimit};
-use crate::load::reports::Reports;
+use crate::load::reports::{Reports, Subject};
 use crate::replica::errors::from_invalid;
 use crate::views::encoded_view::PublishedView;
 use crate::views::notifier::Notifier;
@@ -294,38 +294,33 @@ impl WatchStream {
                 None => latest.present().is_some(),
             };
             let known = exists && self.services.contains_key(&service);
-            // Calls to a group by its own name count for its service. Calls of such a caller
-            // without an instance do not.
-            let service = match (latest.group_of(), &called) {
-                (None, _) => service,
-                (Some(service), Some(_)) => service.clone(),
-                (Some(_), None) => continue,
-            };
-            if known {
+            if let Some(present) = latest.present().filter(|_| known) {
                 let load = load::convert::load(reported).map_err(from_invalid)?;
-                loads.push((service.clone(), called.clone(), load));
+                loads.push((Subject::new(&present.view, called.clone()), load));
             }
             if let Some(group) = called {
                 let calls = if known { reported.in_flight } else { 0 };
+                let service = latest.group_of().cloned().unwrap_or(service);
                 in_flight.push(((service, group), calls));
             }
         }
-        let mut errors = Vec::new();
         for failed in reports.instance_errors.iter().take(INSTANCE_ERRORS_MAX) {
             let service = ServiceName::parse(&failed.service).map_err(from_invalid)?;
             let instance = InstanceId::parse(&failed.instance_id).map_err(from_invalid)?;
-            if self.services.contains_key(&service) {
-                let latest = self.views.latest(&service);
-                let instances = latest.present().map(|published| &published.view.instances);
-                if instances.is_some_and(|all| all.get(&instance).is_some()) {
-                    let service = latest.group_of().cloned().unwrap_or(service);
-                    errors.push((service, instance, failed.errors));
-                }
+            let latest = self.views.latest(&service);
+            if self.services.contains_key(&service)
+                && let Some(present) = latest.present()
+                && let Some(found) = present.view.instances.get(&instance)
+            {
+                let subject = Subject {
+                    instance: Some(instance),
+                    ..Subject::new(&present.view, Some(found.group().clone()))
+                };
+                loads.push((subject, load::convert::instance_load(failed)));
             }
         }
         let identity = self.client.identity().map(Identity::as_str);
         self.reports.report(now, identity, loads);
-        self.reports.report_errors(now, errors);
         self.callers.set_in_flight(connection, in_flight);
         Ok(())
     }

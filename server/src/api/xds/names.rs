@@ -1,6 +1,6 @@
 //! Names of xDS resources (pure).
 
-use trimtab_registry::name::{GroupName, ServiceName, TlsIdentity};
+use trimtab_registry::name::{GroupName, InstanceId, ServiceName, TlsIdentity};
 
 /// Route name for an Envoy that serves several services on one listener. It is not a valid service
 /// name.
@@ -8,6 +8,9 @@ pub const EDGE_ROUTE: &str = "trimtab:edge";
 
 /// Domain suffix of service names in URLs, as in the client crate.
 pub const DOMAIN: &str = ".trimtab";
+
+/// Start of the sub-zone of a locality that has one instance.
+const INSTANCE_PREFIX: &str = "instance-";
 
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Type {
@@ -64,6 +67,16 @@ pub fn group(cluster: &str) -> Option<(ServiceName, GroupName)> {
         ServiceName::parse(parts.next()?).ok()?,
         GroupName::parse(parts.next()?).ok()?,
     ))
+}
+
+/// The sub-zone of the locality that has only this instance.
+pub fn sub_zone(instance: &str) -> String {
+    format!("{INSTANCE_PREFIX}{instance}")
+}
+
+/// The instance with this sub-zone. `None` if the locality may have several.
+pub fn instance(sub_zone: &str) -> Option<InstanceId> {
+    InstanceId::parse(sub_zone.strip_prefix(INSTANCE_PREFIX)?).ok()
 }
 
 /// The service that the name of a resource of this type is about.

@@ -81,6 +81,10 @@ impl ClientInfo {
             certificates: fields.get("certificates").map(certificates).transpose()?,
         })
     }
+
+    pub fn is_envoy(&self) -> bool {
+        self.kind.starts_with("envoy")
+    }
 }
 
 impl EdgeConfig {

@@ -89,6 +89,8 @@ pub struct Member<'a> {
     /// IP address and port.
     pub address: SocketAddr,
     pub group: &'a str,
+    /// The instance id, if the instance gets a locality of its own.
+    pub id: Option<&'a str>,
     pub zone: &'a str,
     /// Relative weight within the group, from 1.
     pub capacity: u32,
@@ -342,16 +344,17 @@ fn outlier_detection() -> OutlierDetection {
 /// tier that has it.
 ///
 /// Envoy uses the weight of each endpoint, gRPC clients that of each locality. So endpoints of
-/// equal capacity form a locality.
+/// equal capacity form a locality, unless they have an id.
 pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>]) -> Resource {
     // gRPC rejects duplicate addresses and gaps between priorities.
     let mut known = BTreeSet::new();
     let mut endpoints = Vec::new();
     let mut priority = 0;
     for tier in tiers {
-        let mut localities: BTreeMap<(&str, &str, u32), Vec<SocketAddr>> = BTreeMap::new();
+        let mut localities: BTreeMap<LocalityKey<'_>, Vec<SocketAddr>> = BTreeMap::new();
         for member in tier.iter().filter(|member| known.insert(member.address)) {
-            let locality = localities.entry((member.group, member.zone, member.capacity));
+            let locality =
+                localities.entry((member.group, member.zone, member.capacity, member.id));
             locality.or_default().push(member.address);
         }
         if !localities.is_empty() {
@@ -372,8 +375,11 @@ pub fn endpoints(cluster: &str, tiers: &[Vec<Member<'_>>]) -> Resource {
     )
 }
 
+/// Group, zone, capacity and instance id.
+type LocalityKey<'a> = (&'a str, &'a str, u32, Option<&'a str>);
+
 fn locality(
-    (group, zone, capacity): (&str, &str, u32),
+    (group, zone, capacity, id): LocalityKey<'_>,
     priority: u32,
     addresses: Vec<SocketAddr>,
 ) -> LocalityLbEndpoints {
@@ -387,10 +393,10 @@ fn locality(
     });
     LocalityLbEndpoints {
         locality: Some(Locality {
-            // Load reports have the locality, which identifies the group that answered.
+            // Load reports have the locality, which names the group and the instance that answered.
             region: group.to_owned(),
             zone: zone.to_owned(),
-            sub_zone: format!("capacity-{capacity}"),
+            sub_zone: id.map_or_else(|| format!("capacity-{capacity}"), names::sub_zone),
         }),
         lb_endpoints: endpoints.collect(),
         load_balancing_weight: Some(capacity.saturating_mul(count)),

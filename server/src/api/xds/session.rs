@@ -19,6 +19,7 @@ use trimtab_registry::name::ServiceName;
 use super::stream::{Action, Stream};
 use crate::admission::quota::Permit;
 use crate::api::xds::error::XdsError;
+use crate::api::xds::snapshot::Audience;
 use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
@@ -252,8 +253,11 @@ impl Session {
                 .filter_map(|name| self.services.get(name));
             with_host_names.for_each(Subscription::notify);
         }
-        let has_certificate =
-            (self.stream.client()).is_some_and(|client| client.certificates.is_some());
+        let audience = self.stream.client().map(|client| Audience {
+            has_certificate: client.certificates.is_some(),
+            is_envoy: client.is_envoy(),
+        });
+        let audience = audience.unwrap_or_default();
         // Services can change faster than their snapshots are built.
         for _ in 0..CHANGES_PER_POLL {
             let Some(service) = self.notifier.pop() else {
@@ -262,7 +266,7 @@ impl Session {
             let Some(state) = self.services.get(&service) else {
                 continue;
             };
-            let answer = (self.shared.snapshots).of(&state.latest(), has_certificate);
+            let answer = (self.shared.snapshots).of(&state.latest(), audience);
             let has_names = !matches!(answer, CacheLookup::Ready(_, false));
             if let CacheLookup::Ready(snapshot, _) = answer {
                 let now = self.shared.started.elapsed();

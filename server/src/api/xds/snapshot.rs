@@ -19,6 +19,17 @@ const FALLBACK_ENDPOINTS_MAX: usize = 100_000;
 /// The precision of shares when the instances of a group are in several clusters.
 const SHARE_PRECISION: u64 = 1_000_000;
 
+/// Maximum size of a group whose instances have localities of their own for gRPC clients. These
+/// report every locality each second, also without calls.
+const NAMED_INSTANCES_MAX: usize = 250;
+
+/// The properties of a client that its snapshots depend on.
+#[derive(Clone, Copy, Debug, Default, Eq, Hash, PartialEq)]
+pub struct Audience {
+    pub has_certificate: bool,
+    pub is_envoy: bool,
+}
+
 /// One service at one revision.
 #[derive(Debug, Eq, PartialEq)]
 pub struct ServiceSnapshot {
@@ -56,6 +67,18 @@ struct GroupPart<'a> {
     members: Vec<Member<'a>>,
 }
 
+impl Audience {
+    /// Whether each instance of a group gets a locality, so that load reports name it.
+    ///
+    /// Envoy ignores localities when it balances. gRPC clients choose a locality at random, and
+    /// keep a removed one for 15 minutes, with its reconnect backoff. So they get these localities
+    /// only while releases are compared.
+    fn reports_instances(self, view: &ServiceView, group: &CoveredGroup<'_>) -> bool {
+        let is_split = view.effective_route().weights.only().is_none();
+        self.is_envoy || (is_split && group.members.len() <= NAMED_INSTANCES_MAX)
+    }
+}
+
 impl ServiceSnapshot {
     /// Builds the snapshot of a view. `find` resolves an address, because xDS clients connect only
     /// to IP addresses.
@@ -66,9 +89,10 @@ impl ServiceSnapshot {
     /// without a certificate try all instances without TLS.
     pub fn of(
         view: &ServiceView,
-        has_certificate: bool,
+        audience: Audience,
         find: impl Fn(&Address) -> Option<SocketAddr>,
     ) -> ServiceSnapshot {
+        let has_certificate = audience.has_certificate;
         let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
         let is_callable = coverage.level != Level::Nothing;
         let mut groups: BTreeMap<&GroupName, BTreeMap<Option<&TlsIdentity>, Vec<Member<'_>>>> =
@@ -96,10 +120,11 @@ impl ServiceSnapshot {
             if parts.is_empty() && weight > 0 {
                 parts.insert(None, Vec::new());
             }
+            let is_named = audience.reports_instances(view, group);
             for instance in &group.members {
                 let identity = instance.tls_identity().filter(|_| has_certificate);
                 let part = parts.entry(identity).or_default();
-                part.extend(member(group, instance, &find));
+                part.extend(member(group, instance, is_named, &find));
             }
             let all: u64 = parts.values().map(|members| capacity(members)).sum();
             for (identity, members) in parts {
@@ -159,11 +184,13 @@ impl ServiceSnapshot {
 fn member<'a>(
     group: &CoveredGroup<'a>,
     instance: &'a Instance,
+    is_named: bool,
     find: impl Fn(&Address) -> Option<SocketAddr>,
 ) -> Option<Member<'a>> {
     Some(Member {
         address: find(instance.address())?,
         group: group.name.as_str(),
+        id: is_named.then(|| instance.id().as_str()),
         zone: instance.zone().as_str(),
         capacity: instance.capacity(),
     })
@@ -231,7 +258,7 @@ mod tests {
     use crate::views::fallback::testing::Catalog;
 
     fn numeric(view: &ServiceView) -> ServiceSnapshot {
-        ServiceSnapshot::of(view, false, Address::numeric)
+        ServiceSnapshot::of(view, Audience::default(), Address::numeric)
     }
 
     fn weights(snapshot: &ServiceSnapshot) -> Vec<(&str, u32)> {
@@ -307,6 +334,32 @@ mod tests {
     }
 
     #[test]
+    fn instances_have_localities_for_envoy_and_while_calls_are_split() {
+        let sub_zones = |catalog: &Catalog, is_envoy| -> Vec<String> {
+            let audience = Audience {
+                has_certificate: false,
+                is_envoy,
+            };
+            let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
+            let body = snapshot.clusters["catalog/v1"].resource.body.value.clone();
+            let localities = ClusterLoadAssignment::decode(body)
+                .expect("endpoints")
+                .endpoints;
+            let own = localities
+                .into_iter()
+                .filter(|locality| locality.priority == 0);
+            own.filter_map(|locality| Some(locality.locality?.sub_zone))
+                .collect()
+        };
+        let mut catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
+        let named = ["instance-v1-0", "instance-v1-1"];
+        assert_eq!(sub_zones(&catalog, true), named);
+        assert_eq!(sub_zones(&catalog, false), ["capacity-100"]);
+        catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
+        assert_eq!(sub_zones(&catalog, false), named);
+    }
+
+    #[test]
     fn route_exists_without_callable_instances() {
         let mut catalog = Catalog::with(&[("v1", 1)]);
         catalog.declare("v1-0", DeclaredStatus::Draining);
@@ -330,7 +383,11 @@ mod tests {
         catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
         catalog.register_with_tls("v1", "v1-tls", "127.0.0.1:5000", 200);
         catalog.register_with_tls("v2", "v2-tls", "127.0.0.1:5001", 100);
-        let snapshot = ServiceSnapshot::of(&catalog.view(), true, Address::numeric);
+        let audience = Audience {
+            has_certificate: true,
+            is_envoy: false,
+        };
+        let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
         let of_v1 = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
         let of_v2 = "catalog/v2/spiffe:%2F%2Ftrimtab/service/catalog";
         let weights = weights(&snapshot);

@@ -7,14 +7,13 @@ use dashmap::DashMap;
 use trimtab_registry::name::ServiceName;
 
 use crate::api::xds::host_resolver::{HostResolver, Resolution};
-use crate::api::xds::snapshot::ServiceSnapshot;
+use crate::api::xds::snapshot::{Audience, ServiceSnapshot};
 use crate::views::encoded_view::Published;
 
 /// Snapshots that are used by a stream.
 #[derive(Debug, Default)]
 pub(super) struct SnapshotCache {
-    /// By service, and whether the clients have a certificate.
-    known: DashMap<(ServiceName, bool), CachedSnapshot>,
+    known: DashMap<(ServiceName, Audience), CachedSnapshot>,
     /// Resolves host names of instances.
     pub(super) hosts: HostResolver,
 }
@@ -37,14 +36,14 @@ pub(super) enum CacheLookup {
 }
 
 impl SnapshotCache {
-    /// Returns the snapshot of a view, for clients with or without a certificate.
-    pub(super) fn of(&self, published: &Published, has_certificate: bool) -> CacheLookup {
+    /// Returns the snapshot of a view for one kind of client.
+    pub(super) fn of(&self, published: &Published, audience: Audience) -> CacheLookup {
         let Some(view) = published.present().map(|present| &present.view) else {
             return CacheLookup::Ready(None, false);
         };
         // The lock makes other streams wait instead of building the same snapshot.
         let mut known = (self.known)
-            .entry((view.service.clone(), has_certificate))
+            .entry((view.service.clone(), audience))
             .or_default();
         let round = self.hosts.round(&view.service);
         let is_old = known.round.is_some_and(|made_in| made_in != round);
@@ -54,7 +53,7 @@ impl SnapshotCache {
             return CacheLookup::Ready(Some(snapshot), known.round.is_some());
         }
         let (has_names, is_complete) = (Cell::new(false), Cell::new(true));
-        let snapshot = ServiceSnapshot::of(view, has_certificate, |address| {
+        let snapshot = ServiceSnapshot::of(view, audience, |address| {
             let (found, is_name) = self.hosts.find(&view.service, address);
             has_names.set(has_names.get() || is_name);
             match found {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trimtab_proto::latency::Latencies;
+use trimtab_registry::name::InstanceId;
 
 use super::*;
 use crate::admin::alarms::texts;
@@ -123,12 +124,15 @@ fn release_that_fails_after_a_switch_names_the_way_back() {
 #[test]
 fn release_that_callers_do_not_reach_misses_its_share() {
     let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", load(0, 0))]);
-    let alarms = texts(Calls::of(&view, &loads).shares());
+    let alarms = texts(Calls::shares(&view, &observed(&[("", &loads)])));
     let alarm = "v44 gets 0.0% of the calls, and its share is 50.0%: callers do not reach its \
                  instances, or use an older route";
     assert_eq!(alarms, [alarm]);
     let (view, loads) = half_and_half([("v41", load(330, 0)), ("v44", load(270, 0))]);
-    assert_eq!(texts(Calls::of(&view, &loads).shares()), [""; 0]);
+    assert_eq!(
+        texts(Calls::shares(&view, &observed(&[("", &loads)]))),
+        [""; 0]
+    );
 }
 
 #[test]
@@ -145,4 +149,98 @@ fn slow_release_is_compared_with_the_fastest() {
     let alarms = texts(Calls::of(&view, &loads).slowness());
     assert_eq!(alarms.len(), 1);
     assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
+}
+
+#[test]
+fn calls_by_name_do_not_count_for_shares() {
+    let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
+    let mut load = observed(&[("", &loads)]);
+    assert_eq!(Calls::shares(&view, &load).len(), 1);
+    load.by_name.insert(GroupName::parse("v41").ok(), 8_700);
+    assert_eq!(texts(Calls::shares(&view, &load)), [""; 0]);
+}
+
+#[test]
+fn client_errors_count_only_in_comparison() {
+    let refused = |client_errors| Load {
+        client_errors,
+        ..load(600, 0)
+    };
+    assert_failures([("v41", refused(400)), ("v44", refused(420))], &[]);
+    let alarm = "v44 returns client errors for 100.0% of its 600 calls, v41 10.0%. If v44 is the \
+                 new release: trimtab rollback catalog v44";
+    assert_failures([("v41", refused(60)), ("v44", refused(600))], &[alarm]);
+}
+
+#[test]
+fn unreachable_calls_are_failures_of_their_group() {
+    let unreachable = Load {
+        unreachable: 300,
+        ..Load::default()
+    };
+    let alarm = "v44 fails 100.0% of its 300 calls, v41 0.0%; 300 found it unreachable. If v44 is \
+                 the new release: trimtab rollback catalog v44";
+    assert_failures([("v41", load(600, 0)), ("v44", unreachable)], &[alarm]);
+}
+
+#[test]
+fn errors_of_grpc_clients_need_an_unusual_rate_or_most_calls() {
+    let has_alarm = |errors, (calls, faults)| {
+        let grpc = Load {
+            ambiguous_errors: errors,
+            ..load(600, errors)
+        };
+        let (view, loads) = half_and_half([("v41", grpc), ("v44", grpc)]);
+        let load = ServiceLoad {
+            earlier: Rate { calls, faults },
+            ..observed(&[("", &loads)])
+        };
+        !Calls::failures(&view, &load).is_empty()
+    };
+    assert!(!has_alarm(60, (0, 0)), "the first calls");
+    assert!(!has_alarm(60, (36_000, 3_500)), "as always");
+    assert!(has_alarm(60, (36_000, 40)), "more than before");
+    assert!(has_alarm(400, (36_000, 24_000)), "most calls");
+}
+
+/// The alarms of two groups with three instances and 600 calls each.
+fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Vec<String> {
+    let mut catalog = Catalog::with(&[("v41", 3), ("v44", 3)]);
+    catalog.weigh(&[("v41", 5_000), ("v44", 5_000)]);
+    let errors = |group: &str| {
+        let of_group = failing.iter().filter(|(id, _)| id.starts_with(group));
+        load(600, of_group.map(|(_, errors)| errors).sum())
+    };
+    let (_, loads) = half_and_half([("v41", errors("v41")), ("v44", errors("v44"))]);
+    let mut service = observed(&[("", &loads)]);
+    for (id, errors) in failing.iter().chain(forged) {
+        let group = GroupName::parse(&id[..3]).expect("valid");
+        let instances = service.instances.entry(group).or_default();
+        let sum = instances
+            .entry(InstanceId::parse(id).expect("valid"))
+            .or_default();
+        *sum = sum.merge(load(*errors, *errors));
+    }
+    texts(Calls::failures(&catalog.view(), &service))
+}
+
+#[test]
+fn sick_instance_is_named_and_its_release_is_not() {
+    let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances do \
+                 better, so drain it: trimtab instance drain catalog v44-1";
+    let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
+    assert_eq!(alarms, [alarm]);
+}
+
+#[test]
+fn bad_release_is_hidden_neither_by_a_sick_instance_nor_by_a_false_report() {
+    let bad = [("v44-0", 20), ("v44-1", 16), ("v44-2", 24)];
+    assert_eq!(with_failing_instances(&bad, &[]).len(), 1);
+    let with_sick_control = [&bad[..], &[("v41-0", 200)]].concat();
+    for alarms in [
+        with_failing_instances(&with_sick_control, &[]),
+        with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
+    ] {
+        assert!(alarms[0].starts_with("v44 fails 10.0%"), "{alarms:?}");
+    }
 }

@@ -129,8 +129,7 @@ impl Stream {
 
     fn route(&self, name: &str) -> Content {
         let service = ServiceName::parse(name).ok();
-        let is_envoy =
-            (self.client.as_ref()).is_some_and(|client| client.kind.starts_with("envoy"));
+        let is_envoy = (self.client.as_ref()).is_some_and(|client| client.is_envoy());
         match service.as_ref().and_then(|service| self.host(service)) {
             Some(host) => known(resources::route(host, is_envoy)),
             None => Content::Unknown,

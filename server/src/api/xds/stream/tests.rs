@@ -18,6 +18,7 @@ use super::Stream;
 use crate::api::xds::names::Type;
 use crate::api::xds::resources;
 use crate::api::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
+use crate::api::xds::snapshot::Audience;
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::views::fallback::testing::Catalog;
 
@@ -27,7 +28,11 @@ const CLIENT_KINDS: [ClientKind; 2] = [ClientKind::Envoy, ClientKind::Grpc];
 const START: Duration = Duration::ZERO;
 
 fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
-    ServiceSnapshot::of(&catalog.view(), true, Address::numeric)
+    let audience = Audience {
+        has_certificate: true,
+        is_envoy: false,
+    };
+    ServiceSnapshot::of(&catalog.view(), audience, Address::numeric)
 }
 
 /// Sends the current view of the catalog to the stream.

@@ -7,14 +7,15 @@
 //! - the difference is not chance: two equal releases would differ so much less than once in
 //!   100,000 times.
 //!
-//! `status` shows an alarm by this rule. `switch`, `canary` and `shift` are refused by it.
+//! Client errors are compared in the same way. `status` shows an alarm by this rule. `switch`,
+//! `canary` and `shift` are refused by it. Rollouts have their own analysis.
 
 use std::time::Duration;
 
 use crate::load::group_load::Load;
 
 /// Minimum number of failed calls. Fewer failures may have one cause, such as a broken connection.
-const FAILED_MIN: u64 = 10;
+pub(crate) const FAILED_MIN: u64 = 10;
 
 /// A release that fails at most this part of its calls is healthy.
 const FAILED_PART_MIN: f64 = 0.01;
@@ -31,6 +32,95 @@ const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
 /// A difference that is less probable than this is not chance.
 const CHANCE: f64 = 1e-5;
 
+/// An outcome of a call that counts against a release.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Fault {
+    /// The call failed, or found the group unreachable.
+    Failure,
+    ClientError,
+}
+
+/// How many of some calls had a fault.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Rate {
+    pub calls: u64,
+    pub faults: u64,
+}
+
+// === impl Fault ===
+
+impl Fault {
+    /// The more severe one comes first.
+    pub(crate) const ALL: [Fault; 2] = [Fault::Failure, Fault::ClientError];
+
+    pub(crate) fn rate(self, load: &Load) -> Rate {
+        match self {
+            Fault::Failure => Rate {
+                calls: load.calls.saturating_add(load.unreachable),
+                faults: load.errors.saturating_add(load.unreachable),
+            },
+            Fault::ClientError => Rate {
+                calls: load.calls,
+                faults: load.client_errors,
+            },
+        }
+    }
+
+    pub(crate) fn noun(self) -> &'static str {
+        match self {
+            Fault::Failure => "failed calls",
+            Fault::ClientError => "client errors",
+        }
+    }
+
+    /// The verb in a sentence such as "v2 fails 3.0% of its calls".
+    pub(crate) fn verb(self) -> &'static str {
+        match self {
+            Fault::Failure => "fails",
+            Fault::ClientError => "returns client errors for",
+        }
+    }
+}
+
+// === impl Rate ===
+
+impl Rate {
+    /// The part of the calls with a fault, 0 to 1.
+    pub(crate) fn part(self) -> f64 {
+        self.faults as f64 / self.calls.max(1) as f64
+    }
+
+    pub(crate) fn percent(self) -> String {
+        format!("{:.1}%", self.part() * 100.0)
+    }
+
+    pub(crate) fn merge(self, other: Rate) -> Rate {
+        Rate {
+            calls: self.calls.saturating_add(other.calls),
+            faults: self.faults.saturating_add(other.faults),
+        }
+    }
+
+    pub(crate) fn is_clearly_above(self, other: Rate) -> bool {
+        let is_much = self.faults >= FAILED_MIN && self.part() > FAILED_PART_MIN;
+        let both = self.merge(other);
+        let share = self.calls as f64 / both.calls as f64;
+        is_much
+            && self.part() > f64::from(CLEARLY_MORE) * other.part()
+            && !may_be_chance(self.faults, both.faults, share)
+    }
+
+    /// The lowest of the rates that are clearly below this one.
+    pub(crate) fn clearly_lower<N>(
+        self,
+        others: impl Iterator<Item = (N, Rate)>,
+    ) -> Option<(N, Rate)> {
+        others
+            .filter(|(_, other)| self.is_clearly_above(*other))
+            .min_by(|(_, a), (_, b)| a.part().total_cmp(&b.part()))
+    }
+}
+
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
 /// probability `expected`. Uses Chernoff's bound.
 pub(crate) fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
@@ -41,32 +131,6 @@ pub(crate) fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
     };
     let divergence = term(part, expected) + term(1.0 - part, 1.0 - expected);
     of as f64 * divergence <= -CHANCE.ln()
-}
-
-/// The part of the calls that failed, 0 to 1.
-pub(crate) fn failed_part(load: &Load) -> f64 {
-    load.errors as f64 / load.calls.max(1) as f64
-}
-
-fn fails_clearly_more(load: &Load, other: &Load) -> bool {
-    let part = failed_part(load);
-    let is_much = load.errors >= FAILED_MIN && part > FAILED_PART_MIN;
-    let all = load.calls.saturating_add(other.calls);
-    let failed = load.errors.saturating_add(other.errors);
-    is_much
-        && part > f64::from(CLEARLY_MORE) * failed_part(other)
-        && !may_be_chance(load.errors, failed, load.calls as f64 / all as f64)
-}
-
-/// Of the releases that clearly fail fewer calls than `load`, the release with the smallest part of
-/// failed calls.
-pub(crate) fn fails_less<'a, N>(
-    load: &Load,
-    others: impl Iterator<Item = (N, &'a Load)>,
-) -> Option<(N, &'a Load)> {
-    others
-        .filter(|(_, other)| fails_clearly_more(load, other))
-        .min_by(|(_, a), (_, b)| failed_part(a).total_cmp(&failed_part(b)))
 }
 
 /// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of
@@ -95,17 +159,12 @@ mod tests {
 
     use super::*;
 
-    fn load(calls: u64, errors: u64) -> Load {
-        Load {
-            calls,
-            errors,
-            ..Load::default()
-        }
+    fn rate(calls: u64, faults: u64) -> Rate {
+        Rate { calls, faults }
     }
 
     fn is_worse(one: (u64, u64), other: (u64, u64)) -> bool {
-        let other = load(other.0, other.1);
-        fails_less(&load(one.0, one.1), [((), &other)].into_iter()).is_some()
+        rate(one.0, one.1).is_clearly_above(rate(other.0, other.1))
     }
 
     #[test]
@@ -130,9 +189,9 @@ mod tests {
 
     #[test]
     fn best_of_the_others_is_named() {
-        let others = [load(600, 12), load(600, 0), load(600, 180)];
-        let named = ["v1", "v2", "v3"].into_iter().zip(&others);
-        let best = fails_less(&load(600, 180), named).map(|(name, _)| name);
+        let others = [rate(600, 12), rate(600, 0), rate(600, 180)];
+        let named = ["v1", "v2", "v3"].into_iter().zip(others);
+        let best = rate(600, 180).clearly_lower(named).map(|(name, _)| name);
         assert_eq!(best, Some("v2"));
     }
 
