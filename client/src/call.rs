@@ -17,7 +17,7 @@ use trimtab_client_core::balance::pick_endpoint::GroupChoice;
 use trimtab_client_core::sticky::Affinity;
 
 use crate::call::attempt::{Attempts, Event, Failure};
-use crate::call::classify::{correct_late_status, is_grpc, outcome_of_head};
+use crate::call::classify::{correct_late_status, is_grpc, outcome_of_end, outcome_of_head};
 pub use crate::call::deadline::Deadline;
 use crate::call::deadline::Limit;
 use crate::call::request_body::RequestBody;
@@ -92,7 +92,6 @@ enum LastFailure {
 
 /// A call that has no response yet.
 pub(crate) struct Call {
-    channel: Arc<ServiceChannel>,
     options: CallOptions,
     head: request::Parts,
     is_grpc: bool,
@@ -110,6 +109,8 @@ pub(crate) struct Call {
     /// Whether the last attempt was not sent. The next attempt then needs no budget.
     is_transparent: bool,
     last_failure: Option<LastFailure>,
+    /// The last field, so that the attempts end before the last load report.
+    channel: Arc<ServiceChannel>,
 }
 
 /// Sends `request` to an endpoint of the service.
@@ -152,6 +153,7 @@ pub(crate) fn call(
 impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<Body>, Error> {
         self.options.retry.deposit();
+        self.channel.count_if_unreachable(&self.affinity);
         let first = match self.channel.pick_now(None, &[], &self.affinity) {
             Ok(first) => first,
             Err(choice) => Box::pin(self.pick(choice)).await?,
@@ -168,7 +170,9 @@ impl Call {
                     if !(self.options.idempotent && self.options.retry.retries(&response)) {
                         return Ok(self.commit(in_flight, response));
                     }
-                    in_flight.set_outcome(Outcome::Failure);
+                    let (status, headers) = (response.status(), response.headers());
+                    let outcome = outcome_of_head(status, headers, self.limit);
+                    in_flight.set_outcome(outcome.unwrap_or(Outcome::Failure));
                     let endpoint = Arc::clone(in_flight.endpoint());
                     let response = Box::new((in_flight, response));
                     self.last_failure = Some(LastFailure::Response(response));
@@ -337,6 +341,9 @@ impl Call {
     }
 
     fn fail(mut self: Box<Self>) -> Result<Response<Body>, Error> {
+        if self.started == 0 {
+            self.channel.subscription().loads().call_refused();
+        }
         match self.last_failure.take() {
             Some(LastFailure::Response(response)) => {
                 let (in_flight, response) = *response;
@@ -365,11 +372,13 @@ impl Call {
             revision: in_flight.context().revision,
         });
         let is_grpc = is_grpc(&head.headers);
-        let outcome = outcome_of_head(&head, is_grpc, incoming.is_end_stream(), self.limit);
+        let is_whole = incoming.is_end_stream();
+        let outcome = outcome_of_head(head.status, &head.headers, self.limit)
+            // The response comes from a server of another protocol.
+            .or((self.is_grpc && !is_grpc).then_some(Outcome::Failure))
+            .or_else(|| is_whole.then(|| outcome_of_end(None, is_grpc, self.limit)));
         correct_late_status(&mut head.headers, self.limit);
-        if matches!(outcome, None | Some(Outcome::Success)) {
-            in_flight.response_started();
-        }
+        in_flight.response_started(outcome);
         let channel = Arc::clone(&self.channel);
         let mut body = ResponseBody::new(incoming, channel, in_flight, is_grpc, self.limit);
         if let Some(outcome) = outcome {

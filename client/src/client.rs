@@ -25,6 +25,9 @@ const PROGRAM_NAME_BYTES_MAX: usize = 64;
 ///
 /// All balancers share one watch stream, and all registrations share one keepalive stream. The
 /// streams end when the client, its balancers and its registrations are dropped.
+///
+/// The last calls are reported to the registry then, or when the runtime shuts down. That can delay
+/// the end of the process by a second. [`std::process::exit`] skips this report.
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<ClientInner>,

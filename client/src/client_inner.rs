@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::registration::keepalive;
 use crate::registration::leases::Leases;
 use crate::registry::cache::{self, Cache};
+use crate::registry::last_report::LastReports;
 use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_task;
@@ -44,7 +45,7 @@ pub(crate) struct ClientInner {
 type Channels = HashMap<(Arc<str>, Protocol, Option<Proof>), Weak<ServiceChannel>>;
 
 impl ClientInner {
-    /// Starts the tasks that watch views and send keepalives.
+    /// Starts the tasks that watch views, report calls and send keepalives.
     ///
     /// # Panics
     /// Outside a Tokio runtime.
@@ -67,6 +68,12 @@ impl ClientInner {
             Arc::clone(&subscriptions),
             stop.clone(),
         ));
+        let last_reports = LastReports {
+            replicas: replicas.clone(),
+            caller: Arc::clone(&caller),
+            subscriptions: Arc::clone(&subscriptions),
+        };
+        tokio::spawn(last_reports.run(stop.clone()));
         let leases = Arc::new(Leases::default());
         tokio::spawn(keepalive::run(
             replicas.clone(),

@@ -14,6 +14,7 @@ use http::Request;
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::pick_endpoint::PickContext;
+use trimtab_client_core::load_report::OpenCall;
 pub(crate) use trimtab_client_core::outcome::Outcome;
 
 use crate::endpoint::connection_set::StreamPermit;
@@ -29,7 +30,7 @@ pub(crate) struct InFlight {
     endpoint: Arc<Endpoint>,
     context: PickContext,
     outcome: Outcome,
-    has_response: bool,
+    call: OpenCall,
     /// The HTTP/2 stream of the call. It is in use until the call has ended.
     stream: Option<StreamPermit>,
 }
@@ -40,12 +41,11 @@ impl InFlight {
         context: PickContext,
         stream: Option<StreamPermit>,
     ) -> Self {
-        endpoint.call_started(context.started);
         Self {
+            call: endpoint.call_started(context.follows_weights, context.started),
             endpoint,
             context,
-            outcome: Outcome::Superseded,
-            has_response: false,
+            outcome: Outcome::Abandoned,
             stream,
         }
     }
@@ -68,12 +68,12 @@ impl InFlight {
         &self.context
     }
 
-    /// Call it when the headers of a response arrived, and the response is not a failure of the
-    /// endpoint.
-    pub(crate) fn response_started(&mut self) {
-        self.endpoint
-            .response_started(self.context.started, Instant::now());
-        self.has_response = true;
+    /// Call it when the headers of a response arrived. `outcome` is set if they decide it.
+    pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
+        if outcome.is_none_or(Outcome::is_answer) {
+            self.endpoint
+                .response_started(&mut self.call, Instant::now());
+        }
     }
 
     /// Sets the outcome. [`InFlight::end`] can replace it.
@@ -88,9 +88,8 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let (started, now) = (self.context.started, Instant::now());
         let endpoint = &self.endpoint;
-        if endpoint.call_ended(started, self.has_response, self.outcome, now) {
+        if endpoint.call_ended(&self.call, self.outcome, Instant::now()) {
             endpoint.connection.suspect();
         }
     }

@@ -43,8 +43,10 @@ pub struct EndpointPicker {
 ///
 /// The call is in flight while this value exists, and a teardown of the group waits for it. So keep
 /// it until the last byte of the call, or until the connection is closed. Then report the result
-/// with [`success`](Self::success), [`failure`](Self::failure) or
-/// [`unreachable`](Self::unreachable). If it is dropped instead, the call ends without a result.
+/// with [`success`](Self::success), [`client_error`](Self::client_error),
+/// [`failure`](Self::failure) or [`unreachable`](Self::unreachable). If it is dropped instead, the
+/// call is given up. A call that is given up or has no result after an unusually long time is
+/// reported as failed.
 ///
 /// A pool stores it with the connection, calls [`established`](Self::established), and closes the
 /// connection when the endpoint is [`withdrawn`](Self::withdrawn).
@@ -104,6 +106,7 @@ impl EndpointPicker {
     }
 
     pub(crate) async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, Error> {
+        self.channel.count_if_unreachable(affinity);
         let deadline = self
             .timeout
             .and_then(|timeout| Instant::now().checked_add(timeout));
@@ -193,18 +196,29 @@ impl PickedEndpoint {
     /// flight. The time after this does not count as latency for balancing. If the value is dropped
     /// later, the call counts as a success.
     pub fn established(&mut self) {
-        self.in_flight.response_started();
-        self.set_outcome(Outcome::Success);
+        self.response_started(None);
     }
 
-    /// Sets the result that applies when the value is dropped.
-    pub(crate) fn set_outcome(&mut self, outcome: Outcome) {
+    /// Records the head of a response. `outcome` is set if the head decides it.
+    pub(crate) fn response_started(&mut self, outcome: Option<Outcome>) {
+        self.in_flight.response_started(outcome);
+        let outcome = outcome.unwrap_or(Outcome::Success);
         self.in_flight.set_outcome(outcome);
+    }
+
+    pub(crate) fn end(self, outcome: Outcome) {
+        self.in_flight.end(outcome);
     }
 
     /// Reports that the endpoint answered, and ends the call.
     pub fn success(self) {
         self.in_flight.end(Outcome::Success);
+    }
+
+    /// Reports that the response blames the request, like HTTP's 404, and ends the call. A rollout
+    /// compares how often the releases do that.
+    pub fn client_error(self) {
+        self.in_flight.end(Outcome::ClientError);
     }
 
     /// Reports that the endpoint failed the call. Outlier detection counts it.

@@ -39,6 +39,7 @@ use trimtab_client_core::sticky::Affinity;
 
 use crate::balancer::BalancerBuilder;
 use crate::call::PickInfo;
+use crate::call::classify::{is_grpc, outcome_of_end, outcome_of_error, outcome_of_head};
 use crate::client::Client;
 use crate::endpoint::Outcome;
 use crate::endpoint_picker::{EndpointPicker, PickedEndpoint};
@@ -63,11 +64,13 @@ pub struct ResolveLayer {
 /// If the instance registered that it serves TLS, the scheme becomes `https`. The HTTP client then
 /// verifies the host of its address, not its identity.
 ///
-/// Status codes from 500 count as failures of the endpoint. When the client of hyper-util, or a
-/// client built on it such as reqwest, cannot connect, the endpoint gets no requests until a
-/// connection succeeds. Other errors do not count for the endpoint. The request counts as in flight
-/// until its [`ResponseBody`] has ended. This layer does not retry. If you put a retry layer around
-/// it, an endpoint is picked for each attempt.
+/// Status codes from 500 count for the ejection of the endpoint. When the client of hyper-util, or
+/// a client built on it such as reqwest, cannot connect, the endpoint gets no requests until a
+/// connection succeeds. Other errors eject nothing, but they are reported as failed calls. So is a
+/// request that hangs.
+///
+/// The request counts as in flight until its [`ResponseBody`] has ended. This layer does not retry.
+/// If you put a retry layer around it, an endpoint is picked for each attempt.
 #[derive(Debug, Clone)]
 pub struct Resolve<S> {
     names: Arc<Names>,
@@ -83,6 +86,9 @@ pub struct ResponseBody<B> {
     inner: Pin<Box<B>>,
     /// `None` when the request has ended, or was not for a service.
     endpoint: Option<PickedEndpoint>,
+    /// The outcome that the head of the response has decided.
+    outcome: Option<Outcome>,
+    is_grpc: bool,
     is_upgrade: bool,
 }
 
@@ -194,6 +200,9 @@ where
                     let error = error.into();
                     if is_connect_error(&*error) {
                         picked.unreachable();
+                    } else {
+                        let of_hyper = cause::<hyper::Error>(&*error).map(outcome_of_error);
+                        picked.end(of_hyper.unwrap_or(Outcome::ConnectionLost));
                     }
                     Err(error)
                 }
@@ -203,7 +212,7 @@ where
 }
 
 fn answered<R: Body>(
-    mut picked: PickedEndpoint,
+    picked: PickedEndpoint,
     mut response: Response<R>,
 ) -> Response<ResponseBody<R>> {
     response.extensions_mut().insert(PickInfo {
@@ -211,23 +220,20 @@ fn answered<R: Body>(
         instance_id: picked.instance_id().into(),
         revision: picked.revision(),
     });
-    match response.status() {
-        status if status.is_server_error() => picked.set_outcome(Outcome::Failure),
-        // The limit may apply only to this caller, so it does not count for the endpoint.
-        StatusCode::TOO_MANY_REQUESTS => {}
-        _ => picked.established(),
-    }
     ResponseBody::wrap(response, Some(picked))
 }
 
-/// Whether the HTTP client could not connect. Other errors, such as a timeout or a broken request
-/// body, do not show that the endpoint has a problem.
+/// Whether the HTTP client could not connect.
 fn is_connect_error(error: &(dyn std::error::Error + 'static)) -> bool {
+    cause(error).is_some_and(hyper_util::client::legacy::Error::is_connect)
+}
+
+/// Finds an error of this type among an error and its causes.
+fn cause<'a, E: std::error::Error + 'static>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a E> {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
-    causes.any(|cause| {
-        let cause = cause.downcast_ref::<hyper_util::client::legacy::Error>();
-        cause.is_some_and(hyper_util::client::legacy::Error::is_connect)
-    })
+    causes.find_map(|cause| cause.downcast_ref())
 }
 
 /// Returns the URI with the address of an endpoint.
@@ -244,13 +250,30 @@ fn at(uri: Uri, endpoint: &PickedEndpoint) -> Result<Uri, BoxError> {
 // === impl ResponseBody ===
 
 impl<B: Body> ResponseBody<B> {
-    fn wrap(response: Response<B>, endpoint: Option<PickedEndpoint>) -> Response<Self> {
-        let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        response.map(|body| Self {
-            endpoint: endpoint.filter(|_| is_upgrade || !body.is_end_stream()),
-            inner: Box::pin(body),
-            is_upgrade,
-        })
+    fn wrap(response: Response<B>, mut endpoint: Option<PickedEndpoint>) -> Response<Self> {
+        let (head, inner) = response.into_parts();
+        let outcome = outcome_of_head(head.status, &head.headers, None);
+        if let Some(endpoint) = &mut endpoint {
+            endpoint.response_started(outcome);
+        }
+        let mut body = Self {
+            inner: Box::pin(inner),
+            endpoint,
+            outcome,
+            is_grpc: is_grpc(&head.headers),
+            is_upgrade: head.status == StatusCode::SWITCHING_PROTOCOLS,
+        };
+        if body.inner.is_end_stream() {
+            body.end(outcome_of_end(None, body.is_grpc, None));
+        }
+        Response::from_parts(head, body)
+    }
+
+    /// Ends the request, unless it continues on an upgraded connection.
+    fn end(&mut self, outcome: Outcome) {
+        if let Some(endpoint) = self.endpoint.take_if(|_| !self.is_upgrade) {
+            endpoint.end(self.outcome.unwrap_or(outcome));
+        }
     }
 }
 
@@ -263,9 +286,12 @@ impl<B: Body> Body for ResponseBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let frame = ready!(self.inner.as_mut().poll_frame(cx));
-        let has_ended = !matches!(frame, Some(Ok(_))) || self.inner.is_end_stream();
-        if has_ended && !self.is_upgrade {
-            self.endpoint = None;
+        let is_grpc = self.is_grpc;
+        match &frame {
+            Some(Ok(frame)) if frame.is_data() && !self.inner.is_end_stream() => {}
+            Some(Ok(frame)) => self.end(outcome_of_end(frame.trailers_ref(), is_grpc, None)),
+            None => self.end(outcome_of_end(None, is_grpc, None)),
+            Some(Err(_)) => self.end(Outcome::ConnectionLost),
         }
         Poll::Ready(frame)
     }

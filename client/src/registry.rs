@@ -3,6 +3,7 @@
 pub(crate) mod cache;
 mod connector;
 pub(crate) mod failed_attempt;
+pub(crate) mod last_report;
 mod replica;
 pub(crate) mod replica_channel;
 pub(crate) mod replicas;

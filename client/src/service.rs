@@ -187,6 +187,12 @@ impl ServiceChannel {
         let _ = version.wait_for(|_| !self.takes_calls(endpoint)).await;
     }
 
+    /// Call it once for each call, before its first pick.
+    pub(crate) fn count_if_unreachable(&self, affinity: &Affinity) {
+        let picker = self.shared.picker.load();
+        picker.count_if_unreachable(affinity, Instant::now);
+    }
+
     /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier
     /// attempts.
     ///

@@ -22,6 +22,7 @@ mod retained_endpoints;
 mod subset;
 #[cfg(test)]
 pub(crate) mod test_support;
+mod unreachable;
 mod warm_up;
 mod weighted_round_robin;
 mod zone_split;

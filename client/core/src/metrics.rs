@@ -22,6 +22,7 @@ pub(crate) struct GroupMetrics {
 #[derive(Debug, Clone)]
 pub(crate) struct CallCounters {
     success: Counter,
+    client_error: Counter,
     failure: Counter,
     overloaded: Counter,
     cancelled: Counter,
@@ -76,6 +77,7 @@ impl CallCounters {
         let counter = |outcome| counter!(name, with_label(labels, "outcome", outcome));
         Self {
             success: counter("success"),
+            client_error: counter("client_error"),
             failure: counter("failure"),
             overloaded: counter("overloaded"),
             cancelled: counter("cancelled"),
@@ -85,9 +87,10 @@ impl CallCounters {
     pub(crate) fn record(&self, outcome: Outcome) {
         let counter = match outcome {
             Outcome::Success => &self.success,
+            Outcome::ClientError => &self.client_error,
             Outcome::Failure | Outcome::ConnectionLost => &self.failure,
             Outcome::Overloaded => &self.overloaded,
-            Outcome::Superseded | Outcome::Cancelled => &self.cancelled,
+            Outcome::Overtaken | Outcome::Cancelled | Outcome::Abandoned => &self.cancelled,
             Outcome::NotSent => return,
         };
         counter.increment(1);

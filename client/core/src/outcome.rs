@@ -1,10 +1,28 @@
-//! How calls end.
+//! How an attempt of a call ends, and what that counts for.
+//!
+//! Ejection asks whether another endpoint would do better. A load report asks whether the release
+//! served the call. So they count the same outcome differently:
+//!
+//! | outcome | for ejection | in load reports |
+//! |---|---|---|
+//! | `Success` | success | call |
+//! | `ClientError` | success | client error |
+//! | `Failure` | failure | failed call |
+//! | `ConnectionLost`, `Overloaded` | nothing | failed call |
+//! | `Overtaken` | failure | given up |
+//! | `Cancelled` | failure, if it waited long | given up |
+//! | `Abandoned` | nothing | given up |
+//! | `NotSent` | nothing | nothing |
+//!
+//! A call that is given up is a failed call if it waited far longer than usual for its response.
 
-/// How a call ended.
+/// How an attempt of a call ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The endpoint answered, and the response is not a failure of the endpoint.
+    /// The endpoint served the call.
     Success,
+    /// The response blames the request, such as 404 or `UNIMPLEMENTED`.
+    ClientError,
     /// The endpoint did not answer, or the response is a failure of the endpoint.
     Failure,
     /// The connection broke. The endpoint needs no ejection: it takes no calls while it is
@@ -12,10 +30,20 @@ pub enum Outcome {
     ConnectionLost,
     /// The endpoint reported that it is overloaded.
     Overloaded,
-    /// Another attempt of the same call got its response first.
-    Superseded,
+    /// A later attempt of the same call got its response first.
+    Overtaken,
     /// The caller dropped the call.
     Cancelled,
+    /// The call ended without a result, and the cause may be in the caller. For example, an earlier
+    /// attempt got its response.
+    Abandoned,
     /// The endpoint did not receive the call. The call is not counted.
     NotSent,
+}
+
+impl Outcome {
+    /// Whether the endpoint answered, and the response is not a failure.
+    pub fn is_answer(self) -> bool {
+        matches!(self, Self::Success | Self::ClientError)
+    }
 }

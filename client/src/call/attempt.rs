@@ -128,15 +128,14 @@ impl Attempts {
         Poll::Pending
     }
 
-    /// Ends all attempts, because another attempt got its response. An endpoint that had more time
-    /// and did not respond has failed.
+    /// Ends all attempts, because another attempt got its response.
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
         for Attempt { in_flight, .. } in self.0.drain(..) {
             let had_more_time = in_flight.context().started < winner.context().started;
             in_flight.end(if had_more_time {
-                Outcome::Failure
+                Outcome::Overtaken
             } else {
-                Outcome::Superseded
+                Outcome::Abandoned
             });
         }
     }
@@ -146,7 +145,7 @@ impl Attempts {
     pub(crate) fn deadline_exceeded(&mut self) -> Option<Arc<Endpoint>> {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
         let oldest = attempts.next()?;
-        attempts.for_each(|in_flight| in_flight.end(Outcome::Superseded));
+        attempts.for_each(|in_flight| in_flight.end(Outcome::Abandoned));
         let endpoint = Arc::clone(oldest.endpoint());
         oldest.end(Outcome::Failure);
         Some(endpoint)

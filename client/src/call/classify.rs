@@ -1,9 +1,10 @@
-//! Decides from a response or an error whether the endpoint failed.
+//! Decides from a response or an error how a call ended.
+//!
+//! docs/rust.md has the table of all statuses.
 
 use std::error::Error;
 
 use h2::Reason;
-use http::response::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
 
@@ -14,11 +15,11 @@ use crate::endpoint::Outcome;
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// The outcome of a call that ended with this gRPC status.
-pub(crate) fn outcome_of(code: Code, limit: Option<Limit>) -> Outcome {
+fn outcome_of_code(code: Code, limit: Option<Limit>) -> Outcome {
     match code {
+        Code::Ok => Outcome::Success,
         // Some servers, for example tonic's, return this code when the deadline is exceeded.
         Code::Cancelled if limit.is_some_and(|limit| limit.is_reached()) => Outcome::Failure,
-        // These codes mean a failure of the endpoint, not of the request.
         Code::Unknown
         | Code::DeadlineExceeded
         | Code::Internal
@@ -26,7 +27,26 @@ pub(crate) fn outcome_of(code: Code, limit: Option<Limit>) -> Outcome {
         | Code::DataLoss => Outcome::Failure,
         // The limit may apply only to this caller.
         Code::ResourceExhausted => Outcome::Overloaded,
-        _ => Outcome::Success,
+        Code::Cancelled
+        | Code::InvalidArgument
+        | Code::NotFound
+        | Code::AlreadyExists
+        | Code::PermissionDenied
+        | Code::FailedPrecondition
+        | Code::Aborted
+        | Code::OutOfRange
+        | Code::Unimplemented
+        | Code::Unauthenticated => Outcome::ClientError,
+    }
+}
+
+/// The outcome of a call with this HTTP status. `None`: the end of the body decides.
+fn outcome_of_status(status: StatusCode) -> Option<Outcome> {
+    match status.as_u16() {
+        ..400 => None,
+        429 => Some(Outcome::Overloaded),
+        400..500 => Some(Outcome::ClientError),
+        500.. => Some(Outcome::Failure),
     }
 }
 
@@ -52,43 +72,43 @@ pub(crate) fn correct_late_status(headers: &mut HeaderMap, limit: Option<Limit>)
     }
 }
 
-/// Whether a request or response uses gRPC.
+/// Whether a request or response uses gRPC. gRPC-Web does not count: its status is in the body.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    let kind = headers.get(header::CONTENT_TYPE);
+    let rest = kind.and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    rest.is_some_and(|rest| !rest.starts_with(b"-web"))
 }
 
 /// Returns the outcome of a call, if the head of its response is enough to know it.
 pub(crate) fn outcome_of_head(
-    head: &Parts,
-    is_grpc: bool,
-    is_whole: bool,
+    status: StatusCode,
+    headers: &HeaderMap,
     limit: Option<Limit>,
 ) -> Option<Outcome> {
-    if head.status.is_server_error() {
-        return Some(Outcome::Failure);
-    }
-    if let Some(code) = grpc_code(&head.headers) {
-        return Some(outcome_of(code, limit));
-    }
-    if head.status == StatusCode::TOO_MANY_REQUESTS {
-        return Some(Outcome::Overloaded);
-    }
-    match (is_whole, is_grpc) {
-        (false, _) => None,
-        // The response has no gRPC status.
-        (true, true) => Some(Outcome::Failure),
-        (true, false) => Some(Outcome::Success),
+    let code = grpc_code(headers).filter(|_| !status.is_server_error());
+    let of_code = code.map(|code| outcome_of_code(code, limit));
+    of_code.or_else(|| outcome_of_status(status))
+}
+
+/// The outcome of a call whose response is complete, if its head did not decide it.
+pub(crate) fn outcome_of_end(
+    trailers: Option<&HeaderMap>,
+    is_grpc: bool,
+    limit: Option<Limit>,
+) -> Outcome {
+    match trailers.and_then(grpc_code) {
+        Some(code) => outcome_of_code(code, limit),
+        None if is_grpc => Outcome::Failure,
+        None => Outcome::Success,
     }
 }
 
-/// The outcome of a call that ended with this HTTP/2 error.
+/// The outcome of a call that ended with this error.
 pub(crate) fn outcome_of_error(error: &hyper::Error) -> Outcome {
     let cause = error.source().and_then(|cause| cause.downcast_ref());
     let Some(cause): Option<&h2::Error> = cause else {
         return if error.is_user() {
-            Outcome::Superseded
+            Outcome::Abandoned
         } else {
             Outcome::ConnectionLost
         };
@@ -101,7 +121,7 @@ pub(crate) fn outcome_of_error(error: &hyper::Error) -> Outcome {
         Some(_) if cause.is_reset() => Outcome::Failure,
         Some(_) => Outcome::ConnectionLost,
         // The request cannot be sent over HTTP/2.
-        None => Outcome::Superseded,
+        None => Outcome::Abandoned,
     }
 }
 
@@ -130,17 +150,26 @@ mod tests {
     }
 
     #[test]
-    fn head_decides_the_outcome_of_a_response_without_a_body() {
-        let decided = |status, code, grpc, is_whole| {
-            let (head, ()) = answer(status, code).into_parts();
-            outcome_of_head(&head, grpc, is_whole, None)
-        };
-        assert_eq!(decided(200, None, true, false), None);
-        assert_eq!(decided(200, None, true, true), Some(Outcome::Failure));
-        assert_eq!(decided(200, None, false, true), Some(Outcome::Success));
-        assert_eq!(decided(429, None, false, false), Some(Outcome::Overloaded));
-        assert_eq!(decided(503, None, false, false), Some(Outcome::Failure));
-        let not_found = decided(200, Some(Code::NotFound), true, true);
-        assert_eq!(not_found, Some(Outcome::Success));
+    fn head_decides_the_outcome_of_errors() {
+        for (status, code, expected) in [
+            (200, None, None),
+            (304, None, None),
+            (404, None, Some(Outcome::ClientError)),
+            (429, None, Some(Outcome::Overloaded)),
+            (503, None, Some(Outcome::Failure)),
+            (503, Some(Code::Ok), Some(Outcome::Failure)),
+            (200, Some(Code::Ok), Some(Outcome::Success)),
+            (200, Some(Code::Unimplemented), Some(Outcome::ClientError)),
+        ] {
+            let response = answer(status, code);
+            let outcome = outcome_of_head(response.status(), response.headers(), None);
+            assert_eq!(outcome, expected, "{status} {code:?}");
+        }
+    }
+
+    #[test]
+    fn grpc_response_without_a_status_is_a_failure() {
+        assert_eq!(outcome_of_end(None, true, None), Outcome::Failure);
+        assert_eq!(outcome_of_end(None, false, None), Outcome::Success);
     }
 }

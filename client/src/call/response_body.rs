@@ -10,9 +10,9 @@ use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
-use tonic::{Code, Status};
+use tonic::Status;
 
-use crate::call::classify::{grpc_code, outcome_of, outcome_of_error};
+use crate::call::classify::{outcome_of_end, outcome_of_error};
 use crate::call::deadline::Limit;
 use crate::call::status_details::drop_unreadable;
 use crate::endpoint::subchannel::with_causes;
@@ -24,10 +24,10 @@ use crate::service::ServiceChannel;
 /// dropped.
 pub(crate) struct ResponseBody {
     inner: Incoming,
-    /// Keeps the load reports running until the call has ended.
-    channel: Arc<ServiceChannel>,
     /// `None` when the call has ended.
     in_flight: Option<InFlight>,
+    /// Keeps the load reports running until the call has ended.
+    channel: Arc<ServiceChannel>,
     /// The outcome that the response headers have decided.
     outcome: Option<Outcome>,
     /// Whether this is a gRPC response, which ends with a status in its trailers.
@@ -147,13 +147,7 @@ impl Body for ResponseBody {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     drop_unreadable(trailers);
-                    let default = if this.is_grpc {
-                        Code::Unknown
-                    } else {
-                        Code::Ok
-                    };
-                    let code = grpc_code(trailers).unwrap_or(default);
-                    this.end(outcome_of(code, this.limit));
+                    this.end(outcome_of_end(Some(trailers), this.is_grpc, this.limit));
                 }
                 Some(Ok(frame))
             }

@@ -55,9 +55,10 @@ impl Replica {
         Ok(Self::new(settings, Connector::new(authority, None)))
     }
 
-    pub(super) fn with_tls(&self, credentials: &Credentials) -> Self {
+    /// The same endpoint, without a connection. `None`: without TLS.
+    pub(super) fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
         let authority = self.connector.authority.clone();
-        let connector = Connector::new(authority, Some(credentials.clone()));
+        let connector = Connector::new(authority, credentials.cloned());
         Self::new(self.settings.clone(), connector)
     }
 

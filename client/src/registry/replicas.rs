@@ -181,20 +181,29 @@ impl Replicas {
     /// Connects over TLS. The replicas must prove their identity.
     #[must_use]
     pub fn with_tls(self, credentials: &Credentials) -> Self {
-        let replicas = self
-            .inner
-            .replicas
-            .iter()
-            .map(|replica| replica.with_tls(credentials));
+        self.with_credentials(Some(credentials))
+    }
+
+    /// The same replicas, with connections in the current runtime. A request ends after one round
+    /// if all of them refuse connections.
+    pub(super) fn with_new_connections(&self) -> Self {
+        let replicas = self.with_credentials(self.inner.credentials.as_ref());
+        replicas.inner.is_away.store(true, Ordering::Relaxed);
+        replicas
+    }
+
+    fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
+        let replicas = self.inner.replicas.iter();
+        let replicas = replicas.map(|replica| replica.with_credentials(credentials));
         Self {
             inner: Arc::new(Inner {
                 replicas: replicas.collect(),
                 current: AtomicUsize::new(self.current()),
                 is_away: AtomicBool::new(false),
-                credentials: Some(credentials.clone()),
+                credentials: credentials.cloned(),
                 away_since: Mutex::default(),
             }),
-            ..self
+            on_retry: self.on_retry,
         }
     }
 

@@ -19,6 +19,8 @@ pub(crate) struct SharedSubscriptions {
     state: Mutex<State>,
     /// Notified when a service is added or removed, or a balancer uses a new view.
     pub(crate) changed: Notify,
+    /// Notified when the watch of a service ends.
+    pub(crate) ended: Notify,
     /// Set while TLS prevents a connection to the registry. It is sent again after each failed
     /// attempt.
     untrusted: watch::Sender<Option<AttemptErrors>>,
@@ -70,6 +72,11 @@ impl SharedSubscriptions {
     /// Calls a function with the subscriptions. It must not change views.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&Subscriptions) -> R) -> R {
         read(&self.lock().subscriptions)
+    }
+
+    /// See [`Subscriptions::take_loads`].
+    pub(crate) fn take_loads(&self, is_closing: bool) -> Vec<Arc<Loads>> {
+        self.lock().subscriptions.take_loads(is_closing)
     }
 
     /// Passes a response to the protocol, and publishes the view that it changes. Returns the
@@ -174,6 +181,7 @@ impl Drop for Subscription {
         let mut state = self.all.lock();
         if state.subscriptions.unsubscribe(&self.service, self.user) {
             state.published.remove(&self.service);
+            self.all.ended.notify_one();
         }
         drop(state);
         self.all.changed.notify_one();

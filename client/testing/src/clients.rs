@@ -13,6 +13,7 @@ pub struct Clients {
     /// The registered instances, sorted by service and id.
     pub registrations: Vec<RegisteredInstance>,
     pub(crate) loads: BTreeMap<(String, String), ReportedLoad>,
+    pub(crate) instance_errors: BTreeMap<(String, String), u64>,
 }
 
 /// A connected caller.
@@ -49,6 +50,10 @@ pub struct ReportedLoad {
     pub calls: u64,
     /// The number of failed calls.
     pub errors: u64,
+    /// The number of responses that blame the request, such as 404.
+    pub client_errors: u64,
+    /// The number of calls that the weights gave to the group while it could not be reached.
+    pub unreachable: u64,
     /// The sum of the latencies.
     pub latency_total: Duration,
 }
@@ -65,6 +70,12 @@ impl Clients {
     pub fn load(&self, service: &str, group: &str) -> ReportedLoad {
         let key = (service.to_owned(), group.to_owned());
         self.loads.get(&key).copied().unwrap_or_default()
+    }
+
+    /// The reported number of failed calls to an instance.
+    pub fn instance_errors(&self, service: &str, id: &str) -> u64 {
+        let key = (service.to_owned(), id.to_owned());
+        self.instance_errors.get(&key).copied().unwrap_or_default()
     }
 
     /// Returns the registered instance with this id.

@@ -44,6 +44,7 @@ pub(crate) struct State {
     streams: u64,
     leases: BTreeMap<(String, String), Lease>,
     loads: BTreeMap<(String, String), ReportedLoad>,
+    instance_errors: BTreeMap<(String, String), u64>,
     /// Instances that are asked to shut down.
     retiring: BTreeSet<(String, String)>,
     pub(crate) refusal: Option<String>,
@@ -176,6 +177,11 @@ impl State {
     }
 
     pub(crate) fn reported(&mut self, reports: wire::LoadReports) {
+        for report in reports.instance_errors {
+            let instance = (report.service, report.instance_id);
+            let errors = self.instance_errors.entry(instance).or_default();
+            *errors = errors.saturating_add(report.errors);
+        }
         for report in reports.loads {
             let load = self
                 .loads
@@ -184,6 +190,8 @@ impl State {
             let latency = report.latency_total.as_ref().and_then(parse);
             load.calls = load.calls.saturating_add(report.calls);
             load.errors = load.errors.saturating_add(report.errors);
+            load.client_errors = load.client_errors.saturating_add(report.client_errors);
+            load.unreachable = load.unreachable.saturating_add(report.unreachable);
             load.latency_total = load
                 .latency_total
                 .saturating_add(latency.unwrap_or_default());
@@ -387,6 +395,7 @@ impl State {
             callers: self.callers.values().cloned().collect(),
             registrations: registrations.collect(),
             loads: self.loads.clone(),
+            instance_errors: self.instance_errors.clone(),
         }
     }
 }

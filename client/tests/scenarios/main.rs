@@ -15,6 +15,7 @@ mod layers;
 mod lying_registry;
 mod registration;
 mod registry;
+mod reports;
 mod sticky;
 mod tls;
 mod untrusted;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use rand::Rng;
 use trimtab_client_core::balance::endpoint::Endpoint;
 use trimtab_client_core::balance::pick_endpoint::{GroupChoice, PickContext, pick};
+use trimtab_client_core::load_report::OpenCall;
 pub use trimtab_client_core::outcome::Outcome;
 use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
 
@@ -25,6 +26,7 @@ pub struct Attempts {
 pub struct Picked {
     endpoint: Arc<Endpoint<SimulatedConnection>>,
     context: PickContext,
+    call: OpenCall,
 }
 
 impl Attempts {
@@ -49,11 +51,16 @@ impl Caller {
     ) -> Option<Picked> {
         let service = self.services.get(service)?;
         let now = self.origin + now;
+        if attempts.choice.is_none() {
+            service
+                .picker
+                .count_if_unreachable(&attempts.affinity, || now);
+        }
         let (choice, tried) = (&mut attempts.choice, &attempts.tried);
         let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);
         let (endpoint, context) = picked?;
-        endpoint.call_started(now);
         Some(Picked {
+            call: endpoint.call_started(context.follows_weights, now),
             endpoint: Arc::clone(endpoint),
             context,
         })
@@ -70,7 +77,7 @@ impl Caller {
     ) -> bool {
         let endpoint = picked.endpoint;
         let now = self.origin + now;
-        let is_suspicious = endpoint.call_ended(picked.context.started, false, outcome, now);
+        let is_suspicious = endpoint.call_ended(&picked.call, outcome, now);
         if outcome != Outcome::Success {
             attempts.choice = Some(GroupChoice::Retry {
                 group: Arc::clone(&endpoint.group),

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
-use crate::load_report::GroupLoad;
+use crate::load_report::{GroupLoad, OpenCall};
 use crate::metrics::CallCounters;
 use crate::outcome::Outcome;
 use crate::view::InstanceStatus;
 
-/// A cancelled call counts as a failure of the endpoint if it lasted this many times the expected
+/// For ejection, a cancelled call counts as a failure if it lasted this many times the expected
 /// latency. Callers cancel calls at their own deadlines.
 const CANCELLED_LATENCIES: u32 = 8;
 
@@ -72,40 +72,36 @@ impl<C: Connection> Endpoint<C> {
         self.stats().outliers.is_ejected()
     }
 
-    /// Records the start of a call. [`Endpoint::call_ended`] must follow.
-    pub fn call_started(&self, now: Instant) {
+    /// Records the start of a call. [`Endpoint::call_ended`] must follow. A call that does not
+    /// follow the weights is reported only as in flight.
+    pub fn call_started(&self, follows_weights: bool, now: Instant) -> OpenCall {
         self.stats().call_started();
-        self.group_load.call_started(now);
+        self.group_load.call_started(&self.id, follows_weights, now)
     }
 
     /// Records the time from the start of a call to the response headers. Call it only if the
     /// response is not a failure of the endpoint. The time after the headers depends on the
     /// request, so it is not recorded.
-    pub fn response_started(&self, started: Instant, now: Instant) {
-        let latency = now.saturating_duration_since(started);
+    pub fn response_started(&self, call: &mut OpenCall, now: Instant) {
+        self.group_load.response_started(&self.id, call, now);
+        let latency = now.saturating_duration_since(call.started);
         self.stats().latency().record(now, latency);
     }
 
-    /// Records the end of a call. `has_response` is whether [`Endpoint::response_started`] was
-    /// called for it.
+    /// Records the end of a call. Call it once for each call.
     ///
     /// Returns whether the endpoint has just reached the limit of consecutive failures. Then call
     /// [`EndpointSet::tick`](crate::balance::endpoint_set::EndpointSet::tick) soon.
     #[must_use = "the endpoint may have to be ejected"]
-    pub fn call_ended(
-        &self,
-        started: Instant,
-        has_response: bool,
-        outcome: Outcome,
-        now: Instant,
-    ) -> bool {
+    pub fn call_ended(&self, call: &OpenCall, outcome: Outcome, now: Instant) -> bool {
         let stats = self.stats();
         stats.call_ended();
+        self.group_load.call_ended(&self.id, call, outcome, now);
         if outcome == Outcome::NotSent {
-            self.group_load.call_not_sent();
             return false;
         }
-        let duration = now.saturating_duration_since(started);
+        let has_response = call.has_response;
+        let duration = now.saturating_duration_since(call.started);
         let was_cancelled_late =
             || outcome == Outcome::Cancelled && !has_response && duration >= self.patience(now);
         let is_suspicious = stats.outliers.record(match outcome {
@@ -114,15 +110,13 @@ impl<C: Connection> Endpoint<C> {
         });
         let has_failed = matches!(
             outcome,
-            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded
+            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded | Outcome::Overtaken
         );
         if has_failed && !has_response {
             stats.latency().record_failure(now, duration);
-        } else if outcome == Outcome::Success && !has_response {
+        } else if outcome.is_answer() && !has_response {
             stats.latency().record(now, duration);
         }
-        let failed = has_failed.then_some(&self.id);
-        self.group_load.call_ended(now, duration, failed);
         self.group_load.metrics.record(outcome, duration);
         if let Some(metrics) = &self.metrics {
             metrics.record(outcome);

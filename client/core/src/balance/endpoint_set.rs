@@ -15,6 +15,7 @@ use crate::balance::picker::{Picker, PickerConfig, PickerSource};
 use crate::balance::picker_state::PickerState;
 use crate::balance::retained_endpoints::RetainedEndpoints;
 use crate::balance::subset::{Health, SubsetSelector};
+use crate::balance::unreachable::UnreachableGroups;
 use crate::balance::warm_up::WarmUp;
 use crate::caller_info::CallerInfo;
 use crate::load_report::Loads;
@@ -43,6 +44,7 @@ pub struct EndpointSet<C> {
     /// The weight of each group in the newest picker, in basis points.
     weights: Vec<(Arc<str>, u32)>,
     picker_state: PickerState,
+    unreachable: UnreachableGroups,
     metrics: EndpointSetMetrics,
     /// The fallback state of the newest picker. It is kept to log changes.
     fallback: Option<Fallback>,
@@ -64,6 +66,7 @@ impl<C: Connection> EndpointSet<C> {
             warm_up: WarmUp::default(),
             weights: Vec::new(),
             picker_state: PickerState::default(),
+            unreachable: UnreachableGroups::default(),
             metrics: EndpointSetMetrics::new(loads.service()),
             fallback: None,
             service: Arc::clone(loads.service()),
@@ -168,7 +171,11 @@ impl<C: Connection> EndpointSet<C> {
             zone: (policy.prefer_zone && !zone.is_empty()).then_some(zone),
         };
         let picker = Picker::new(groups, &config, &mut self.picker_state, rng);
-        let picker = picker.with_source(PickerSource {
+        let (groups, weights) = (&picker.fallback().unreachable, &self.weights);
+        let counter = self
+            .unreachable
+            .update(groups, weights, &self.loads, now, rng);
+        let picker = picker.with_unreachable(counter).with_source(PickerSource {
             view: Arc::clone(&self.view),
             endpoints: self.endpoints.values().map(Arc::clone).collect(),
             warming_up: self.warm_up.groups(now),

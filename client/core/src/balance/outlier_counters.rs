@@ -35,12 +35,12 @@ impl OutlierCounters {
     /// takes no calls anyway.
     pub(crate) fn record(&self, outcome: Outcome) -> bool {
         match outcome {
-            Outcome::Success => {
+            Outcome::Success | Outcome::ClientError => {
                 self.successes.fetch_add(1, Ordering::Relaxed);
                 self.consecutive_failures.store(0, Ordering::Relaxed);
                 false
             }
-            Outcome::Failure => {
+            Outcome::Failure | Outcome::Overtaken => {
                 self.failures.fetch_add(1, Ordering::Relaxed);
                 let consecutive = self.consecutive_failures.fetch_add(1, Ordering::Relaxed) + 1;
                 consecutive == self.failure_limit.load(Ordering::Relaxed)

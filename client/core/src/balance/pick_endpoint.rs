@@ -37,6 +37,9 @@ pub struct PickContext {
     pub started: Instant,
     /// The bucket of a sticky call.
     pub bucket: Option<Bucket>,
+    /// False for a retry or hedge in another group than the first attempt. Such calls are the
+    /// difficult calls of another release, so they must not count against this one.
+    pub follows_weights: bool,
 }
 
 /// Picks an endpoint that is available now. If there is none, it stores the group for the next try
@@ -53,10 +56,13 @@ pub fn pick<'a, C>(
     rng: &mut impl Rng,
 ) -> Option<(&'a Arc<Endpoint<C>>, PickContext)> {
     let bucket = picker.bucket(affinity);
-    let context = PickContext {
+    let context = |endpoint: &Endpoint<C>| PickContext {
         revision: picker.revision(),
         started: now,
         bucket,
+        follows_weights: tried
+            .first()
+            .is_none_or(|first| first.group == endpoint.group),
     };
     if let Some(GroupChoice::Retry {
         group,
@@ -69,7 +75,7 @@ pub fn pick<'a, C>(
         };
         let leaves = *failed_twice && home.is_some_and(|home| picker.share(home) <= LEFT_SHARE_MAX);
         let endpoint = pick_for_retry(picker, home, leaves, tried, affinity, now, rng)?;
-        return Some((endpoint, context));
+        return Some((endpoint, context(endpoint)));
     }
     let group = match (bucket, choice.take()) {
         (Some(bucket), _) => picker.group_of(bucket)?,
@@ -82,7 +88,7 @@ pub fn pick<'a, C>(
     if endpoint.is_none() {
         *choice = picker.group_name(group).cloned().map(GroupChoice::Turn);
     }
-    Some((endpoint?, context))
+    endpoint.map(|endpoint| (endpoint, context(endpoint)))
 }
 
 /// Picks another endpoint of the call's group, unless the call leaves the group. If there is none,

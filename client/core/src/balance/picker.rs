@@ -13,6 +13,7 @@ use crate::balance::endpoint_group::{EndpointGroup, Locality};
 use crate::balance::fallback::{CandidateGroup, Fallback, FallbackLevel, weights_by_capacity};
 use crate::balance::hash_buckets::HashBuckets;
 use crate::balance::picker_state::PickerState;
+use crate::balance::unreachable::UnreachableCounter;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
 use crate::policy::{Balancing, FallbackPolicy};
 use crate::sticky::{Affinity, Bucket, StickyKey};
@@ -27,6 +28,8 @@ pub struct Picker<T> {
     round_robin: Option<Arc<WeightedRoundRobin>>,
     buckets: HashBuckets,
     fallback: Fallback,
+    /// `None` while all groups with weight can be reached.
+    unreachable: Option<UnreachableCounter>,
     source: PickerSource<T>,
 }
 
@@ -56,6 +59,7 @@ impl<T> Default for Picker<T> {
             round_robin: None,
             buckets: HashBuckets::default(),
             fallback: Fallback::default(),
+            unreachable: None,
             source: PickerSource::default(),
         }
     }
@@ -103,12 +107,29 @@ impl<T> Picker<T> {
             round_robin: Some(round_robin),
             buckets,
             fallback,
+            unreachable: None,
             source: PickerSource::default(),
         }
     }
 
     pub(crate) fn with_source(self, source: PickerSource<T>) -> Self {
         Self { source, ..self }
+    }
+
+    pub(crate) fn with_unreachable(self, unreachable: Option<UnreachableCounter>) -> Self {
+        Self {
+            unreachable,
+            ..self
+        }
+    }
+
+    /// Counts a call for the load report, if the weights give it to a group that cannot be reached.
+    /// Call it once for each call, before the first pick. `now` is called only while there is such
+    /// a group.
+    pub fn count_if_unreachable(&self, affinity: &Affinity, now: impl FnOnce() -> Instant) {
+        if let Some(unreachable) = &self.unreachable {
+            unreachable.count(self.bucket(affinity), now());
+        }
     }
 
     pub(crate) fn source(&self) -> &PickerSource<T> {

@@ -13,6 +13,7 @@ use trimtab_proto::v1 as wire;
 use wire::watch_request::Kind as Request;
 use wire::watch_response::Kind as Response;
 
+pub use self::load_reports::last_report;
 use self::load_reports::{calls_in_flight, report_interval};
 use crate::caller_info::CallerInfo;
 use crate::watch::subscriptions::{
@@ -131,13 +132,7 @@ impl WatchProtocol {
         subscriptions: &Subscriptions,
         accepted: AcceptedReplicas,
     ) -> Self {
-        let hello = Request::Hello(wire::Hello {
-            caller_id: caller.id.to_string(),
-            name: caller.name.clone(),
-            zone: caller.zone.to_string(),
-            observer: false,
-            secret: caller.secret,
-        });
+        let hello = Request::Hello(hello(caller));
         let mut protocol = Self {
             subscribed: BTreeMap::new(),
             outbox: VecDeque::from([hello]),
@@ -368,6 +363,16 @@ impl WatchProtocol {
         }
         self.reconcile(subscriptions);
         Ok(())
+    }
+}
+
+fn hello(caller: &CallerInfo) -> wire::Hello {
+    wire::Hello {
+        caller_id: caller.id.to_string(),
+        name: caller.name.clone(),
+        zone: caller.zone.to_string(),
+        observer: false,
+        secret: caller.secret,
     }
 }
 

@@ -57,6 +57,8 @@ pub enum Source {
 #[derive(Debug, Default)]
 pub struct Subscriptions {
     services: BTreeMap<Arc<str>, WatchedService>,
+    /// The calls to services whose watch has ended, until their last report.
+    ended: BTreeMap<Arc<str>, Arc<Loads>>,
     /// The cluster whose views this process uses; 0: not known yet.
     cluster: u64,
     last_user: u64,
@@ -164,7 +166,11 @@ impl Subscriptions {
         let user = UserId(self.last_user);
         let name: Arc<str> = service.into();
         let watched = self.services.entry(Arc::clone(&name));
-        let watched = watched.or_insert_with(|| WatchedService::new(name, user));
+        let watched = watched.or_insert_with(|| {
+            let loads = self.ended.remove(service);
+            let loads = loads.unwrap_or_else(|| Arc::new(Loads::new(&name)));
+            WatchedService::new(name, user, loads)
+        });
         watched.users.insert(user, (0, 0));
         Ok(user)
     }
@@ -177,10 +183,19 @@ impl Subscriptions {
         };
         watched.users.remove(&user);
         let is_last = watched.users.is_empty();
-        if is_last {
-            self.services.remove(service);
+        if is_last && let Some(watched) = self.services.remove(service) {
+            self.ended.insert(watched.name, watched.loads);
         }
         is_last
+    }
+
+    /// Takes the loads that no watch stream will report: those of the watches that have ended. With
+    /// `is_closing`, it also returns those of the other watches.
+    pub fn take_loads(&mut self, is_closing: bool) -> Vec<Arc<Loads>> {
+        let ended = std::mem::take(&mut self.ended).into_values();
+        let watched = self.services().filter(|_| is_closing);
+        let watched = watched.map(|watched| Arc::clone(&watched.loads));
+        ended.chain(watched).collect()
     }
 
     /// Call it when a balancer uses this view for all further calls.
@@ -235,9 +250,9 @@ impl Subscriptions {
 // === impl WatchedService ===
 
 impl WatchedService {
-    fn new(name: Arc<str>, first_user: UserId) -> Self {
+    fn new(name: Arc<str>, first_user: UserId, loads: Arc<Loads>) -> Self {
         Self {
-            loads: Arc::new(Loads::new(&name)),
+            loads,
             name,
             first_user,
             state: ViewState::Unknown,

@@ -1,12 +1,15 @@
 //! Reports the load of a caller on its watch stream.
 
+use std::cmp::Reverse;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use trimtab_proto::v1 as wire;
 use wire::watch_request::Kind as Request;
 
-use super::WatchProtocol;
-use crate::load_report::GroupReport;
+use super::{WatchProtocol, hello};
+use crate::caller_info::CallerInfo;
+use crate::load_report::{GroupReport, Loads};
 use crate::watch::subscriptions::{Subscriptions, WatchedService};
 
 /// The maximum number of load reports in one message.
@@ -29,29 +32,73 @@ impl WatchProtocol {
             return;
         }
         let all = !std::mem::replace(&mut self.has_reported, true);
-        let mut loads: Vec<wire::GroupLoad> = Vec::new();
-        let mut instance_errors: Vec<wire::InstanceErrors> = Vec::new();
-        for watched in subscriptions.services() {
-            let errors = watched.loads().take_instance_errors().into_iter();
-            instance_errors.extend(errors.map(|(instance_id, errors)| wire::InstanceErrors {
-                service: watched.name.to_string(),
-                instance_id: instance_id.to_string(),
-                errors,
-                client_errors: 0,
+        let services = subscriptions.services().map(WatchedService::loads);
+        let reports = take_reports(services, now, all).into_iter();
+        self.outbox.extend(reports.map(Request::LoadReports));
+    }
+}
+
+/// All requests of a stream that only reports the last calls to these services. Empty if there is
+/// nothing to report.
+pub fn last_report(
+    caller: &CallerInfo,
+    services: &[Arc<Loads>],
+    now: Instant,
+) -> Vec<wire::WatchRequest> {
+    let mut reports = take_reports(services.iter(), now, false);
+    if reports.is_empty() {
+        return Vec::new();
+    }
+    // No later report would end these calls.
+    for load in reports.iter_mut().flat_map(|report| &mut report.loads) {
+        load.in_flight = 0;
+    }
+    // The registry waits for no ack of an observer.
+    let hello = Request::Hello(wire::Hello {
+        observer: true,
+        ..hello(caller)
+    });
+    // A replica accepts reports only about the services of the stream.
+    let subscriptions = services.iter().map(|loads| {
+        Request::Subscribe(wire::Subscribe {
+            service: loads.service().to_string(),
+            ..wire::Subscribe::default()
+        })
+    });
+    let requests = std::iter::once(hello).chain(subscriptions);
+    let requests = requests.chain(reports.into_iter().map(Request::LoadReports));
+    requests
+        .map(|kind| wire::WatchRequest { kind: Some(kind) })
+        .collect()
+}
+
+/// Takes the counts since the last report. With `all`, unchanged groups are included.
+fn take_reports<'a>(
+    services: impl Iterator<Item = &'a Arc<Loads>>,
+    now: Instant,
+    all: bool,
+) -> Vec<wire::LoadReports> {
+    let (mut loads, mut instance_errors) = (Vec::new(), Vec::new());
+    for of_service in services {
+        let service = of_service.service();
+        for report in of_service.report(now, all) {
+            let instances = report.counts.instances.iter();
+            instance_errors.extend(instances.map(|(id, errors)| wire::InstanceErrors {
+                service: service.to_string(),
+                instance_id: id.to_string(),
+                errors: errors.failed,
+                client_errors: errors.client,
             }));
-            let reports = watched.loads().report(now, all).into_iter();
-            loads.extend(reports.map(|report| load_to_wire(watched, report)));
-        }
-        instance_errors.sort_by_key(|instance| std::cmp::Reverse(instance.errors));
-        instance_errors.truncate(INSTANCE_ERRORS_MAX);
-        for part in loads.chunks(LOADS_MAX) {
-            self.outbox
-                .push_back(Request::LoadReports(wire::LoadReports {
-                    loads: part.to_vec(),
-                    instance_errors: std::mem::take(&mut instance_errors),
-                }));
+            loads.push(load_to_wire(service, &report));
         }
     }
+    instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
+    instance_errors.truncate(INSTANCE_ERRORS_MAX);
+    let reports = loads.chunks(LOADS_MAX).map(|part| wire::LoadReports {
+        loads: part.to_vec(),
+        instance_errors: std::mem::take(&mut instance_errors),
+    });
+    reports.collect()
 }
 
 pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
@@ -79,16 +126,18 @@ pub(super) fn calls_in_flight(watched: &WatchedService) -> Option<Request> {
     })
 }
 
-fn load_to_wire(watched: &WatchedService, report: GroupReport) -> wire::GroupLoad {
+fn load_to_wire(service: &str, report: &GroupReport) -> wire::GroupLoad {
+    let counts = &report.counts;
     wire::GroupLoad {
-        service: watched.name.to_string(),
+        service: service.to_owned(),
         group: report.group.to_string(),
-        calls: report.calls,
-        errors: report.errors,
-        latency_total: report.latency_total.try_into().ok(),
+        calls: counts.calls,
+        errors: counts.errors.failed,
+        client_errors: counts.errors.client,
+        unreachable: counts.unreachable,
+        latency_total: counts.latency_total.try_into().ok(),
         last_call_age: report.last_call_age.and_then(|age| age.try_into().ok()),
-        latency_buckets: report.latencies,
+        latency_buckets: counts.latencies.to_counts(),
         in_flight: report.in_flight.into(),
-        ..wire::GroupLoad::default()
     }
 }

@@ -1,0 +1,185 @@
+//! Tests of what a caller reports, with simulated time.
+
+use std::time::Duration;
+
+use super::*;
+use crate::outcome::Outcome;
+
+const fn ms(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// A caller of the groups v1 and v2. Each has one instance, with the name of the group.
+struct Caller {
+    loads: Loads,
+    _groups: [Arc<GroupLoad>; 2],
+    now: Instant,
+}
+
+impl Caller {
+    fn new() -> Self {
+        let loads = Loads::new(&"catalog".into());
+        Self {
+            _groups: ["v1", "v2"].map(|group| loads.group(&group.into())),
+            loads,
+            now: Instant::now(),
+        }
+    }
+
+    /// A caller that has reported 100 answers of v1, each after this time.
+    fn used_to(wait: Duration) -> Self {
+        let mut caller = Self::new();
+        (0..100).for_each(|_| caller.call("v1", wait, Outcome::Success));
+        caller.report("v1");
+        caller
+    }
+
+    fn start(&self, group: &str) -> OpenCall {
+        let group = group.into();
+        let load = self.loads.group(&group);
+        load.call_started(&group, true, self.now)
+    }
+
+    fn end(&self, group: &str, call: &OpenCall, outcome: Outcome) {
+        let group = group.into();
+        let load = self.loads.group(&group);
+        load.call_ended(&group, call, outcome, self.now);
+    }
+
+    fn call(&mut self, group: &str, wait: Duration, outcome: Outcome) {
+        let call = self.start(group);
+        self.now += wait;
+        self.end(group, &call, outcome);
+    }
+
+    /// The calls and the failed calls of a group in the next report.
+    fn report(&self, group: &str) -> (u64, u64) {
+        let mut reports = self.loads.report(self.now, true).into_iter();
+        let report = reports.find(|report| *report.group == *group).unwrap();
+        (report.counts.calls, report.counts.errors.failed)
+    }
+}
+
+#[test]
+fn reports_have_the_calls_since_the_last_report() {
+    let mut caller = Caller::new();
+    for outcome in [Outcome::Failure, Outcome::ClientError, Outcome::Success] {
+        caller.call("v1", ms(30), outcome);
+    }
+    caller.call("v1", ms(0), Outcome::NotSent);
+    let _open = caller.start("v1");
+    let reports = caller.loads.report(caller.now + ms(500), false);
+    let [report] = &reports[..] else {
+        panic!("v2 was not called: {reports:?}");
+    };
+    let counts = &report.counts;
+    assert_eq!((counts.calls, counts.latency_total), (3, ms(90)));
+    assert_eq!((counts.errors.failed, counts.errors.client), (1, 1));
+    assert_eq!(counts.instances["v1"], counts.errors);
+    assert_eq!((report.in_flight, report.last_call_age), (1, Some(ms(500))));
+    assert_eq!(caller.loads.in_flight(), [("v1".into(), 1)]);
+    assert!(caller.loads.report(caller.now, false).is_empty());
+    assert_eq!(caller.loads.report(caller.now, true).len(), 2);
+}
+
+#[test]
+fn call_that_hangs_fails_once_whatever_its_end() {
+    for outcome in [Outcome::Success, Outcome::Failure, Outcome::Cancelled] {
+        for group in ["v1", "v2"] {
+            let mut caller = Caller::used_to(ms(5));
+            let call = caller.start(group);
+            for expected in [(0, 0), (1, 1), (0, 0)] {
+                caller.now += ms(3_000);
+                assert_eq!(caller.report(group), expected);
+            }
+            caller.end(group, &call, outcome);
+            assert_eq!(caller.report(group), (0, 0));
+            assert!(caller.loads.in_flight().is_empty());
+        }
+    }
+}
+
+#[test]
+fn slow_answers_of_a_canary_do_not_become_usual() {
+    let mut caller = Caller::used_to(ms(5));
+    (0..10).for_each(|_| caller.call("v2", ms(20_000), Outcome::Success));
+    caller.report("v2");
+    let _call = caller.start("v2");
+    caller.now += ms(6_000);
+    assert_eq!(caller.report("v2"), (1, 1));
+}
+
+#[test]
+fn long_polls_do_not_fail() {
+    for has_other_calls in [false, true] {
+        let mut caller = Caller::new();
+        for _ in 0..3 {
+            let polls = ["v1", "v2"].map(|group| (group, caller.start(group)));
+            for _ in 0..60 {
+                caller.now += ms(1_000);
+                if has_other_calls {
+                    caller.call("v1", ms(5), Outcome::Success);
+                }
+                let reports = caller.loads.report(caller.now, true);
+                let mut counts = reports.iter().map(|report| &report.counts);
+                assert!(counts.all(|counts| counts.errors.failed == 0));
+            }
+            for (group, poll) in polls {
+                caller.end(group, &poll, Outcome::Success);
+            }
+        }
+    }
+}
+
+#[test]
+fn long_stream_that_the_caller_drops_is_a_success() {
+    let mut caller = Caller::used_to(ms(5));
+    let mut call = caller.start("v2");
+    let v2 = caller.loads.group(&"v2".into());
+    v2.response_started("v2", &mut call, caller.now);
+    caller.now += ms(3_600_000);
+    assert_eq!(caller.report("v2"), (0, 0));
+    caller.end("v2", &call, Outcome::Cancelled);
+    assert_eq!(caller.report("v2"), (1, 0));
+}
+
+#[test]
+fn call_that_is_given_up_fails_only_after_an_unusual_wait() {
+    for (usual, wait, expected) in [(5, 50, (0, 0)), (5, 200, (1, 1)), (900, 1_000, (0, 0))] {
+        let mut caller = Caller::used_to(ms(usual));
+        caller.call("v2", ms(wait), Outcome::Cancelled);
+        assert_eq!(caller.report("v2"), expected, "{usual} ms, {wait} ms");
+    }
+}
+
+#[test]
+fn early_hedges_fail_only_an_instance_that_answers_nothing() {
+    let mut caller = Caller::used_to(ms(2));
+    for _ in 0..20 {
+        caller.call("v2", ms(20), Outcome::Overtaken);
+        caller.call("v2", ms(2), Outcome::Success);
+    }
+    assert_eq!(caller.report("v2"), (20, 0));
+    (0..20).for_each(|_| caller.call("v2", ms(20), Outcome::Overtaken));
+    assert_eq!(caller.report("v2"), (16, 16));
+}
+
+#[test]
+fn call_that_ends_without_instance_is_reported_once() {
+    let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
+    loads.wait(true).found();
+    drop(loads.wait(false));
+    assert!(loads.report(now, false).is_empty());
+    drop(loads.wait(true));
+    let GroupReport { group, counts, .. } = &loads.report(now, false)[0];
+    assert_eq!((&**group, counts.calls, counts.errors.failed), ("", 1, 1));
+    assert!(loads.report(now, true).is_empty());
+}
+
+#[test]
+fn group_without_endpoints_is_forgotten_after_its_last_report() {
+    let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
+    loads.group(&"v1".into()).call_unreachable();
+    assert_eq!(loads.report(now, true).len(), 1);
+    assert!(loads.report(now, true).is_empty());
+}

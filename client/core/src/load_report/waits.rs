@@ -1,0 +1,139 @@
+//! How long calls wait for their response headers, and which of them wait too long.
+//!
+//! A call hangs if it waits far longer than is usual for the service. The group that has answered
+//! most calls sets what is usual, so a canary cannot set its own limit.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use slab::Slab;
+use trimtab_proto::latency::Latencies;
+
+/// "Far longer" is this many times as long.
+const FAR: u32 = 4;
+
+/// A call that still waits never hangs before this time.
+const PATIENCE_MIN: Duration = Duration::from_secs(5);
+
+/// A call that is given up does not hang if its instance was silent for less than this time.
+const SILENCE_MIN: Duration = Duration::from_millis(100);
+
+/// A call without an answer may be a long poll. Its wait counts as usual up to this time. This is
+/// also the longest usual wait of a service that has not answered yet.
+const LONG_POLL: Duration = Duration::from_secs(30);
+
+/// Answers are remembered for one to two times this period.
+const PERIOD: Duration = Duration::from_secs(5 * 60);
+
+/// The waits of the calls to one group.
+#[derive(Debug, Default)]
+pub(super) struct Waits {
+    /// `None`: the call was already counted as failed.
+    waiting: Slab<Option<Waiting>>,
+    current: Answers,
+    previous: Answers,
+    period_start: Option<Instant>,
+    last_answer: Option<Instant>,
+    /// For each instance: the start of the first call that was given up since its last answer.
+    silent_since: BTreeMap<Arc<str>, Instant>,
+    /// What was usual for the service at the last report.
+    of_service: Option<Usual>,
+}
+
+/// A call without response headers.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) started: Instant,
+    pub(super) instance: Arc<str>,
+}
+
+#[derive(Debug, Default)]
+struct Answers {
+    waits: Latencies,
+    longest: Duration,
+}
+
+/// The usual waits of a group.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Usual {
+    /// The number of answers that these times come from.
+    pub(super) answers: u64,
+    median: Duration,
+    longest: Duration,
+}
+
+impl Waits {
+    /// Adds a call. Returns its key for [`Waits::remove`].
+    pub(super) fn insert(&mut self, call: Waiting) -> usize {
+        self.waiting.insert(Some(call))
+    }
+
+    /// Removes a call. Returns false if [`Waits::take_hanging`] has returned it.
+    pub(super) fn remove(&mut self, key: usize) -> bool {
+        self.waiting.try_remove(key).flatten().is_some()
+    }
+
+    /// Records a response that is not a failure.
+    pub(super) fn answered(&mut self, instance: &str, started: Instant, now: Instant) {
+        let wait = now.saturating_duration_since(started);
+        self.current.waits.count(wait);
+        self.current.longest = self.current.longest.max(wait);
+        self.last_answer = Some(now);
+        self.silent_since.remove(instance);
+    }
+
+    /// Records that a call was given up without a response. Returns whether it hung.
+    ///
+    /// Hedges and short timeouts end each call early. So the silence of the instance is measured
+    /// across consecutive calls.
+    pub(super) fn give_up(&mut self, instance: &Arc<str>, started: Instant, now: Instant) -> bool {
+        let usual = self.of_service.or_else(|| self.usual());
+        let median = usual.map_or(Duration::ZERO, |usual| usual.median);
+        if now.saturating_duration_since(started) < median * FAR / 2 {
+            return false;
+        }
+        let since = self.silent_since.entry(Arc::clone(instance));
+        let since = started.min(*since.or_insert(started));
+        now.saturating_duration_since(since) >= SILENCE_MIN.max(median * FAR)
+    }
+
+    /// The usual waits of this group. `None` without recent answers.
+    pub(super) fn usual(&self) -> Option<Usual> {
+        let mut waits = self.current.waits;
+        waits.add(&self.previous.waits);
+        let median = waits.quantile(0.5)?;
+        // A group that answers other calls meanwhile does not hang.
+        let oldest = self.waiting.iter().flat_map(|(_, call)| call);
+        let oldest = oldest.map(|call| call.started).min();
+        let open = self.last_answer.zip(oldest);
+        let open = open.map(|(answer, oldest)| answer.saturating_duration_since(oldest));
+        let answered = self.current.longest.max(self.previous.longest);
+        Some(Usual {
+            answers: waits.calls(),
+            median,
+            longest: answered.max(open.unwrap_or_default().min(LONG_POLL)),
+        })
+    }
+
+    /// Returns the calls that still wait and hang, each of them once. `of_service` is what is usual
+    /// for the service now, if it has recent answers.
+    pub(super) fn take_hanging(&mut self, of_service: Option<Usual>, now: Instant) -> Vec<Waiting> {
+        self.of_service = of_service.or(self.of_service);
+        let longest = self.of_service.map_or(LONG_POLL, |usual| usual.longest);
+        let patience = PATIENCE_MIN.max(longest * FAR);
+        let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= patience;
+        let calls = self.waiting.iter_mut();
+        calls.filter_map(|(_, call)| call.take_if(hangs)).collect()
+    }
+
+    /// Forgets what is older than the previous period.
+    pub(super) fn forget_old(&mut self, now: Instant) {
+        let start = *self.period_start.get_or_insert(now);
+        if now.saturating_duration_since(start) >= PERIOD {
+            self.period_start = Some(now);
+            self.previous = std::mem::take(&mut self.current);
+            self.silent_since.retain(|_, since| *since >= start);
+        }
+    }
+}

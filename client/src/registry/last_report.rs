@@ -1,0 +1,109 @@
+//! Reports the last calls to services that are no longer watched, also when the process ends.
+//!
+//! When `main` returns, the runtime drops its tasks and its connections stop. So the report has a
+//! thread, a runtime and a connection of its own.
+
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use tokio::runtime;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tonic::{Response, Status};
+use trimtab_client_core::caller_info::CallerInfo;
+use trimtab_client_core::load_report::Loads;
+use trimtab_client_core::watch::protocol::last_report;
+use trimtab_proto::v1::WatchRequest;
+use trimtab_proto::v1::discovery_client::DiscoveryClient;
+
+use crate::registry::failed_attempt::Retry;
+use crate::registry::replica_channel::ReplicaChannel;
+use crate::registry::replicas::{MESSAGE_BYTES_MAX, Replicas};
+use crate::registry::subscriptions::SharedSubscriptions;
+
+/// The time limit of a report. The end of the process waits for it.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The wait before a report. It limits the connections of a process that drops many balancers.
+const DELAY: Duration = Duration::from_secs(1);
+
+/// Sends the last reports of one client. Dropping it sends what is left, and blocks until then.
+pub(crate) struct LastReports {
+    pub(crate) replicas: Replicas,
+    pub(crate) caller: Arc<CallerInfo>,
+    pub(crate) subscriptions: Arc<SharedSubscriptions>,
+}
+
+impl LastReports {
+    /// Runs until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let this = Arc::new(self);
+        loop {
+            let ended = async {
+                this.subscriptions.ended.notified().await;
+                sleep(DELAY).await;
+            };
+            let is_last = stop.run_until_cancelled(ended).await.is_none();
+            let reports = Arc::clone(&this);
+            // A runtime that shuts down waits for this function, or does not start it. So the
+            // counts are taken within it.
+            let send = move || reports.send(&reports.subscriptions.take_loads(is_last));
+            if spawn_blocking(send).await.is_err() || is_last {
+                return;
+            }
+        }
+    }
+
+    /// Blocks until a replica has the report, at most for [`TIMEOUT`].
+    fn send(&self, loads: &[Arc<Loads>]) {
+        let requests = last_report(&self.caller, loads, Instant::now());
+        if requests.is_empty() {
+            return;
+        }
+        let send = || {
+            let runtime = runtime::Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| error.to_string())?;
+            let sent = runtime.block_on(async {
+                let replicas = self.replicas.with_new_connections();
+                let attempt = |channel| exchange(channel, requests.clone());
+                let retry = Retry::OnlyIfNotSent;
+                replicas.call("Watch", retry, TIMEOUT, attempt).await
+            });
+            // A lookup of a name may still run.
+            runtime.shutdown_background();
+            sent.map_err(|error| error.to_string())
+        };
+        // A thread of a runtime cannot start another runtime.
+        let sent = thread::scope(
+            |scope| match thread::Builder::new().spawn_scoped(scope, send) {
+                Ok(thread) => thread.join().unwrap_or_else(|_| Err("panic".to_owned())),
+                Err(error) => Err(error.to_string()),
+            },
+        );
+        if let Err(error) = sent {
+            tracing::debug!(error, "the last calls were not reported");
+        }
+    }
+}
+
+impl Drop for LastReports {
+    fn drop(&mut self) {
+        self.send(&self.subscriptions.take_loads(true));
+    }
+}
+
+/// Sends the requests of a watch stream. The replica ends the stream when it has handled them.
+async fn exchange(
+    channel: ReplicaChannel,
+    requests: Vec<WatchRequest>,
+) -> Result<Response<()>, Status> {
+    let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut responses = client
+        .watch(tokio_stream::iter(requests))
+        .await?
+        .into_inner();
+    while responses.message().await?.is_some() {}
+    Ok(Response::new(()))
+}
