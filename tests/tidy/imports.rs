@@ -43,7 +43,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::outcome"],
     &["model::event"],
     &["model::command", "model::cluster_changes"],
-    &["model::group"],
+    &["model::group", "model::rollout"],
     &["model::history"],
     &["model::route"],
     &["model::policy"],

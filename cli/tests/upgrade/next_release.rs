@@ -60,7 +60,7 @@ const CHANGES: &[(&str, &str, &str)] = &[
         "    12 Revoke: Wire<Revoke> = [message],
 ",
         "    12 Revoke: Wire<Revoke> = [message],
-    13 ForceShift: Wire<Shift> = [message],
+    99 ForceShift: Wire<Shift> = [message],
 ",
     ),
     (

@@ -11,13 +11,14 @@ mod registration;
 mod reported_routes;
 mod revoke;
 mod rollback;
+mod rollout;
 mod routing;
 mod shift;
 mod teardown;
 
 use crate::model::command::Command;
 use crate::model::event::Event;
-use crate::model::history::RouteChange;
+use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::limits::{HISTORY_MAX, HISTORY_TOTAL_MAX};
 use crate::model::name::ServiceName;
 use crate::model::outcome::Applied;
@@ -47,6 +48,7 @@ impl Registry {
                  mut events,
              }| {
                 events.extend(self.route_changes(&events));
+                self.follow_route_changes(at, &events);
                 Applied {
                     outcome: Ok(outcome),
                     events,
@@ -72,7 +74,9 @@ impl Registry {
         let new = |change: &&Arc<RouteChange>| change.revision == self.applied.revision();
         let changes = changed.flat_map(|service| {
             let routes = service.history().take_while(new);
-            routes.chain(service.other_changes().take_while(new))
+            // The command has an event of its own for these: they can come without a new view.
+            let others = service.other_changes().take_while(new);
+            routes.chain(others.filter(|change| change.kind != ChangeKind::Rollout))
         });
         changes.cloned().map(Event::RouteChanged).collect()
     }
@@ -90,6 +94,9 @@ impl Registry {
             Command::RegisterBatch(asked) => self.register(at, &asked.first, &asked.others),
             Command::Forget(asked) => self.forget(at, asked),
             Command::Revoke(asked) => self.revoke(at, asked),
+            Command::StartRollout(asked) => self.start_rollout(at, asked),
+            Command::SteerRollout(asked) => self.steer_rollout(at, asked),
+            Command::MoveRollout(asked) => self.move_rollout(at, asked),
             Command::SetClusterVersion(version) => Ok(self.set_cluster_version(*version)),
         }
     }
@@ -107,6 +114,12 @@ impl Registry {
             }
             Command::Teardown(asked) => vec![&asked.service],
             Command::AdjustInstance(asked) => vec![&asked.service],
+            Command::StartRollout(asked) => asked
+                .canaries
+                .iter()
+                .map(|canary| &canary.service)
+                .collect(),
+            Command::SteerRollout(asked) => vec![&asked.service],
             _ => return,
         };
         for name in services {

@@ -1,6 +1,6 @@
 //! The encoding of commands and snapshots: Protocol Buffers, with prost.
 //!
-//! `commands.rs` and `state.rs` have a table for each type, with the number and
+//! `commands.rs`, `rollout.rs` and `state.rs` have a table for each type, with the number and
 //! the encoding of each field. A release ignores fields that it does not know,
 //! and stops at a command that it does not know. So these rules apply to each
 //! new field and command:
@@ -10,6 +10,7 @@
 //!   it: see [`crate::model::state::cluster_version`].
 
 mod commands;
+mod rollout;
 pub mod snapshot;
 mod state;
 mod stored_service;
@@ -81,6 +82,7 @@ impl Snapshot {
             cluster_version: self.cluster_version,
             services: Vec::new(),
             cluster: self.cluster.to_wire(),
+            rollouts: self.rollouts.to_wire(),
         };
         // Each service is a separate message: one message with all services would take as much
         // memory as the buffer. A decoder merges the messages.
@@ -275,6 +277,8 @@ scalar! {
     u32 { u32: |number| *number, Ok; }
     u64 { u64: |number| *number, Ok; }
     String { String: String::clone, Ok; }
+    // A copy: a slice would keep the whole decoded snapshot in memory.
+    Bytes { Bytes: Bytes::clone, |wire| Ok(Self::copy_from_slice(&wire)); }
 }
 
 impl<W, T: Field<W>> Field<Option<W>> for Option<T> {

@@ -12,8 +12,8 @@ mod model;
 
 pub use apply::rebase_revisions;
 pub use encoding::snapshot;
-pub use model::state::{address_index, cluster_version};
+pub use model::state::{address_index, cluster_version, rollouts};
 pub use model::{
     cluster_changes, command, drain, event, group, history, instance, instances, limits, name,
-    outcome, policy, printable, rejection, revision, route, service, state, text, view,
+    outcome, policy, printable, rejection, revision, rollout, route, service, state, text, view,
 };

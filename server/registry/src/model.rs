@@ -19,6 +19,7 @@ pub mod policy;
 pub mod printable;
 pub mod rejection;
 pub mod revision;
+pub mod rollout;
 pub mod route;
 pub mod service;
 pub mod state;

@@ -37,6 +37,17 @@ impl Registry {
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => {
                 unmake(routed, next.revision(), self.latest(command));
             }
+            Outcome::Rollout {
+                rollout, routed, ..
+            } => {
+                unmake(routed, next.revision(), self.latest(command));
+                let rollout = Arc::make_mut(rollout);
+                for revision in [&mut rollout.id, &mut rollout.route_revision] {
+                    if *revision == next.revision() {
+                        *revision = Revision::default();
+                    }
+                }
+            }
             Outcome::LeasesExpired(_) | Outcome::Revoked { .. } | Outcome::ClusterVersion(_) => {}
         }
         Ok(outcome)
@@ -57,6 +68,9 @@ impl Registry {
             Command::ExpireLeases(_)
             | Command::Forget(_)
             | Command::Revoke(_)
+            | Command::StartRollout(_)
+            | Command::SteerRollout(_)
+            | Command::MoveRollout(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),
             Command::Shift(asked) => {
                 self.newest_route(asked.shifts.iter().map(|shift| &shift.service))
@@ -69,7 +83,7 @@ impl Registry {
 }
 
 /// Removes the invented revision from the answer of a dry run. If the command
-/// would begin a rollout, that revision is also the salt of the new route.
+/// would give a second group weight, that revision is also the salt of the new route.
 fn unmake(routed: &mut Routed, made_up: Revision, latest: Revision) {
     if routed.revision != made_up {
         return;

@@ -34,7 +34,7 @@ impl Registry {
     ///
     /// Operator requests that started before `at` are refused, unless the
     /// registry knows their answers. It does not know the requests that were
-    /// answered after the backup.
+    /// answered after the backup. For the same reason, live rollouts are paused.
     ///
     /// # Errors
     /// `at` is not after the last applied entry. Nothing changed.
@@ -51,6 +51,7 @@ impl Registry {
                 service.expect_reports();
             }
         }
+        self.pause_restored_rollouts(at);
         Ok(())
     }
 

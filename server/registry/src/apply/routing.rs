@@ -36,10 +36,12 @@ impl Registry {
             let mut plans = Vec::with_capacity(names.len());
             for asked in &asked.shifts {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
+                registry.check_shift_in_rollout(asked)?;
                 let plan = shift::plan(at.revision(), service, current, asked, change)?;
                 plans.push(plan);
             }
-            let done = registry.commit(at, &names, plans, change);
+            let mut done = registry.commit(at, &names, plans, change);
+            registry.end_switched(at, asked, &mut done);
             Ok(done.map(Outcome::Shifted))
         })
     }
@@ -60,10 +62,12 @@ impl Registry {
             let mut plans = Vec::with_capacity(names.len());
             for asked in &asked.targets {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
-                let plan = rollback::plan(at.revision(), service, current, asked, change.force)?;
+                let asked = registry.rollback_target(asked);
+                let plan = rollback::plan(at.revision(), service, current, &asked, change.force)?;
                 plans.push(plan);
             }
-            let done = registry.commit(at, &names, plans, change);
+            let mut done = registry.commit(at, &names, plans, change);
+            registry.end_rolled_back(at, asked, &mut done);
             Ok(done.map(Outcome::RolledBack))
         })
     }
@@ -90,7 +94,7 @@ impl Registry {
     }
 
     /// The answer to a request that was answered before.
-    fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
+    pub(crate) fn repeated(&self, names: &[&ServiceName], earlier: &AnsweredRequest) -> Routed {
         let services = || names.iter().filter_map(|name| self.service(name));
         let made = |service: &Service| {
             let mut changes = service.history();
@@ -115,7 +119,7 @@ impl Registry {
     }
 
     /// Applies all plans at one revision.
-    fn commit(
+    pub(crate) fn commit(
         &mut self,
         at: Position,
         names: &[&ServiceName],
@@ -195,7 +199,7 @@ pub(crate) fn expect(service: &Service, expected: Option<Revision>) -> Result<()
 
 /// Checks that a change names 1 to [`SERVICES_PER_CHANGE_MAX`] services, and
 /// each of them once.
-fn unique<'a>(
+pub(crate) fn unique<'a>(
     names: impl ExactSizeIterator<Item = &'a ServiceName>,
     field: &str,
 ) -> Result<Vec<&'a ServiceName>, Invalid> {

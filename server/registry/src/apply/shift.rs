@@ -17,7 +17,7 @@ use crate::model::service::{NewRoute, Service};
 const GROUPS_LISTED_MAX: usize = 10;
 
 /// The planned change of one service's route.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Planned {
     /// The requested route, which may equal the current one. `None` if the request decides nothing.
     pub(crate) new: Option<NewRoute>,
@@ -70,7 +70,11 @@ pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
 }
 
 /// Checks that each group that gets weight exists, is not being torn down, and is not rolled back.
-fn check_groups(service: &Service, target: &Target, retry: bool) -> Result<(), Rejection> {
+pub(crate) fn check_groups(
+    service: &Service,
+    target: &Target,
+    retry: bool,
+) -> Result<(), Rejection> {
     let check = |name: &GroupName| match service.group(name) {
         None => Err(unknown_group(service, name)),
         Some(group) if group.retiring => Err(Rejection::GroupRetiring {

@@ -48,6 +48,7 @@ impl Registry {
             return Ok(Done::without_events(torn_down(service.revision())));
         }
         expect(service, asked.expected)?;
+        self.check_teardown_in_rollout(asked)?;
         check_weight(service, asked)?;
         if !asked.change.force {
             let what = format!("group {}", asked.group);

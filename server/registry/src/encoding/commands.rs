@@ -5,8 +5,8 @@ use super::{
 };
 use crate::model::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Expiry, Forget,
-    KnownRoute, Register, RegisterBatch, Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus,
-    Share, Shift, Target, Teardown, Undo,
+    KnownRoute, MoveRollout, Register, RegisterBatch, Revoke, Rollback, RollbackTarget,
+    ServiceShift, SetStatus, Share, Shift, StartRollout, SteerRollout, Target, Teardown, Undo,
 };
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
@@ -25,6 +25,9 @@ oneof!(Command {
     10 Forget: Wire<Forget> = [message],
     11 SetClusterVersion: u32 = [uint32],
     12 Revoke: Wire<Revoke> = [message],
+    13 StartRollout: Wire<StartRollout> = [message],
+    14 SteerRollout: Wire<SteerRollout> = [message],
+    15 MoveRollout: Wire<MoveRollout> = [message],
 });
 
 message!(Register {

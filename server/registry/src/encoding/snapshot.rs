@@ -10,6 +10,7 @@ use crate::model::cluster_changes::ClusterState;
 use crate::model::limits::SERVICES_MAX;
 use crate::model::name::ServiceName;
 use crate::model::revision::Position;
+use crate::model::rollout::Rollout;
 use crate::model::service::Service;
 use crate::model::state::Registry;
 use crate::model::state::address_index::Addresses;
@@ -22,6 +23,7 @@ pub struct Snapshot {
     pub(crate) cluster_version: u32,
     pub(crate) services: Vec<Arc<Service>>,
     pub(crate) cluster: Arc<ClusterState>,
+    pub(crate) rollouts: Vec<Arc<Rollout>>,
 }
 
 /// Why a snapshot cannot be used.
@@ -55,6 +57,15 @@ impl Snapshot {
         {
             return fail(format!("it has something of revision {newer}"));
         }
+        for rollout in &self.rollouts {
+            let id = rollout.id;
+            if id.max(rollout.revision) > applied.revision() {
+                return fail(format!("rollout {id} has revision {}", rollout.revision));
+            }
+            if let Err(invalid) = rollout.plan.check() {
+                return fail(format!("rollout {id}: {invalid}"));
+            }
+        }
         let mut services = OrdMap::new();
         for service in self.services {
             let name = service.name.clone();
@@ -78,6 +89,9 @@ impl Registry {
             cluster_version: self.cluster_version,
             services: self.services.values().cloned().collect(),
             cluster: Arc::clone(&self.cluster),
+            rollouts: (self.rollouts.open().chain(self.rollouts.closed()))
+                .cloned()
+                .collect(),
         }
     }
 
@@ -88,6 +102,7 @@ impl Registry {
     pub fn restore(snapshot: Snapshot) -> Result<Self, SnapshotError> {
         let (applied, cluster_version) = (snapshot.applied, snapshot.cluster_version);
         let cluster = Arc::clone(&snapshot.cluster);
+        let rollouts = snapshot.rollouts.iter().cloned().collect();
         let services = snapshot.into_services()?;
         Ok(Self {
             applied,
@@ -95,6 +110,7 @@ impl Registry {
             addresses: Addresses::of(services.values().map(Arc::as_ref)),
             services,
             cluster,
+            rollouts,
         })
     }
 }

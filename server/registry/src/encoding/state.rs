@@ -23,6 +23,7 @@ use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentit
 use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
 use crate::model::rejection::{Refusal, RefusalKind};
 use crate::model::revision::{Position, Revision};
+use crate::model::rollout::Rollout;
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
@@ -36,6 +37,7 @@ message!(Snapshot {
     // would take several times the memory of the registry.
     3 services: Vec<Bytes> = [bytes = "bytes", repeated],
     4 cluster: Option<Wire<ClusterState>> = [message, optional],
+    5 rollouts: Vec<Wire<Rollout>> = [message, repeated],
 });
 
 message!(ClusterState {
@@ -288,6 +290,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Drain => 9,
             Self::Undrain => 10,
             Self::Capacity => 11,
+            Self::Rollout => 12,
         };
         ChangeKindFields {
             kind,
@@ -312,6 +315,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             9 => Self::Drain,
             10 => Self::Undrain,
             11 => Self::Capacity,
+            12 => Self::Rollout,
             _ => return Err(unknown("ChangeKind")),
         })
     }
@@ -319,7 +323,7 @@ impl Field<ChangeKindFields> for ChangeKind {
 
 required_message!(ChangeKind);
 
-/// The fields of an [`Asked`]. One of target, undo, teardown and adjustment is set.
+/// The fields of an [`Asked`]. One of the optional fields but `policy` says what was asked.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AskedFields {
     #[prost(message, optional, tag = 1)]
@@ -334,6 +338,10 @@ pub(crate) struct AskedFields {
     adjustment: Option<Wire<Adjustment>>,
     #[prost(string, tag = 6)]
     instance: String,
+    #[prost(string, optional, tag = 7)]
+    start_rollout: Option<String>,
+    #[prost(uint32, optional, tag = 8)]
+    steer_rollout: Option<u32>,
 }
 
 impl Message for Asked {
@@ -350,6 +358,8 @@ impl Field<AskedFields> for Asked {
             }
             Self::Rollback(undo) => wire.undo = undo.to_wire(),
             Self::Teardown(group) => wire.teardown = Some(group.to_wire()),
+            Self::StartRollout(group) => wire.start_rollout = Some(group.to_wire()),
+            Self::SteerRollout(action) => wire.steer_rollout = Some(action.to_wire()),
             Self::Adjust(instance, adjustment) => {
                 wire.instance = instance.to_wire();
                 wire.adjustment = adjustment.to_wire();
@@ -368,6 +378,12 @@ impl Field<AskedFields> for Asked {
         }
         if let Some(group) = wire.teardown {
             return Ok(Self::Teardown(Field::from_wire(group)?));
+        }
+        if let Some(group) = wire.start_rollout {
+            return Ok(Self::StartRollout(Field::from_wire(group)?));
+        }
+        if let Some(action) = wire.steer_rollout {
+            return Ok(Self::SteerRollout(Field::from_wire(action)?));
         }
         let adjustment = wire.adjustment.ok_or_else(|| unknown("Asked"))?;
         let instance = Field::from_wire(wire.instance)?;

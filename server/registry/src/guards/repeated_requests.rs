@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::command::{Change, Undo};
+use crate::model::command::Change;
 use crate::model::limits::REQUESTS_MAX;
 use crate::model::name::ServiceName;
 use crate::model::outcome::Done;
@@ -131,10 +131,9 @@ impl Service {
                 started,
             });
         }
-        // Each rollback of the last change undoes a different change.
-        let is_repeatable = *asked != Asked::Rollback(Undo::LastChange);
-        let is_same = |request: &&AnsweredRequest| is_repeatable && request.asked == *asked;
-        match self.newer(started, asked).find(|request| !is_same(request)) {
+        let is_same = |request: &AnsweredRequest| asked.is_idempotent() && request.asked == *asked;
+        let mut newer = self.newer(started, asked);
+        match newer.find(|request| !is_same(request) && !asked.overrules(&request.asked)) {
             None => Ok(()),
             Some(newer) => Err(Rejection::Superseded {
                 service: self.name.clone(),

@@ -6,6 +6,7 @@ use crate::model::name::{GroupName, InstanceId};
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Refusal, percent};
 use crate::model::revision::Revision;
+use crate::model::rollout::Action;
 use crate::model::route::shares;
 use crate::model::text::{Author, RequestId};
 use std::fmt;
@@ -18,6 +19,8 @@ pub(crate) enum Asked {
     Rollback(Undo),
     Teardown(GroupName),
     Adjust(InstanceId, Adjustment),
+    StartRollout(GroupName),
+    SteerRollout(Action),
 }
 
 /// An answered request. Each service that the request names stores a copy.
@@ -41,8 +44,30 @@ impl Asked {
     pub(crate) fn instance(&self) -> Option<&InstanceId> {
         match self {
             Self::Adjust(instance, _) => Some(instance),
-            Self::Shift(..) | Self::Rollback(_) | Self::Teardown(_) => None,
+            Self::Shift(..)
+            | Self::Rollback(_)
+            | Self::Teardown(_)
+            | Self::StartRollout(_)
+            | Self::SteerRollout(_) => None,
         }
+    }
+
+    /// Whether a second request with the same content changes nothing more.
+    pub(crate) fn is_idempotent(&self) -> bool {
+        !matches!(
+            self,
+            Self::Rollback(Undo::LastChange) | Self::SteerRollout(Action::Promote)
+        )
+    }
+
+    /// Whether this request is carried out although `newer` was answered after it started. A
+    /// rollback must not fail because a job has just resumed the rollout.
+    pub(crate) fn overrules(&self, newer: &Self) -> bool {
+        let takes_back = matches!(
+            self,
+            Self::Rollback(Undo::Group(_)) | Self::SteerRollout(Action::Abort)
+        );
+        takes_back && matches!(newer, Self::SteerRollout(_))
     }
 }
 
@@ -74,6 +99,8 @@ impl fmt::Display for Asked {
             Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),
             Self::Rollback(Undo::Since(revision)) => write!(f, "a rollback to revision {revision}"),
             Self::Teardown(group) => write!(f, "a teardown of {group}"),
+            Self::StartRollout(group) => write!(f, "a rollout of {group}"),
+            Self::SteerRollout(action) => write!(f, "`rollout {action}`"),
             Self::Adjust(id, Adjustment::Drain(_)) => write!(f, "a drain of instance {id}"),
             Self::Adjust(id, Adjustment::Undrain) => write!(f, "an undrain of instance {id}"),
             Self::Adjust(id, Adjustment::Capacity(capacity)) => match capacity.map(Capacity::get) {

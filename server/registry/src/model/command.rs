@@ -1,11 +1,14 @@
 //! Commands: the contents of log entries.
 
+use prost::bytes::Bytes;
+
 use crate::model::instance::{
     BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Ttl,
 };
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
+use crate::model::rollout::{Action, Finding, Move, Plan};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::text::{Author, Identity, Reason, RequestId};
 
@@ -41,6 +44,12 @@ pub enum Command {
     Forget(Forget),
     /// Revoke identities, or accept them again.
     Revoke(Revoke),
+    /// Start a rollout.
+    StartRollout(StartRollout),
+    /// Pause, resume, promote or abort a rollout.
+    SteerRollout(SteerRollout),
+    /// Apply a decision of the leader about a rollout.
+    MoveRollout(MoveRollout),
     /// Raise the cluster version: see [`crate::model::state::cluster_version`].
     SetClusterVersion(u32),
 }
@@ -59,7 +68,12 @@ impl Command {
             Self::AdjustInstance(asked) => Some(&asked.change.author.identity),
             Self::Forget(asked) => Some(&asked.change.author.identity),
             Self::Revoke(asked) => Some(&asked.change.author.identity),
-            Self::SetStatus(_) | Self::ExpireLeases(_) | Self::SetClusterVersion(_) => None,
+            Self::StartRollout(asked) => Some(&asked.change.author.identity),
+            Self::SteerRollout(asked) => Some(&asked.change.author.identity),
+            Self::SetStatus(_)
+            | Self::ExpireLeases(_)
+            | Self::MoveRollout(_)
+            | Self::SetClusterVersion(_) => None,
         }
     }
 }
@@ -364,4 +378,61 @@ pub enum Adjustment {
     Undrain,
     /// Set the capacity. `None`: the capacity that the instance registered.
     Capacity(Option<Capacity>),
+}
+
+/// Starts one rollout for one or several services.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StartRollout {
+    /// The services: 1 to [`SERVICES_PER_CHANGE_MAX`], each once.
+    pub canaries: Vec<NewCanary>,
+    /// The steps and options.
+    pub plan: Plan,
+    /// Whether to roll back other live rollouts of these services.
+    pub replace: bool,
+    /// Author, reason, time and request id.
+    pub change: Change,
+}
+
+/// A group to roll out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewCanary {
+    /// The service.
+    pub service: ServiceName,
+    /// The group.
+    pub group: GroupName,
+}
+
+/// An operator's request about the newest rollout of a service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SteerRollout {
+    /// One of the services of the rollout.
+    pub service: ServiceName,
+    /// What to do.
+    pub action: Action,
+    /// The request is refused if the rollout has another id.
+    pub expected_id: Option<Revision>,
+    /// The request is refused unless the rollout waits for a check at this step.
+    pub checked_step: Option<u32>,
+    /// Author, reason, time and request id.
+    pub change: Change,
+}
+
+/// The leader's decision about a rollout. Applied only in the term of that leader, and only if the
+/// rollout has not changed since the decision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MoveRollout {
+    /// The term of the leader.
+    pub term: u64,
+    /// The rollout.
+    pub id: Revision,
+    /// The revision of the rollout at the time of the decision.
+    pub from: Revision,
+    /// The decision.
+    pub to: Move,
+    /// The reason for the decision.
+    pub finding: Finding,
+    /// The state of the analysis, from which the next leader continues.
+    pub checkpoint: Bytes,
+    /// The time of the decision, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
 }

@@ -40,6 +40,8 @@ pub enum ChangeKind {
     Undrain,
     /// An instance got another capacity.
     Capacity,
+    /// The state of a rollout changed. The weights stayed.
+    Rollout,
 }
 
 /// A change of a route, or an operator's change of a group or an instance.
@@ -62,7 +64,7 @@ pub struct RouteChange {
     /// The kind of the change.
     pub kind: ChangeKind,
     /// The group or the instance that was changed. For a change of the capacity, also the new
-    /// capacity. `None` for a change of the route.
+    /// capacity. For a rollout, the canary and the new state. `None` for a change of the route.
     pub subject: Option<String>,
     /// The route before the change. `None` for the first route of a service,
     /// and if the change left the route as it was.
@@ -117,6 +119,7 @@ impl fmt::Display for RouteChange {
             ChangeKind::Drain => "a drain",
             ChangeKind::Undrain => "an undrain",
             ChangeKind::Capacity => "another capacity",
+            ChangeKind::Rollout => "a change of a rollout",
         })?;
         if self.author != Author::default() {
             write!(f, " by {}", self.author)?;

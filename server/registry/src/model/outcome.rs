@@ -8,6 +8,7 @@ use crate::model::instance::{Instance, LeaseKey};
 use crate::model::name::ServiceName;
 use crate::model::rejection::Rejection;
 use crate::model::revision::Revision;
+use crate::model::rollout::Rollout;
 
 /// The result of an applied command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,6 +82,15 @@ pub enum Outcome {
         /// The instances that they had registered. They are removed.
         removed: Vec<LeaseKey>,
     },
+    /// The outcome of `StartRollout`, `SteerRollout` and `MoveRollout`.
+    Rollout {
+        /// The rollout after the command. Its id is 0 in the dry run of a start.
+        rollout: Arc<Rollout>,
+        /// Whether a start found the rollout, instead of creating it.
+        joined: bool,
+        /// The changes of routes.
+        routed: Routed,
+    },
     /// The outcome of `SetClusterVersion`: the current version.
     ClusterVersion(u32),
 }
@@ -89,7 +99,9 @@ impl Outcome {
     /// The warnings of a change of routes.
     pub(crate) fn warnings(&self) -> &[String] {
         match self {
-            Self::Shifted(routed) | Self::RolledBack(routed) => &routed.warnings,
+            Self::Shifted(routed) | Self::RolledBack(routed) | Self::Rollout { routed, .. } => {
+                &routed.warnings
+            }
             _ => &[],
         }
     }
@@ -152,5 +164,19 @@ impl<O> Done<O> {
             outcome: f(self.outcome),
             events: self.events,
         }
+    }
+}
+
+impl Done<Routed> {
+    /// Adds the changes of other routes at the same revision.
+    pub(crate) fn append(&mut self, other: Self) {
+        let routed = &mut self.outcome;
+        routed.revision = routed.revision.max(other.outcome.revision);
+        routed.changes.extend(other.outcome.changes);
+        routed.warnings.extend(other.outcome.warnings);
+        if !routed.changes.is_empty() {
+            routed.effect = Effect::Changed;
+        }
+        self.events.extend(other.events);
     }
 }

@@ -1,6 +1,9 @@
 //! Rejections: why a command changed nothing, and what the user can do about
 //! it.
 
+mod rollout;
+mod too_few_ready;
+
 use std::fmt;
 
 use thiserror::Error;
@@ -10,6 +13,8 @@ use crate::model::revision::Revision;
 use crate::model::text::Identity;
 
 pub use crate::model::validation_error::Invalid;
+pub use rollout::RolloutRefusal;
+pub use too_few_ready::{Needed, TooFewReady};
 
 /// Why a command changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -21,6 +26,10 @@ pub enum Rejection {
     /// The service, group, instance or lease does not exist.
     #[error(transparent)]
     NotFound(#[from] Missing),
+
+    /// A rollout forbids the command, or a command about a rollout is not possible.
+    #[error(transparent)]
+    Rollout(#[from] RolloutRefusal),
 
     /// The route has another revision than the request expects.
     #[error(
@@ -292,6 +301,7 @@ impl Rejection {
             | Self::Revoked(_)
             | Self::ClusterVersion { .. }
             | Self::RequestIdReused { .. } => RefusalKind::Refused,
+            Self::Rollout(refusal) => refusal.kind(),
             Self::Repeated(refusal) => refusal.kind,
         }
     }
@@ -400,63 +410,6 @@ pub enum Missing {
     },
 }
 
-/// A group that is not ready for its weight.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TooFewReady {
-    /// The service.
-    pub service: ServiceName,
-    /// The group.
-    pub group: GroupName,
-    /// The weight that the group has or would get, in parts per 10,000.
-    pub weight: u32,
-    /// The number of its instances.
-    pub instances: u32,
-    /// The number of its ready instances.
-    pub ready: u32,
-    /// The capacity of the ready instances.
-    pub ready_capacity: u64,
-    /// What the group needs for this weight.
-    pub needed: Needed,
-}
-
-/// What a group needs for its weight.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Needed {
-    /// A number of ready instances.
-    Instances(u32),
-    /// Ready capacity: the group's share of the capacity that carries the
-    /// traffic now.
-    Capacity {
-        /// The ready capacity that the group needs.
-        needed: u64,
-        /// The capacity that carries the traffic now.
-        carrying: u64,
-    },
-}
-
-impl fmt::Display for TooFewReady {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "group {} of service {} is not ready for {}% of the calls: {} of its {} instances {} ready, with capacity {}, ",
-            self.group,
-            self.service,
-            percent(self.weight),
-            self.ready,
-            self.instances,
-            if self.ready == 1 { "is" } else { "are" },
-            self.ready_capacity,
-        )?;
-        match self.needed {
-            Needed::Instances(needed) => write!(f, "and at least {needed} must be ready"),
-            Needed::Capacity { needed, carrying } => write!(
-                f,
-                "and it needs capacity {needed} (capacity {carrying} gets the calls now)"
-            ),
-        }
-    }
-}
-
 /// What happened to a group of an earlier route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
@@ -483,7 +436,7 @@ impl fmt::Display for Gone {
 }
 
 /// Formats basis points as percent, for example "12.5" or "100".
-pub(crate) fn percent(basis_points: u32) -> String {
+pub fn percent(basis_points: u32) -> String {
     let (whole, rest) = (basis_points / 100, basis_points % 100);
     let text = format!("{whole}.{rest:02}");
     text.trim_end_matches('0').trim_end_matches('.').to_owned()

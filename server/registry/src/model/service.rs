@@ -361,12 +361,17 @@ impl Service {
         entry
     }
 
-    /// Records a change by an operator that leaves the route as it is.
-    pub(crate) fn note(&mut self, at: Revision, kind: ChangeKind, what: String, change: &Change) {
-        let Some(route) = &self.route else {
-            return;
-        };
-        let entry = RouteChange {
+    /// Records a change by an operator that leaves the route as it is. Returns the entry of the
+    /// history, if the service has a route.
+    pub(crate) fn note(
+        &mut self,
+        at: Revision,
+        kind: ChangeKind,
+        what: String,
+        change: &Change,
+    ) -> Option<Arc<RouteChange>> {
+        let route = self.route.as_ref()?;
+        let entry = Arc::new(RouteChange {
             service: self.name.clone(),
             revision: at,
             at_ms: change.at_ms,
@@ -379,11 +384,12 @@ impl Service {
             after: Arc::clone(route),
             before_origin: None,
             restored: None,
-        };
+        });
         if self.other_changes.len() >= HISTORY_MAX {
             self.other_changes.pop_front();
         }
-        self.other_changes.push_back(Arc::new(entry));
+        self.other_changes.push_back(Arc::clone(&entry));
+        Some(entry)
     }
 
     /// Removes the oldest changes and requests, so that at most `keep` of each are left.

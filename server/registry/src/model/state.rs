@@ -3,6 +3,7 @@
 pub mod address_index;
 mod cluster;
 pub mod cluster_version;
+pub mod rollouts;
 
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use crate::model::revision::Position;
 use crate::model::service::Service;
 use crate::model::state::address_index::Addresses;
 use crate::model::state::cluster_version::FIRST;
+use crate::model::state::rollouts::Rollouts;
 use crate::model::view::ServiceView;
 
 /// The state of the registry: all services, and what belongs to the cluster. A clone shares its
@@ -25,6 +27,7 @@ pub struct Registry {
     pub(crate) services: OrdMap<ServiceName, Arc<Service>>,
     pub(crate) addresses: Addresses,
     pub(crate) cluster: Arc<ClusterState>,
+    pub(crate) rollouts: Rollouts,
 }
 
 impl Default for Registry {
@@ -35,6 +38,7 @@ impl Default for Registry {
             services: OrdMap::new(),
             addresses: Addresses::default(),
             cluster: Arc::default(),
+            rollouts: Rollouts::default(),
         }
     }
 }
@@ -84,6 +88,11 @@ impl Registry {
         self.services
             .range::<_, str>((Excluded(name), Unbounded))
             .map(|(_, service)| service.as_ref())
+    }
+
+    /// The live rollouts, and the newest ended ones.
+    pub fn rollouts(&self) -> &Rollouts {
+        &self.rollouts
     }
 
     pub(crate) fn service_mut(&mut self, name: &ServiceName) -> Option<&mut Service> {

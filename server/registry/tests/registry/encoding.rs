@@ -101,6 +101,7 @@ fn fields_keep_their_numbers_and_types() {
     let tables = [
         include_str!("../../src/encoding/commands.rs"),
         include_str!("../../src/encoding/state.rs"),
+        include_str!("../../src/encoding/rollout.rs"),
     ];
     let mut fields = Vec::new();
     let mut message = "";

@@ -1,0 +1,228 @@
+//! Changes a rollout together with the weights of its services. The commands are in `rollout/`.
+
+mod leader_move;
+mod other_changes;
+mod start;
+mod steer;
+
+use std::sync::Arc;
+
+use crate::apply::shift::Planned;
+use crate::apply::{rollback, shift};
+use crate::model::command::{Change, RollbackTarget, ServiceShift, Share, Target, Undo};
+use crate::model::event::Event;
+use crate::model::history::ChangeKind;
+use crate::model::name::ServiceName;
+use crate::model::outcome::{Done, Outcome, Routed};
+use crate::model::rejection::Rejection;
+use crate::model::revision::Position;
+use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::route::{BasisPoints, WHOLE};
+use crate::model::state::Registry;
+
+impl Registry {
+    /// Checks that all canaries of a rollout can be rolled back now.
+    ///
+    /// # Errors
+    /// A control has no ready instance, or is gone.
+    pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
+        let plan = |canary| self.plan_roll_back(self.applied, canary, false).map(drop);
+        rollout.canaries.iter().try_for_each(plan)
+    }
+
+    /// Gives the canaries the share of a step. After the last step, the rollout is done.
+    fn go_to_step(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        step: u32,
+        change: &Change,
+    ) -> Result<Done<Routed>, Rejection> {
+        let share = rollout.plan.share(step);
+        let plan = |canary| self.plan_share(at, canary, share, change);
+        let plans = rollout.canaries.iter().map(plan);
+        let plans = plans.collect::<Result<_, _>>()?;
+        if rollout.step.is_none() {
+            for canary in &mut rollout.canaries {
+                canary.control_capacity = self.control_capacity(canary);
+            }
+        }
+        let done = self.commit_plans(at, rollout, plans, change);
+        rollout.resumed_from = Cause::None;
+        if share == WHOLE {
+            rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
+            rollout.enter(State::Done, Finding::default(), change);
+        } else {
+            rollout.step = Some(step);
+            rollout.enter(State::Progressing, Finding::default(), change);
+        }
+        Ok(done)
+    }
+
+    /// Takes all calls from all canaries, or changes nothing.
+    fn roll_back(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        finding: Finding,
+        change: &Change,
+    ) -> Result<Done<Routed>, Rejection> {
+        let plan = |canary| self.plan_roll_back(at, canary, change.force);
+        let plans = rollout.canaries.iter().map(plan);
+        let plans = plans.collect::<Result<_, _>>()?;
+        let done = self.commit_plans(at, rollout, plans, change);
+        rollout.enter(State::RolledBack, finding, change);
+        Ok(done)
+    }
+
+    /// Changes the state but not the weights. The history of each service gets an entry.
+    fn set_state(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        state: State,
+        finding: Finding,
+        change: &Change,
+    ) -> Done<Routed> {
+        let mut done = self.no_change(at);
+        if state == rollout.state {
+            rollout.finding = finding;
+        } else {
+            rollout.enter(state, finding, change);
+            done.events = self.note_state(at, rollout, change);
+        }
+        done
+    }
+
+    fn note_state(&mut self, at: Position, rollout: &Rollout, change: &Change) -> Vec<Event> {
+        let note = |canary: &Canary| {
+            let service = self.service_mut(&canary.service)?;
+            let subject = format!("{} {}", canary.group, rollout.state);
+            service.note(at.revision(), ChangeKind::Rollout, subject, change)
+        };
+        let notes = rollout.canaries.iter().filter_map(note);
+        notes.map(Event::RouteChanged).collect()
+    }
+
+    /// Stores a changed rollout, and returns it as the outcome.
+    fn finish(&mut self, at: Position, rollout: Rollout, done: Done<Routed>) -> Done {
+        let rollout = self.store(at, rollout);
+        done.map(|routed| Outcome::Rollout {
+            rollout,
+            joined: false,
+            routed,
+        })
+    }
+
+    fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
+        rollout.revision = at.revision();
+        let rollout = Arc::new(rollout);
+        self.rollouts.store(Arc::clone(&rollout));
+        rollout
+    }
+
+    fn plan_share(
+        &self,
+        at: Position,
+        canary: &Canary,
+        share: u32,
+        change: &Change,
+    ) -> Result<Planned, Rejection> {
+        let (service, current) = self.current(&canary.service, None)?;
+        let group = canary.group.clone();
+        let target = match share {
+            WHOLE => Target::SwitchTo(group),
+            _ => {
+                let share = Share::BasisPoints(BasisPoints::new(share)?);
+                Target::Canary { group, share }
+            }
+        };
+        let asked = ServiceShift {
+            service: canary.service.clone(),
+            target,
+            expected: None,
+            min_ready: None,
+            policy: None,
+        };
+        // The start has checked earlier rollbacks of the group. A later one ends the rollout.
+        let change = Change {
+            retry: true,
+            ..change.clone()
+        };
+        shift::plan(at.revision(), service, current, &asked, &change)
+    }
+
+    fn plan_roll_back(
+        &self,
+        at: Position,
+        canary: &Canary,
+        force: bool,
+    ) -> Result<Planned, Rejection> {
+        let asked = RollbackTarget {
+            service: canary.service.clone(),
+            undo: Undo::Group(Some(canary.group.clone())),
+            expected: None,
+        };
+        match self.current(&canary.service, None) {
+            Ok((service, current)) if service.group(&canary.group).is_some() => {
+                rollback::plan(at.revision(), service, current, &asked, force)
+            }
+            // A group that is gone has no calls.
+            _ => Ok(Planned::default()),
+        }
+    }
+
+    /// Applies one plan for each canary.
+    fn commit_plans(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        plans: Vec<Planned>,
+        change: &Change,
+    ) -> Done<Routed> {
+        let names = rollout.canaries.iter().map(|canary| &canary.service);
+        let names: Vec<&ServiceName> = names.collect();
+        let done = self.commit(at, &names, plans, change);
+        if !done.outcome.changes.is_empty() {
+            rollout.route_revision = at.revision();
+        }
+        done
+    }
+
+    fn no_change(&mut self, at: Position) -> Done<Routed> {
+        self.commit(at, &[], Vec::new(), &Change::default())
+    }
+
+    fn control_capacity(&self, canary: &Canary) -> u64 {
+        let service = self.service(&canary.service);
+        service.map_or(0, |service| service.capacity_of(&canary.controls))
+    }
+
+    /// The current weight of a canary, in parts per 10,000.
+    pub fn canary_weight(&self, canary: &Canary) -> u32 {
+        let service = self.service(&canary.service);
+        service.map_or(0, |service| service.weight(&canary.group))
+    }
+}
+
+impl Rollout {
+    fn enter(&mut self, state: State, finding: Finding, change: &Change) {
+        self.state = state;
+        self.finding = finding;
+        self.changed_at_ms = change.at_ms;
+        self.awaits_teardown &= state == State::Done;
+    }
+}
+
+/// For example: "paused by ann (the database is slow)".
+fn by_operator(verb: &str, change: &Change) -> Finding {
+    let mut message = verb.to_owned();
+    let author = change.author.to_string();
+    if !author.is_empty() {
+        message += &format!(" by {author}");
+    }
+    if !change.reason.as_str().is_empty() {
+        message += &format!(" ({})", change.reason);
+    }
+    Finding::new(Cause::Operator, message)
+}

@@ -1,0 +1,88 @@
+//! Applies a decision of the leader about a rollout, if the decision is still current.
+
+use crate::model::command::{Change, MoveRollout};
+use crate::model::outcome::Done;
+use crate::model::rejection::{Rejection, RolloutRefusal, percent};
+use crate::model::revision::Position;
+use crate::model::rollout::{Finding, Move, Rollout, State};
+use crate::model::state::Registry;
+use crate::model::text::{Actor, Author, REASON_BYTES_MAX, Reason};
+
+impl Registry {
+    pub(crate) fn move_rollout(
+        &mut self,
+        at: Position,
+        asked: &MoveRollout,
+    ) -> Result<Done, Rejection> {
+        let current = self.rollouts.get(asked.id);
+        let current = current.ok_or(RolloutRefusal::Unknown(asked.id))?;
+        // A deposed leader has not seen the latest calls. An operator's request wins over a move
+        // that was decided before it.
+        if asked.term != at.term || asked.from != current.revision {
+            return Err(RolloutRefusal::Changed.into());
+        }
+        let mut rollout = Rollout::clone(current);
+        let finding = asked.finding.clone();
+        let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
+        let is_running = rollout.is_live() && rollout.state != State::Paused;
+        let done = match asked.to {
+            Move::Stay if rollout.is_open() => self.no_change(at),
+            Move::Hold if is_running => {
+                self.set_state(at, &mut rollout, State::Held, finding, change)
+            }
+            Move::Continue if is_running => {
+                let state = rollout.running_state();
+                self.set_state(at, &mut rollout, state, Finding::default(), change)
+            }
+            Move::Pause if is_running => {
+                self.set_state(at, &mut rollout, State::Paused, finding, change)
+            }
+            Move::Advance if is_running => {
+                let checked = self.check_next_step(&rollout);
+                checked.map_err(|finding| RolloutRefusal::NotReady(finding.message))?;
+                let step = rollout.next_step();
+                let done = self.go_to_step(at, &mut rollout, step, change)?;
+                rollout.finding = finding;
+                done
+            }
+            Move::RollBack if rollout.is_live() => {
+                self.roll_back(at, &mut rollout, finding, change)?
+            }
+            Move::EndTeardown if rollout.awaits_teardown => {
+                rollout.awaits_teardown = false;
+                self.no_change(at)
+            }
+            _ => return Err(RolloutRefusal::Changed.into()),
+        };
+        rollout.checkpoint = asked.checkpoint.clone();
+        Ok(self.finish(at, rollout, done))
+    }
+}
+
+impl Rollout {
+    /// The author and reason in the history, for a change that the rollout makes by itself. A
+    /// reason that is too long is cut.
+    pub fn own_change(&self, reason: &str, at_ms: u64) -> Change {
+        let mut end = reason.len().min(REASON_BYTES_MAX);
+        while !reason.is_char_boundary(end) {
+            end -= 1;
+        }
+        Change {
+            author: Author {
+                actor: Actor::parse(&format!("rollout {}", self.id)).unwrap_or_default(),
+                ..Author::default()
+            },
+            reason: Reason::parse(&reason[..end]).unwrap_or_default(),
+            at_ms,
+            ..Change::default()
+        }
+    }
+}
+
+fn reason(rollout: &Rollout, asked: &MoveRollout) -> String {
+    match (asked.to, rollout.step) {
+        (Move::Advance, None) => "the first step".to_owned(),
+        (Move::Advance, Some(_)) => format!("the step at {}% passed", percent(rollout.share())),
+        _ => asked.finding.message.clone(),
+    }
+}

@@ -1,0 +1,186 @@
+//! What happens to a rollout when another command changes the route of its service.
+
+use std::borrow::Cow;
+
+use crate::apply::rollout::by_operator;
+use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
+use crate::model::event::Event;
+use crate::model::history::RouteChange;
+use crate::model::outcome::{Done, Routed};
+use crate::model::rejection::percent;
+use crate::model::revision::Position;
+use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::route::shares;
+use crate::model::state::Registry;
+
+impl Registry {
+    /// During a rollout, a rollback without a group means the canary. Before the first step it
+    /// would otherwise undo the release before.
+    pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
+        match (self.live_canary(&asked.service), &asked.undo) {
+            (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
+                undo: Undo::Group(Some(canary.group.clone())),
+                ..asked.clone()
+            }),
+            _ => Cow::Borrowed(asked),
+        }
+    }
+
+    /// Ends the rollouts whose canary an operator has just rolled back, and rolls back their other
+    /// services. The rollback succeeds even if that is not possible.
+    pub(crate) fn end_rolled_back(
+        &mut self,
+        at: Position,
+        asked: &Rollback,
+        done: &mut Done<Routed>,
+    ) {
+        let change = &asked.change;
+        for target in &asked.targets {
+            let Some(mut rollout) = self.rollout_undone_by(target) else {
+                continue;
+            };
+            let is_named = |canary: &&Canary| {
+                let mut targets = asked.targets.iter();
+                targets.any(|target| target.service == canary.service)
+            };
+            for canary in rollout.canaries.iter().filter(|canary| !is_named(canary)) {
+                match self.plan_roll_back(at, canary, change.force) {
+                    Ok(plan) => {
+                        done.append(self.commit(at, &[&canary.service], vec![plan], change))
+                    }
+                    Err(rejection) => done.outcome.warnings.push(rejection.to_string()),
+                }
+            }
+            if !done.outcome.changes.is_empty() {
+                rollout.route_revision = at.revision();
+            }
+            let finding = by_operator("rolled back", change);
+            done.outcome.warnings.extend(self.not_judged(&rollout));
+            let is_complete = self.not_judged(&rollout).is_empty();
+            self.end(at, rollout, is_complete, finding, change);
+        }
+    }
+
+    /// The live rollout whose canary lost its calls by this rollback.
+    fn rollout_undone_by(&self, target: &RollbackTarget) -> Option<Rollout> {
+        let rollout = self.rollouts.live(&target.service)?;
+        let canary = rollout.canary(&target.service)?;
+        let is_named = self.rollback_target(target).undo == Undo::Group(Some(canary.group.clone()));
+        let lost_calls = rollout.step.is_some() && self.canary_weight(canary) == 0;
+        (is_named || lost_calls).then(|| Rollout::clone(rollout))
+    }
+
+    /// Ends the rollouts of the services that an operator has just switched to another group. This
+    /// includes a switch to the group that has all calls before the first step.
+    pub(crate) fn end_switched(&mut self, at: Position, asked: &Shift, done: &mut Done<Routed>) {
+        for shift in &asked.shifts {
+            let (Target::SwitchTo(group), Some(live)) =
+                (&shift.target, self.rollouts.live(&shift.service))
+            else {
+                continue;
+            };
+            let rollout = Rollout::clone(live);
+            let verb = format!("{} was switched to {group}", shift.service);
+            let finding = by_operator(&verb, &asked.change);
+            let warnings = &mut done.outcome.warnings;
+            warnings.push(format!("this ends the rollout of {}", shift.service));
+            warnings.extend(self.not_judged(&rollout));
+            self.end(at, rollout, false, finding, &asked.change);
+        }
+    }
+
+    /// Updates the rollouts of services whose weights were changed in any other way.
+    pub(crate) fn follow_route_changes(&mut self, at: Position, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::ServiceEnded(service, _) => self.rollouts.drop_closed(service, 0),
+                Event::RouteChanged(change) => self.follow(at, change),
+                _ => {}
+            }
+        }
+    }
+
+    fn follow(&mut self, at: Position, change: &RouteChange) {
+        let weights = &change.after.weights;
+        if (change.before.as_ref()).is_none_or(|before| before.weights == *weights) {
+            return;
+        }
+        let rollouts: Vec<_> = self.rollouts.of(&change.service).cloned().collect();
+        for (age, rollout) in rollouts.iter().enumerate() {
+            let canary = rollout.canary(&change.service);
+            let Some(canary) = canary.filter(|_| rollout.revision != at.revision()) else {
+                continue;
+            };
+            let is_undone = age == 0 && rollout.state == State::Done && self.is_rolled_back(canary);
+            let uses_control = canary.controls.iter().any(|group| weights.get(group) > 0);
+            let mut changed = Rollout::clone(rollout);
+            if rollout.is_live() || is_undone {
+                let message = format!("{change} set {} to {}", change.service, shares(weights));
+                let finding = Finding::new(Cause::Operator, message);
+                let mut canaries = rollout.canaries.iter();
+                let is_complete = canaries.all(|canary| self.is_rolled_back(canary));
+                changed.route_revision = at.revision();
+                let time = rollout.own_change("", change.at_ms);
+                self.end(at, changed, is_complete, finding, &time);
+            } else if rollout.awaits_teardown && uses_control {
+                changed.awaits_teardown = false;
+                self.store(at, changed);
+            }
+        }
+    }
+
+    /// Pauses all rollouts after a restore. They may have ended since the snapshot was saved.
+    pub(crate) fn pause_restored_rollouts(&mut self, at: Position) {
+        let open: Vec<_> = self.rollouts.open().cloned().collect();
+        for rollout in open {
+            let mut rollout = Rollout::clone(&rollout);
+            rollout.awaits_teardown = false;
+            if rollout.is_live() {
+                let message = "the registry was restored from a snapshot. Check that this rollout \
+                               is still wanted";
+                rollout.state = State::Paused;
+                rollout.finding = Finding::new(Cause::Restored, message);
+            }
+            self.store(at, rollout);
+        }
+    }
+
+    fn end(
+        &mut self,
+        at: Position,
+        mut rollout: Rollout,
+        is_rolled_back: bool,
+        finding: Finding,
+        change: &Change,
+    ) {
+        let state = if is_rolled_back {
+            State::RolledBack
+        } else {
+            State::TakenOver
+        };
+        rollout.enter(state, finding, change);
+        self.store(at, rollout);
+    }
+
+    fn is_rolled_back(&self, canary: &Canary) -> bool {
+        let service = self.service(&canary.service);
+        let group = service.and_then(|service| service.group(&canary.group));
+        group.is_some_and(|group| group.rolled_back_by.is_some())
+    }
+
+    /// Warnings about the canaries that keep calls when their rollout ends early.
+    fn not_judged(&self, rollout: &Rollout) -> Vec<String> {
+        let warning = |canary: &Canary| {
+            let Canary { service, group, .. } = canary;
+            let weight = self.canary_weight(canary);
+            (weight > 0).then(|| {
+                format!(
+                    "{group} of service {service} keeps {}% of the calls, and is not judged any \
+                     more. To take it back: trimtab rollback {service} {group}",
+                    percent(weight)
+                )
+            })
+        };
+        rollout.canaries.iter().filter_map(warning).collect()
+    }
+}

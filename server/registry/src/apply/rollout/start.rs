@@ -1,0 +1,157 @@
+//! Starts a rollout, or finds the one that the same request has started before.
+
+use std::sync::Arc;
+
+use prost::bytes::Bytes;
+
+use crate::apply::rollout::by_operator;
+use crate::apply::routing::unique;
+use crate::apply::shift::check_groups;
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::{NewCanary, StartRollout, Target};
+use crate::model::limits::OPEN_ROLLOUTS_MAX;
+use crate::model::outcome::{Done, Outcome, Routed};
+use crate::model::rejection::{Rejection, RolloutRefusal};
+use crate::model::revision::{Position, Revision};
+use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
+use crate::model::route::WHOLE;
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn start_rollout(
+        &mut self,
+        at: Position,
+        asked: &StartRollout,
+    ) -> Result<Done, Rejection> {
+        let services = asked.canaries.iter().map(|canary| &canary.service);
+        let names = unique(services, "canaries")?;
+        asked.plan.check()?;
+        let request = (asked.canaries.iter())
+            .map(|canary| (&canary.service, Asked::StartRollout(canary.group.clone())));
+        let request: Vec<_> = request.collect();
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            let rollout = registry.rollout_at(names[0], earlier.revision)?;
+            Ok(Outcome::Rollout {
+                joined: rollout.id != earlier.revision,
+                rollout,
+                routed: registry.repeated(&names, earlier),
+            })
+        };
+        self.answer_once(at, &asked.change, &request, repeat, |registry| {
+            if let Some(rollout) = registry.joinable(&asked.canaries) {
+                return Ok(registry.no_change(at).map(|routed| Outcome::Rollout {
+                    rollout,
+                    joined: true,
+                    routed,
+                }));
+            }
+            // A start can fail after it has rolled back other rollouts.
+            let mut changed = registry.clone();
+            let done = changed.start(at, asked)?;
+            *registry = changed;
+            Ok(done)
+        })
+    }
+
+    /// The rollout that has all these canaries, if it is live or its result is still in effect.
+    fn joinable(&self, asked: &[NewCanary]) -> Option<Arc<Rollout>> {
+        let newest = self.rollouts.of(&asked.first()?.service).next()?;
+        let is_in_it = |asked: &NewCanary| {
+            newest.canary(&asked.service).is_some_and(|canary| {
+                let is_done = newest.state == State::Done && self.canary_weight(canary) == WHOLE;
+                canary.group == asked.group && (newest.is_live() || is_done)
+            })
+        };
+        asked.iter().all(is_in_it).then(|| Arc::clone(newest))
+    }
+
+    fn start(&mut self, at: Position, asked: &StartRollout) -> Result<Done, Rejection> {
+        let change = &asked.change;
+        for canary in &asked.canaries {
+            let (service, _) = self.current(&canary.service, None)?;
+            check_groups(
+                service,
+                &Target::SwitchTo(canary.group.clone()),
+                change.retry,
+            )?;
+        }
+        let mut done = self.replace_rollouts(at, asked)?;
+        if self.rollouts.open().len() >= OPEN_ROLLOUTS_MAX {
+            return Err(Rejection::Full {
+                what: "the number of live rollouts".to_owned(),
+                bound: OPEN_ROLLOUTS_MAX as u64,
+                remedy: "wait until one ends; `trimtab rollout status` lists them".to_owned(),
+            });
+        }
+        let canaries = asked.canaries.iter().map(|asked| self.canary(at, asked));
+        let mut canaries = canaries.collect::<Result<Vec<_>, _>>()?;
+        canaries.sort_by(|one, other| one.service.cmp(&other.service));
+        let mut rollout = Rollout {
+            id: at.revision(),
+            revision: at.revision(),
+            canaries,
+            plan: asked.plan.clone(),
+            author: change.author.clone(),
+            reason: change.reason.clone(),
+            started_at_ms: change.at_ms,
+            changed_at_ms: change.at_ms,
+            state: State::Starting,
+            finding: Finding::default(),
+            step: None,
+            resumed_from: Cause::None,
+            route_revision: Revision::default(),
+            awaits_teardown: false,
+            checkpoint: Bytes::new(),
+        };
+        done.events.extend(self.note_state(at, &rollout, change));
+        match self.check_next_step(&rollout) {
+            Err(finding) => rollout.finding = finding,
+            // A route changes at most once at one revision. After a replacement, the leader makes
+            // the first step.
+            Ok(()) if !done.outcome.changes.is_empty() => {}
+            Ok(()) => done.append(self.go_to_step(at, &mut rollout, 0, change)?),
+        }
+        Ok(self.finish(at, rollout, done))
+    }
+
+    /// Rolls back the live rollouts of the services, if the request allows it.
+    fn replace_rollouts(
+        &mut self,
+        at: Position,
+        asked: &StartRollout,
+    ) -> Result<Done<Routed>, Rejection> {
+        let mut done = self.no_change(at);
+        for NewCanary { service, .. } in &asked.canaries {
+            if let Some(canary) = self.live_canary(service).filter(|_| !asked.replace) {
+                let (service, canary) = (service.clone(), canary.group.clone());
+                return Err(RolloutRefusal::Other { service, canary }.into());
+            }
+            if let Some(live) = self.rollouts.live(service) {
+                let mut live = Rollout::clone(live);
+                let finding = by_operator("replaced with another rollout", &asked.change);
+                done.append(self.roll_back(at, &mut live, finding, &asked.change)?);
+                self.store(at, live);
+            }
+        }
+        Ok(done)
+    }
+
+    fn canary(&self, at: Position, asked: &NewCanary) -> Result<Canary, Rejection> {
+        let (service, route) = self.current(&asked.service, None)?;
+        let weighted = route.weights.iter().map(|(group, _)| group.clone());
+        let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
+        if controls.is_empty() {
+            let NewCanary { service, group } = asked.clone();
+            return Err(RolloutRefusal::HasAllCalls { service, group }.into());
+        }
+        let canary = Canary {
+            service: asked.service.clone(),
+            group: asked.group.clone(),
+            control_capacity: service.capacity_of(&controls),
+            controls,
+        };
+        // A group that has calls already may have no earlier route to return to.
+        self.plan_roll_back(at, &canary, true)?;
+        Ok(canary)
+    }
+}

@@ -1,0 +1,159 @@
+//! An operator pauses, resumes, promotes or aborts a rollout.
+
+use std::sync::Arc;
+
+use crate::apply::rollout::by_operator;
+use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::command::{Change, SteerRollout};
+use crate::model::name::ServiceName;
+use crate::model::outcome::{Done, Outcome, Routed};
+use crate::model::rejection::{Rejection, RolloutRefusal, percent};
+use crate::model::revision::{Position, Revision};
+use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn steer_rollout(
+        &mut self,
+        at: Position,
+        asked: &SteerRollout,
+    ) -> Result<Done, Rejection> {
+        let request = [(&asked.service, Asked::SteerRollout(asked.action))];
+        let repeat = |registry: &Self, earlier: &AnsweredRequest| {
+            let rollout = registry.rollout_at(&asked.service, earlier.revision)?;
+            let names = rollout.canaries.iter().map(|canary| &canary.service);
+            let routed = registry.repeated(&names.collect::<Vec<_>>(), earlier);
+            Ok(Outcome::Rollout {
+                rollout,
+                joined: false,
+                routed,
+            })
+        };
+        self.answer_once(at, &asked.change, &request, repeat, |registry| {
+            let newest = registry.rollout_at(&asked.service, at.revision())?;
+            check_conditions(&newest, asked)?;
+            let mut rollout = Rollout::clone(&newest);
+            let done = registry.steer(at, &mut rollout, asked)?;
+            Ok(registry.finish(at, rollout, done))
+        })
+    }
+
+    /// The newest rollout that a service had at a revision.
+    pub(super) fn rollout_at(
+        &self,
+        service: &ServiceName,
+        revision: Revision,
+    ) -> Result<Arc<Rollout>, Rejection> {
+        let mut rollouts = self.rollouts.of(service);
+        match rollouts.find(|rollout| rollout.id <= revision) {
+            Some(rollout) => Ok(Arc::clone(rollout)),
+            None if self.service(service).is_none() => Err(self.missing_route(service).into()),
+            None => Err(RolloutRefusal::NoneOfService(service.clone()).into()),
+        }
+    }
+
+    fn steer(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        asked: &SteerRollout,
+    ) -> Result<Done<Routed>, Rejection> {
+        let change = &asked.change;
+        match (asked.action, rollout.state) {
+            (Action::Abort, State::RolledBack)
+            | (Action::Resume, State::Starting | State::Progressing) => Ok(self.no_change(at)),
+            (Action::PromoteAll, State::Done) if self.is_in_effect(rollout) => {
+                Ok(self.no_change(at))
+            }
+            (Action::Abort, _) if rollout.is_live() || self.is_in_effect(rollout) => {
+                self.roll_back(at, rollout, by_operator("aborted", change), change)
+            }
+            (Action::Pause, _) if rollout.is_live() => {
+                let finding = by_operator("paused", change);
+                Ok(self.set_state(at, rollout, State::Paused, finding, change))
+            }
+            (Action::Resume, State::Paused) => {
+                if matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt) {
+                    rollout.resumed_from = rollout.finding.cause;
+                }
+                let state = rollout.running_state();
+                Ok(self.set_state(at, rollout, state, Finding::default(), change))
+            }
+            (Action::Promote, _) if rollout.is_live() => {
+                self.promote(at, rollout, rollout.next_step(), change)
+            }
+            (Action::PromoteAll, _) if rollout.is_live() => {
+                self.promote(at, rollout, rollout.plan.steps.len() as u32, change)
+            }
+            _ => Err(wrong_state(rollout, &asked.service).into()),
+        }
+    }
+
+    fn promote(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        step: u32,
+        change: &Change,
+    ) -> Result<Done<Routed>, Rejection> {
+        let from = percent(rollout.share());
+        let done = self.go_to_step(at, rollout, step, change);
+        // The usual advice names `--min-ready`, which a rollout does not have.
+        let done = done.map_err(|rejection| match rejection {
+            Rejection::TooFewReady(shortage) => {
+                let message = format!("{shortage}. Start more instances, or use --force");
+                RolloutRefusal::NotReady(message).into()
+            }
+            other => other,
+        })?;
+        if rollout.state == State::Done {
+            let verb = format!("promoted from {from}% to all calls, without a verdict,");
+            rollout.finding = by_operator(&verb, change);
+        }
+        Ok(done)
+    }
+
+    /// Whether a canary of an ended rollout still has calls, and no later rollout has its services.
+    fn is_in_effect(&self, rollout: &Rollout) -> bool {
+        let is_newest = |canary: &Canary| {
+            let newest = self.rollouts.of(&canary.service).next();
+            newest.is_some_and(|newest| newest.id == rollout.id)
+        };
+        let has_weight = |canary| self.canary_weight(canary) > 0;
+        rollout.canaries.iter().all(is_newest) && rollout.canaries.iter().any(has_weight)
+    }
+}
+
+fn check_conditions(rollout: &Rollout, asked: &SteerRollout) -> Result<(), RolloutRefusal> {
+    let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
+    let is_checked = |step| awaits_check && rollout.step == Some(step);
+    let is_expected = asked.expected_id.is_none_or(|id| id == rollout.id);
+    if is_expected && asked.checked_step.is_none_or(is_checked) {
+        Ok(())
+    } else {
+        Err(RolloutRefusal::Changed)
+    }
+}
+
+fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
+    let Some(canary) = rollout.canary(service) else {
+        return RolloutRefusal::Unknown(rollout.id);
+    };
+    let advice = match rollout.state {
+        State::Held => format!(
+            "It is not paused: {}. To make the next step anyway: trimtab rollout promote {service}",
+            rollout.finding.message
+        ),
+        State::RolledBack => format!(
+            "To try again: trimtab rollout start {service} {} --retry",
+            canary.group
+        ),
+        _ => format!("`trimtab status {service}` shows the weights"),
+    };
+    RolloutRefusal::WrongState {
+        service: service.clone(),
+        canary: canary.group.clone(),
+        state: rollout.state.to_string(),
+        advice,
+    }
+}

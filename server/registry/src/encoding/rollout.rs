@@ -1,0 +1,141 @@
+//! The fields of rollouts and of their commands.
+
+use prost::bytes::Bytes;
+
+use super::{DecodeError, Field, Message, Wire, enumeration, message, required_message, unknown};
+use crate::model::command::{Change, MoveRollout, NewCanary, StartRollout, SteerRollout};
+use crate::model::rollout::{
+    Action, Canary, Cause, Finding, IfNoData, IfSlower, Move, Plan, Rollout, State,
+};
+use crate::model::text::Author;
+
+message!(StartRollout {
+    1 canaries: Vec<Wire<NewCanary>> = [message, repeated],
+    2 plan: Option<Wire<Plan>> = [message, optional],
+    3 replace: bool = [bool],
+    4 change: Option<Wire<Change>> = [message, optional],
+});
+
+message!(NewCanary {
+    1 service: String = [string],
+    2 group: String = [string],
+});
+
+message!(SteerRollout {
+    1 service: String = [string],
+    2 action: u32 = [uint32],
+    3 expected_id: Option<u64> = [uint64, optional],
+    4 checked_step: Option<u32> = [uint32, optional],
+    5 change: Option<Wire<Change>> = [message, optional],
+});
+
+enumeration!(Action {
+    1 Pause,
+    2 Resume,
+    3 Promote,
+    4 PromoteAll,
+    5 Abort,
+});
+
+message!(MoveRollout {
+    1 term: u64 = [uint64],
+    2 id: u64 = [uint64],
+    3 from: u64 = [uint64],
+    4 to: u32 = [uint32],
+    5 finding: Option<Wire<Finding>> = [message, optional],
+    6 checkpoint: Bytes = [bytes = "bytes"],
+    7 at_ms: u64 = [uint64],
+});
+
+enumeration!(Move {
+    0 Stay,
+    1 Hold,
+    2 Continue,
+    3 Pause,
+    4 Advance,
+    5 RollBack,
+    6 EndTeardown,
+});
+
+message!(Rollout {
+    1 id: u64 = [uint64],
+    2 revision: u64 = [uint64],
+    3 canaries: Vec<Wire<Canary>> = [message, repeated],
+    4 plan: Option<Wire<Plan>> = [message, optional],
+    5 author: Option<Wire<Author>> = [message, optional],
+    6 reason: String = [string],
+    7 started_at_ms: u64 = [uint64],
+    8 changed_at_ms: u64 = [uint64],
+    9 state: u32 = [uint32],
+    10 finding: Option<Wire<Finding>> = [message, optional],
+    11 step: Option<u32> = [uint32, optional],
+    12 resumed_from: u32 = [uint32],
+    13 route_revision: u64 = [uint64],
+    14 awaits_teardown: bool = [bool],
+    15 checkpoint: Bytes = [bytes = "bytes"],
+});
+
+message!(Canary {
+    1 service: String = [string],
+    2 group: String = [string],
+    3 controls: Vec<String> = [string, repeated],
+    4 control_capacity: u64 = [uint64],
+});
+
+message!(Plan {
+    1 steps: Vec<u32> = [uint32, repeated],
+    2 step_seconds: u32 = [uint32],
+    3 bake_seconds: u32 = [uint32],
+    4 pause_at: Vec<u32> = [uint32, repeated],
+    5 pause_for_checks: bool = [bool],
+    6 max_slowdown_percent: u32 = [uint32],
+    7 if_slower: u32 = [uint32],
+    8 if_no_data: u32 = [uint32],
+    9 report_only: bool = [bool],
+    10 ignore_client_errors: bool = [bool],
+    11 teardown_after_seconds: Option<u32> = [uint32, optional],
+});
+
+enumeration!(IfSlower {
+    0 Hold,
+    1 RollBack,
+    2 Continue,
+});
+
+enumeration!(IfNoData {
+    0 Hold,
+    1 Continue,
+});
+
+enumeration!(State {
+    0 Starting,
+    1 Progressing,
+    2 Paused,
+    3 Held,
+    4 Done,
+    5 RolledBack,
+    6 TakenOver,
+});
+
+message!(Finding {
+    1 cause: u32 = [uint32],
+    2 message: String = [string],
+});
+
+enumeration!(Cause {
+    0 None,
+    1 Operator,
+    2 Check,
+    3 PauseAt,
+    4 Failures,
+    5 ClientErrors,
+    6 InstanceFails,
+    7 Slower,
+    8 TooFewCalls,
+    9 NoData,
+    10 Unreachable,
+    11 CanaryTooSmall,
+    12 ControlTooSmall,
+    13 CanaryGone,
+    14 Restored,
+});

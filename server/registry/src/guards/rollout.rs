@@ -1,0 +1,124 @@
+//! What a live rollout forbids, and the capacity that its steps need.
+
+use crate::guards::capacity::CapacityGuard;
+use crate::model::command::{ServiceShift, Target, Teardown};
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::rejection::{RolloutRefusal, percent};
+use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
+use crate::model::route::WHOLE;
+use crate::model::service::Service;
+use crate::model::state::Registry;
+
+impl Registry {
+    /// The canary of the live rollout of a service.
+    pub fn live_canary(&self, service: &ServiceName) -> Option<&Canary> {
+        self.rollouts.live(service)?.canary(service)
+    }
+
+    /// Refuses other changes of weights during a rollout. A switch away from the canary is a
+    /// repair, so it passes.
+    pub(crate) fn check_shift_in_rollout(
+        &self,
+        asked: &ServiceShift,
+    ) -> Result<(), RolloutRefusal> {
+        match (self.live_canary(&asked.service), &asked.target) {
+            (None, _) | (_, Target::Keep) => Ok(()),
+            (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
+            (Some(canary), _) => Err(live(canary)),
+        }
+    }
+
+    /// Refuses the teardown of a group that has calls in a rollout, or may get them back.
+    pub(crate) fn check_teardown_in_rollout(&self, asked: &Teardown) -> Result<(), RolloutRefusal> {
+        let service = self.service(&asked.service);
+        let has_weight = service.is_some_and(|service| service.weight(&asked.group) > 0);
+        match self.live_canary(&asked.service) {
+            Some(canary) if has_weight || canary.controls.contains(&asked.group) => {
+                Err(live(canary))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that all groups have enough ready capacity for the next step of a rollout.
+    ///
+    /// # Errors
+    /// The first group that is too small.
+    pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
+        let step = rollout.next_step();
+        let share = rollout.plan.share(step);
+        for canary in &rollout.canaries {
+            let Some(service) = self.service(&canary.service) else {
+                continue;
+            };
+            service.check_canary(canary, share, step == rollout.plan.bake_step())?;
+            if share > SAFE_SHARE_MAX {
+                service.check_control(canary)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Service {
+    /// Checks that the controls can take all calls back: they have three quarters of the ready
+    /// capacity that they had before the rollout.
+    ///
+    /// # Errors
+    /// They have less, or none.
+    pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
+        let (ready, before) = (self.capacity_of(&canary.controls), canary.control_capacity);
+        if ready > 0 && ready >= before - before / 4 {
+            return Ok(());
+        }
+        let has = match ready {
+            0 => "it has no ready instance".to_owned(),
+            _ => format!("its ready capacity is {ready}, and was {before} before the rollout"),
+        };
+        let (control, service) = (canary.control_names(), &canary.service);
+        let message = format!("{control} of service {service} cannot take all calls back: {has}");
+        Err(Finding::new(Cause::ControlTooSmall, message))
+    }
+
+    /// The ready capacity of some groups.
+    pub(crate) fn capacity_of(&self, groups: &[GroupName]) -> u64 {
+        let tallies = self.tally();
+        let tallies = groups.iter().filter_map(|group| tallies.get(group));
+        tallies.map(|tally| tally.ready_capacity).sum()
+    }
+
+    fn check_canary(&self, canary: &Canary, share: u32, is_bake: bool) -> Result<(), Finding> {
+        let too_small = |message| Err(Finding::new(Cause::CanaryTooSmall, message));
+        let tallies = self.tally();
+        let shortage = self.route().and_then(|route| {
+            CapacityGuard::new(self, route, &tallies).shortage(&canary.group, share, None, false)
+        });
+        if let Some(shortage) = shortage {
+            return too_small(shortage.to_string());
+        }
+        // The bake compares latencies. So the instances of both sides must have about the same
+        // load.
+        let control = self.capacity_of(&canary.controls);
+        let rest = u64::from(WHOLE.saturating_sub(share)).max(1);
+        let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
+        let ready = self.capacity_of(std::slice::from_ref(&canary.group));
+        if is_bake && ready < needed {
+            return too_small(format!(
+                "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
+                 at {}%: its instances must have about the same load as those of {}",
+                canary.group,
+                canary.service,
+                percent(share),
+                canary.control_names(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+fn live(canary: &Canary) -> RolloutRefusal {
+    RolloutRefusal::Live {
+        service: canary.service.clone(),
+        canary: canary.group.clone(),
+    }
+}

@@ -1,0 +1,89 @@
+//! Rejections that concern rollouts.
+
+use thiserror::Error;
+
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::rejection::RefusalKind;
+use crate::model::revision::Revision;
+
+/// Why a rollout refuses a command, or a command about a rollout is refused.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum RolloutRefusal {
+    /// A live rollout decides about the weights of the service, and needs its controls.
+    #[error(
+        "service {service} has a live rollout of {canary}. Nothing was changed. To go on faster: \
+         `trimtab rollout promote {service}`, with --all to the end. To go back: \
+         `trimtab rollout abort {service}`"
+    )]
+    Live {
+        /// The service.
+        service: ServiceName,
+        /// The canary of the live rollout.
+        canary: GroupName,
+    },
+    /// A new rollout names a service that has another live rollout.
+    #[error(
+        "service {service} has another live rollout, of {canary}. Nothing was changed. Wait for it \
+         with `trimtab rollout wait {service}`, or roll it back with --replace"
+    )]
+    Other {
+        /// The service.
+        service: ServiceName,
+        /// The canary of the live rollout.
+        canary: GroupName,
+    },
+    /// The canary has no control.
+    #[error(
+        "group {group} of service {service} has all calls already, so there is nothing to roll \
+         out. `trimtab status {service}` lists the groups"
+    )]
+    HasAllCalls {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+    },
+    /// The service has no rollout.
+    #[error("service {0} has no rollout. To start one: trimtab rollout start {0} GROUP")]
+    NoneOfService(ServiceName),
+    /// No rollout has the id.
+    #[error("there is no rollout {0}. `trimtab rollout status` lists the rollouts")]
+    Unknown(Revision),
+    /// The action is not possible in the state of the rollout.
+    #[error(
+        "the rollout of {canary} in service {service} is {state}. Nothing was changed. {advice}"
+    )]
+    WrongState {
+        /// The service.
+        service: ServiceName,
+        /// Its canary.
+        canary: GroupName,
+        /// The state.
+        state: String,
+        /// What the operator can do instead.
+        advice: String,
+    },
+    /// The rollout is not in the state that the command was decided for.
+    #[error(
+        "the rollout has changed since this request was made. Nothing was changed. \
+         `trimtab rollout status` shows it"
+    )]
+    Changed,
+    /// A group has too little ready capacity for the next step.
+    #[error("{0}")]
+    NotReady(String),
+}
+
+impl RolloutRefusal {
+    pub(super) fn kind(&self) -> RefusalKind {
+        match self {
+            Self::Live { .. }
+            | Self::Other { .. }
+            | Self::HasAllCalls { .. }
+            | Self::WrongState { .. } => RefusalKind::Refused,
+            Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,
+            Self::Changed => RefusalKind::Outdated,
+            Self::NotReady(_) => RefusalKind::NotReady,
+        }
+    }
+}

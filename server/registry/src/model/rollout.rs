@@ -1,0 +1,251 @@
+//! A rollout: it moves the calls of services to new groups in steps.
+
+mod plan;
+
+use std::fmt;
+
+use prost::bytes::Bytes;
+
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::revision::Revision;
+use crate::model::route::WHOLE;
+use crate::model::text::{Author, Reason};
+
+pub use plan::{IfNoData, IfSlower, Plan};
+
+/// The highest share that a rollout gives a canary without reported calls, or while its control
+/// cannot take all calls back. In parts per 10,000.
+pub const SAFE_SHARE_MAX: u32 = 2_500;
+
+/// The replicated state of a rollout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rollout {
+    /// The revision at which it started.
+    pub id: Revision,
+    /// The revision of its last change. A move of the leader must name it.
+    pub revision: Revision,
+    /// One for each service, sorted by service.
+    pub canaries: Vec<Canary>,
+    /// The steps and options.
+    pub plan: Plan,
+    /// The client that started it.
+    pub author: Author,
+    /// The reason for the start.
+    pub reason: Reason,
+    /// The time of the start, in milliseconds since the Unix epoch.
+    pub started_at_ms: u64,
+    /// The time of the last change of `state` or `step`, in milliseconds since the Unix epoch.
+    pub changed_at_ms: u64,
+    /// The state.
+    pub state: State,
+    /// Why it has this state.
+    pub finding: Finding,
+    /// An index into the steps of the plan. `None` before the first step.
+    pub step: Option<u32>,
+    /// The cause of the last planned pause that was ended in this step.
+    pub resumed_from: Cause,
+    /// The revision of its last change of weights. 0: none.
+    pub route_revision: Revision,
+    /// Whether it is done, and its controls are still to be torn down.
+    pub awaits_teardown: bool,
+    /// The state of the leader's analysis at its last move. The state machine does not read it.
+    pub checkpoint: Bytes,
+}
+
+/// The new group of one service in a rollout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Canary {
+    /// The service.
+    pub service: ServiceName,
+    /// The new group.
+    pub group: GroupName,
+    /// The other groups that had weight at the start.
+    pub controls: Vec<GroupName>,
+    /// Their ready capacity before the first step.
+    pub control_capacity: u64,
+}
+
+/// The state of a rollout. The last three are ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// It waits for enough ready instances for the first step.
+    Starting,
+    /// The leader makes the next step when this one has passed.
+    Progressing,
+    /// It waits for an operator. Failures still roll it back.
+    Paused,
+    /// The step has not passed in time. Failures still roll it back.
+    Held,
+    /// The canaries got all calls.
+    Done,
+    /// The canaries lost all calls.
+    RolledBack,
+    /// The weights were changed in another way.
+    TakenOver,
+}
+
+/// Why a rollout has its state, or what a step waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Cause {
+    /// Nothing to explain.
+    #[default]
+    None,
+    /// A request of an operator.
+    Operator,
+    /// The step has passed, and waits for the check of a deploy job.
+    Check,
+    /// The step has passed, and the plan pauses there.
+    PauseAt,
+    /// A canary fails more calls than tolerated.
+    Failures,
+    /// A canary returns more client errors than tolerated.
+    ClientErrors,
+    /// Most failed calls of a canary are those of one instance.
+    InstanceFails,
+    /// A canary is slower than the limit.
+    Slower,
+    /// The reported calls are too few to decide.
+    TooFewCalls,
+    /// No calls were reported.
+    NoData,
+    /// A canary gets less than half of its share.
+    Unreachable,
+    /// A canary has too little ready capacity for the next step.
+    CanaryTooSmall,
+    /// A control has too little ready capacity to take all calls back.
+    ControlTooSmall,
+    /// A canary has lost all instances, or was torn down.
+    CanaryGone,
+    /// The registry was restored from a snapshot.
+    Restored,
+}
+
+/// A cause with its explanation.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Finding {
+    /// The cause, for programs.
+    pub cause: Cause,
+    /// Sentences for operators, without a final period.
+    pub message: String,
+}
+
+/// What an operator can do with a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Stay at the step.
+    Pause,
+    /// End a pause.
+    Resume,
+    /// Make the next step now.
+    Promote,
+    /// Give the canaries all calls now.
+    PromoteAll,
+    /// Roll the canaries back.
+    Abort,
+}
+
+/// What the leader can do with a rollout. Each move stores a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Move {
+    /// Keep the state.
+    Stay,
+    /// Hold it, or update the cause of the hold.
+    Hold,
+    /// End the hold.
+    Continue,
+    /// Pause it as planned.
+    Pause,
+    /// Make the next step. After the last step, the rollout is done.
+    Advance,
+    /// Roll the canaries back.
+    RollBack,
+    /// Record that the controls are torn down.
+    EndTeardown,
+}
+
+impl Rollout {
+    /// Whether it has not ended.
+    pub fn is_live(&self) -> bool {
+        !matches!(
+            self.state,
+            State::Done | State::RolledBack | State::TakenOver
+        )
+    }
+
+    /// Whether the leader has work to do for it.
+    pub fn is_open(&self) -> bool {
+        self.is_live() || self.awaits_teardown
+    }
+
+    /// The canary of a service.
+    pub fn canary(&self, service: &ServiceName) -> Option<&Canary> {
+        let mut canaries = self.canaries.iter();
+        canaries.find(|canary| canary.service == *service)
+    }
+
+    /// The share of the current step, in parts per 10,000. 0 before the first step.
+    pub fn share(&self) -> u32 {
+        self.step.map_or(0, |step| self.plan.share(step))
+    }
+
+    /// The index of the next step. After the last step, it is the number of steps.
+    pub fn next_step(&self) -> u32 {
+        self.step.map_or(0, |step| step.saturating_add(1))
+    }
+
+    /// Whether the next step gives the canaries all calls.
+    pub fn is_at_last_step(&self) -> bool {
+        self.plan.share(self.next_step()) == WHOLE
+    }
+
+    /// The state in which the leader makes steps.
+    pub(crate) fn running_state(&self) -> State {
+        match self.step {
+            Some(_) => State::Progressing,
+            None => State::Starting,
+        }
+    }
+}
+
+impl Canary {
+    /// The names of the controls, separated by "+".
+    pub fn control_names(&self) -> String {
+        let names: Vec<&str> = self.controls.iter().map(GroupName::as_str).collect();
+        names.join("+")
+    }
+}
+
+impl Finding {
+    /// Creates a finding.
+    pub fn new(cause: Cause, message: impl Into<String>) -> Self {
+        let message = message.into();
+        Self { cause, message }
+    }
+}
+
+impl fmt::Display for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Starting => "starting",
+            Self::Progressing => "progressing",
+            Self::Paused => "paused",
+            Self::Held => "held",
+            Self::Done => "done",
+            Self::RolledBack => "rolled back",
+            Self::TakenOver => "taken over",
+        })
+    }
+}
+
+/// The words of the command line.
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Pause => "pause",
+            Self::Resume => "resume",
+            Self::Promote => "promote",
+            Self::PromoteAll => "promote --all",
+            Self::Abort => "abort",
+        })
+    }
+}

@@ -1,0 +1,157 @@
+//! The steps of a rollout and its options, with their defaults and bounds.
+
+use crate::model::rejection::percent;
+use crate::model::route::WHOLE;
+use crate::model::validation_error::Invalid;
+
+const STEPS_MAX: usize = 20;
+const DAY_SECONDS: u32 = 24 * 60 * 60;
+
+/// The highest share of the bake. Above it, instances of the canary have more load than those of
+/// the control, so their latencies cannot be compared.
+const BAKE_SHARE_MAX: u32 = WHOLE / 2;
+
+/// How a rollout moves, and how it is judged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// The share of the canaries in each step, in parts per 10,000: 1 to 20 rising numbers.
+    pub steps: Vec<u32>,
+    /// The minimum time of each step before the bake. Later steps take twice as long.
+    pub step_seconds: u32,
+    /// The minimum time of the bake: the last step of at most 50 %.
+    pub bake_seconds: u32,
+    /// The shares of the steps after which the rollout pauses.
+    pub pause_at: Vec<u32>,
+    /// Whether it pauses after each step for the check of a deploy job.
+    pub pause_for_checks: bool,
+    /// How much slower than its control a canary may be in the bake.
+    pub max_slowdown_percent: u32,
+    /// What happens if a canary is too slow.
+    pub if_slower: IfSlower,
+    /// What happens if too few calls are reported.
+    pub if_no_data: IfNoData,
+    /// Whether a bad canary is held instead of rolled back.
+    pub report_only: bool,
+    /// Whether client errors are not judged.
+    pub ignore_client_errors: bool,
+    /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
+    pub teardown_after_seconds: Option<u32>,
+}
+
+/// What happens if a canary is slower than the limit when the time of a step is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfSlower {
+    /// The step waits.
+    Hold,
+    /// The rollout is rolled back.
+    RollBack,
+    /// The step passes.
+    Continue,
+}
+
+/// What happens if too few calls were reported when the time of a step is over.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfNoData {
+    /// The step waits.
+    Hold,
+    /// The step passes.
+    Continue,
+}
+
+impl Default for Plan {
+    /// A step is at most 5 times the one before. So a bad release fails about as many calls at any
+    /// rate of calls. The step at 90 % finds releases that fail only under full load.
+    fn default() -> Self {
+        Self {
+            steps: vec![100, 500, 2_500, 5_000, 9_000],
+            step_seconds: 60,
+            bake_seconds: 600,
+            pause_at: Vec::new(),
+            pause_for_checks: false,
+            max_slowdown_percent: 20,
+            if_slower: IfSlower::Hold,
+            if_no_data: IfNoData::Hold,
+            report_only: false,
+            ignore_client_errors: false,
+            teardown_after_seconds: None,
+        }
+    }
+}
+
+impl Plan {
+    /// The share of a step, in parts per 10,000. 10,000 after the last step.
+    pub fn share(&self, step: u32) -> u32 {
+        self.steps.get(step as usize).copied().unwrap_or(WHOLE)
+    }
+
+    /// The index of the bake.
+    pub fn bake_step(&self) -> u32 {
+        let mut steps = self.steps.iter();
+        let bake = steps.rposition(|share| *share <= BAKE_SHARE_MAX);
+        bake.unwrap_or_default() as u32
+    }
+
+    /// Checks the bounds.
+    ///
+    /// # Errors
+    /// The first field that breaks a rule.
+    pub fn check(&self) -> Result<(), Invalid> {
+        self.check_steps()?;
+        let mut pauses = self.pause_at.iter().enumerate();
+        let is_wrong = |(index, share): &(usize, &u32)| {
+            !self.steps.contains(share) || self.pause_at[..*index].contains(share)
+        };
+        if let Some((_, share)) = pauses.find(is_wrong) {
+            let rule = format!(
+                "must name each of these steps at most once: {}",
+                self.list()
+            );
+            return Err(Invalid::new("pause_at", as_percent(*share), rule));
+        }
+        check_time("step_time", self.step_seconds, 1)?;
+        check_time("bake", self.bake_seconds, 1)?;
+        if let Some(seconds) = self.teardown_after_seconds {
+            check_time("teardown_after", seconds, 30)?;
+        }
+        if !(1..=10_000).contains(&self.max_slowdown_percent) {
+            let value = format_args!("{}%", self.max_slowdown_percent);
+            return Err(Invalid::new("max_slowdown", value, "must be 1% to 10000%"));
+        }
+        Ok(())
+    }
+
+    fn check_steps(&self) -> Result<(), Invalid> {
+        let steps = &self.steps;
+        if !(1..=STEPS_MAX).contains(&steps.len()) {
+            let value = format_args!("{} steps", steps.len());
+            return Err(Invalid::new("steps", value, "must be 1 to 20 steps"));
+        }
+        let rule = if !steps.iter().all(|share| (1..WHOLE).contains(share)) {
+            "must be above 0% and below 100%: the canary gets all calls after the last step"
+        } else if !steps.is_sorted_by(|earlier, later| earlier < later) {
+            "must rise"
+        } else if self.share(0) > BAKE_SHARE_MAX {
+            "must have a step of at most 50%, in which the releases are compared"
+        } else {
+            return Ok(());
+        };
+        Err(Invalid::new("steps", self.list(), rule))
+    }
+
+    fn list(&self) -> String {
+        let steps: Vec<String> = self.steps.iter().copied().map(as_percent).collect();
+        steps.join(",")
+    }
+}
+
+fn as_percent(share: u32) -> String {
+    format!("{}%", percent(share))
+}
+
+fn check_time(field: &str, seconds: u32, days_max: u32) -> Result<(), Invalid> {
+    if (1..=days_max * DAY_SECONDS).contains(&seconds) {
+        return Ok(());
+    }
+    let rule = format!("must be 1 s to {} h", days_max * 24);
+    Err(Invalid::new(field, format_args!("{seconds} s"), rule))
+}

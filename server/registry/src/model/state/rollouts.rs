@@ -1,0 +1,114 @@
+//! The rollouts of a registry, by id and by service.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+
+use crate::model::limits::{ENDED_ROLLOUTS_MAX, ENDED_ROLLOUTS_TOTAL_MAX};
+use crate::model::name::ServiceName;
+use crate::model::revision::Revision;
+use crate::model::rollout::Rollout;
+
+/// All live rollouts, and the newest ended ones.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rollouts {
+    /// See [`Rollout::is_open`].
+    open: OrdMap<Revision, Arc<Rollout>>,
+    closed: OrdMap<Revision, Arc<Rollout>>,
+    /// The ids, oldest first.
+    by_service: OrdMap<ServiceName, Vec<Revision>>,
+}
+
+impl Rollouts {
+    /// The rollout with this id.
+    pub fn get(&self, id: Revision) -> Option<&Arc<Rollout>> {
+        self.open.get(&id).or_else(|| self.closed.get(&id))
+    }
+
+    /// The rollouts for which the leader has work to do, newest first.
+    pub fn open(&self) -> impl ExactSizeIterator<Item = &Arc<Rollout>> {
+        self.open.values().rev()
+    }
+
+    /// The other rollouts, newest first.
+    pub fn closed(&self) -> impl Iterator<Item = &Arc<Rollout>> {
+        self.closed.values().rev()
+    }
+
+    /// The rollouts of a service, newest first.
+    pub fn of(&self, service: &ServiceName) -> impl Iterator<Item = &Arc<Rollout>> + use<'_> {
+        let ids = self.by_service.get(service).into_iter().flatten();
+        ids.rev().filter_map(|id| self.get(*id))
+    }
+
+    /// The live rollout of a service.
+    pub fn live(&self, service: &ServiceName) -> Option<&Arc<Rollout>> {
+        self.of(service).next().filter(|rollout| rollout.is_live())
+    }
+
+    /// Adds or replaces a rollout. Drops the oldest closed ones if there are too many.
+    pub(crate) fn store(&mut self, rollout: Arc<Rollout>) {
+        self.insert(Arc::clone(&rollout));
+        if rollout.is_open() {
+            return;
+        }
+        for canary in &rollout.canaries {
+            self.drop_closed(&canary.service, ENDED_ROLLOUTS_MAX);
+        }
+        if self.closed.len() > ENDED_ROLLOUTS_TOTAL_MAX
+            && let Some((oldest, _)) = self.closed.get_min()
+        {
+            self.remove_closed(*oldest);
+        }
+    }
+
+    /// Drops the closed rollouts of a service, except for the newest `keep`.
+    pub(crate) fn drop_closed(&mut self, service: &ServiceName, keep: usize) {
+        let closed = self.of(service).filter(|rollout| !rollout.is_open());
+        let ids: Vec<Revision> = closed.skip(keep).map(|rollout| rollout.id).collect();
+        for id in ids {
+            self.remove_closed(id);
+        }
+    }
+
+    fn insert(&mut self, rollout: Arc<Rollout>) {
+        let id = rollout.id;
+        for canary in &rollout.canaries {
+            let ids = self.by_service.entry(canary.service.clone()).or_default();
+            if let Err(index) = ids.binary_search(&id) {
+                ids.insert(index, id);
+            }
+        }
+        let (from, to) = if rollout.is_open() {
+            (&mut self.closed, &mut self.open)
+        } else {
+            (&mut self.open, &mut self.closed)
+        };
+        from.remove(&id);
+        to.insert(id, rollout);
+    }
+
+    fn remove_closed(&mut self, id: Revision) {
+        let Some(rollout) = self.closed.remove(&id) else {
+            return;
+        };
+        for canary in &rollout.canaries {
+            if let Some(ids) = self.by_service.get_mut(&canary.service) {
+                ids.retain(|other| *other != id);
+                if ids.is_empty() {
+                    self.by_service.remove(&canary.service);
+                }
+            }
+        }
+    }
+}
+
+impl FromIterator<Arc<Rollout>> for Rollouts {
+    fn from_iter<I: IntoIterator<Item = Arc<Rollout>>>(all: I) -> Self {
+        let mut rollouts = Self::default();
+        for rollout in all {
+            rollouts.insert(rollout);
+        }
+        rollouts
+    }
+}
