@@ -2,3 +2,4 @@
 
 pub(crate) mod cluster_version;
 pub(crate) mod drain_expiry;
+pub(crate) mod rollouts;

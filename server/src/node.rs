@@ -17,6 +17,7 @@ use tracing::{info, warn};
 use trimtab_proto::internal::v1::peer_server::PeerServer;
 use trimtab_proto::v1::cluster_server::ClusterServer;
 use trimtab_proto::v1::registration_server::RegistrationServer;
+use trimtab_proto::v1::rollouts_server::RolloutsServer;
 use trimtab_proto::v1::routing_server::RoutingServer;
 use trimtab_registry::revision::Revision;
 
@@ -31,6 +32,7 @@ use crate::api::grpc::health::HealthService;
 use crate::api::grpc::peer::PeerService;
 use crate::api::grpc::reflection;
 use crate::api::grpc::registration::RegistrationService;
+use crate::api::grpc::rollouts::RolloutsService;
 use crate::api::grpc::routing::RoutingService;
 use crate::api::http::metrics;
 use crate::api::xds::server::XdsServer;
@@ -50,6 +52,7 @@ use crate::config::Config;
 use crate::config::Listeners;
 use crate::controllers::cluster_version;
 use crate::controllers::drain_expiry;
+use crate::controllers::rollouts;
 use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
@@ -301,6 +304,7 @@ impl Node {
             lessor,
             reports,
             disruptions,
+            rollouts: Arc::default(),
             poller,
             ack_collector: Arc::new(ack_collector),
             no_leader,
@@ -324,13 +328,14 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 15] = [
+        let background: [BoxFuture<'static, ()>; 16] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
             Box::pin(Arc::clone(&context.poller).run(settles_at)),
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
+            Box::pin(rollouts::run(context.clone())),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
             Box::pin(reserve_for_replicas(
                 peers.clone(),
@@ -487,6 +492,7 @@ async fn serve(
     let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
     let admin = Admin::new(context.clone());
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
+    let rollouts = RolloutsServer::new(RolloutsService::new(admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
     let health = HealthService::Member(Box::new(context.clone())).into_server();
     let raft_runtime = context.peers.raft_runtime().clone();
@@ -499,6 +505,7 @@ async fn serve(
         .add_service(health)
         .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(rollouts.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
     acceptor

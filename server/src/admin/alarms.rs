@@ -23,6 +23,7 @@ pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
 pub(crate) mod other_replicas;
 pub(crate) mod replica;
+pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;
 pub(crate) mod sick_instances;

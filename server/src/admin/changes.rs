@@ -161,7 +161,7 @@ impl Admin {
     }
 
     /// Executes a command, or only checks it.
-    async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
+    pub(super) async fn decide(&self, command: Command, dry_run: bool) -> Result<Outcome, Status> {
         Ok(if dry_run {
             self.context.handle.dry_run(command).await?
         } else {
@@ -172,7 +172,10 @@ impl Admin {
     /// Finds a release that would get more calls although it clearly fails more of them. Load is
     /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
     async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
+        // During a rollout, `apply` refuses a shift with a better reason, or it is a repair.
+        let registry = self.context.handle.registry();
         let services = shift.shifts.iter().map(|shift| shift.service.clone());
+        let services = services.filter(|service| registry.live_canary(service).is_none());
         let load = self.load(&services.collect::<Vec<_>>(), LOADS_WITHIN).await;
         let silent = load.unreachable.iter();
         let silent = silent.filter(|replica| self.context.poller.was_serving(**replica));
@@ -239,7 +242,7 @@ impl Admin {
     }
 }
 
-fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
+pub(super) fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
     let changes = routed.changes.iter();
     (
         routed.revision.0,
@@ -247,6 +250,6 @@ fn routed(routed: &Routed) -> (u64, Vec<RouteChange>) {
     )
 }
 
-fn is_dry_run(options: Option<&ChangeOptions>) -> bool {
+pub(super) fn is_dry_run(options: Option<&ChangeOptions>) -> bool {
     options.is_some_and(|options| options.dry_run)
 }

@@ -41,10 +41,11 @@ impl Admin {
         let possibly_stale = self.context.possibly_stale();
         let view = self.context.applied_view(&service)?;
         let services = std::slice::from_ref(&service);
-        let (callers, load, facts) = tokio::join!(
+        let (callers, load, facts, live_rollout) = tokio::join!(
             self.context.ack_collector.collect(services),
             self.load(services, ASK_TIMEOUT),
             other_replicas::collect(&self.context, services, false),
+            self.live_rollout_of(&service),
         );
         let stored = self.stored(&service).await;
         let _describing = self.describing.lock().await;
@@ -62,6 +63,7 @@ impl Admin {
         Ok(DescribeResponse {
             possibly_stale,
             drained: details.stored.drained,
+            rollout: live_rollout.or(details.stored.rollout),
             ..described
         })
     }
@@ -242,6 +244,7 @@ pub(crate) fn overview(
         no_instance_calls: loads.get(&None).map_or(0, |load| load.calls),
         alarms,
         mass_expiries: details.mass_expiries.clone(),
+        rollout: details.stored.rollout.clone(),
         ..DescribeResponse::default()
     }
 }

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use trimtab_proto::v1::DrainedInstance;
+use trimtab_proto::v1::{Alarm, DrainedInstance, Rollout};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::state::Registry;
 
+use crate::admin::{alarms, describe_rollout};
 use crate::convert;
 
 /// State of a service that only operators see.
@@ -27,6 +28,11 @@ pub(crate) struct StoredState {
     pub(crate) retiring: Vec<GroupName>,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
+    /// The newest rollout, unless the route has changed since it ended. Its figures are those of
+    /// the last checkpoint.
+    pub(crate) rollout: Option<Rollout>,
+    /// The alarms of the live rollout. `None` without one.
+    pub(crate) rollout_alarms: Option<Vec<Alarm>>,
 }
 
 impl StoredState {
@@ -41,7 +47,16 @@ impl StoredState {
         let gone = service.groups().filter(|group| group.left_at_ms > 0);
         let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
         let retiring = service.groups().filter(|group| group.retiring);
+        let rollouts = registry.rollouts();
+        let newest = rollouts.of(name).next();
+        let newest = newest
+            .filter(|rollout| rollout.is_open() || rollout.revision >= service.route_revision());
         StoredState {
+            rollout: newest
+                .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),
+            rollout_alarms: rollouts
+                .live(name)
+                .map(|rollout| alarms::rollout::alarms(rollout, service)),
             too_small: service.too_small_groups(),
             conflicts: registry.address_conflicts(name),
             claims: registry.unproven_claims(name),

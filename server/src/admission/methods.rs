@@ -69,6 +69,12 @@ static METHODS: &[Method] = &[
         "trimtab instance drain, undrain or capacity"),
     row("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget"),
 
+    row("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS),
+    row("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS),
+    row("/trimtab.v1.Rollouts/StartRollout", Operate, Change, "trimtab rollout start"),
+    row("/trimtab.v1.Rollouts/SteerRollout", Operate, Change,
+        "trimtab rollout pause, resume, promote or abort"),
+
     row("/trimtab.v1.Cluster/Status", Read, LongRead, READS),
     row("/trimtab.v1.Cluster/GetReplicaId", Read, Lookup, READS),
     row("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),
@@ -87,6 +93,7 @@ static METHODS: &[Method] = &[
     row("/trimtab.internal.v1.Peer/Acks", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Load", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Alarms", Replicate, Peer, REPLICATES),
+    row("/trimtab.internal.v1.Peer/RolloutCheckpoints", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Identify", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/ReplicaStatus", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/ListOwnClients", Replicate, Peer, REPLICATES),

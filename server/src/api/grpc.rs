@@ -9,6 +9,7 @@ mod lease_cache;
 pub mod peer;
 pub(crate) mod reflection;
 pub mod registration;
+pub(crate) mod rollouts;
 pub(crate) mod routing;
 mod watch_body;
 pub mod watch_protocol;

@@ -18,7 +18,7 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse,
+    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse,
 };
 
 use crate::api::grpc::health::HealthService;
@@ -171,6 +171,13 @@ impl Peer for BootstrapPeer {
     }
 
     async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        Err(not_yet(&self.waiting_for))
+    }
+
+    async fn rollout_checkpoints(
+        &self,
+        _: Request<RolloutCheckpointsRequest>,
+    ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
         Err(not_yet(&self.waiting_for))
     }
 

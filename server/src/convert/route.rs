@@ -85,6 +85,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
         ChangeKind::Drain => v1::ChangeKind::Drain,
         ChangeKind::Undrain => v1::ChangeKind::Undrain,
         ChangeKind::Capacity => v1::ChangeKind::Capacity,
+        ChangeKind::Rollout => v1::ChangeKind::Rollout,
     };
     v1::RouteChange {
         service: change.service.to_string(),
@@ -146,7 +147,7 @@ fn revision(revision: Option<u64>) -> Option<Revision> {
 }
 
 /// Converts the options of a change. `identity` is that of the client.
-fn change_options(
+pub(super) fn change_options(
     options: Option<v1::ChangeOptions>,
     identity: Identity,
     at_ms: u64,

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use tokio::sync::watch;
@@ -11,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::view::ServiceView;
+use trimtab_rollout::Controller;
 
 use crate::audit::Audit;
 use crate::auth::client_connection::ClientConnection;
@@ -68,6 +70,8 @@ pub struct Context {
     pub keepalives: Arc<KeepaliveStreams>,
     /// Expires leases while this replica leads.
     pub lessor: Arc<LessorTask>,
+    /// The analysis of the rollouts, while this replica leads.
+    pub rollouts: Arc<Mutex<Option<Controller>>>,
     /// Notices when callers lose their replica.
     pub poller: Arc<Poller>,
     /// Collects acks from all replicas.

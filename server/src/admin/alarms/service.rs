@@ -4,7 +4,7 @@ use trimtab_proto::v1::{Alarm, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
 use super::calls::Calls;
-use super::{address_conflicts, instances, mass_expiry, route};
+use super::{address_conflicts, instances, mass_expiry, rollout, route};
 use crate::admin::describe::ServiceDetails;
 use crate::load::cluster_load::ServiceLoad;
 
@@ -38,5 +38,9 @@ pub(in crate::admin) fn alarms(
     alarms.extend(Calls::of(view, &load.groups).slowness());
     alarms.extend(groups.iter().filter_map(instances::suspect));
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
+    if let Some(of_rollout) = &stored.rollout_alarms {
+        alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
+        alarms.extend_from_slice(of_rollout);
+    }
     alarms
 }

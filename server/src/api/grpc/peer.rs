@@ -12,10 +12,11 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, Voter,
+    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse, Voter,
 };
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::instance::LeaseKey;
+use trimtab_registry::limits::OPEN_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
@@ -23,6 +24,7 @@ use crate::admin::alarms::other_replicas;
 use crate::admin::alarms::replica;
 use crate::admin::clients;
 use crate::admin::cluster_status::own_status;
+use crate::admin::rollouts;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::net::connection_limit::ConnectionLimit;
@@ -197,6 +199,17 @@ impl Peer for PeerService {
         let services = service_names(&request.services)?;
         let now = self.context.started.elapsed();
         Ok(Response::new(self.context.reports.totals(now, &services)))
+    }
+
+    async fn rollout_checkpoints(
+        &self,
+        request: Request<RolloutCheckpointsRequest>,
+    ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
+        let request = request.into_inner();
+        self.check_cluster(request.cluster_id)?;
+        let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
+        let checkpoints = rollouts::own_checkpoints(&self.context, ids);
+        Ok(Response::new(RolloutCheckpointsResponse { checkpoints }))
     }
 
     async fn alarms(

@@ -16,7 +16,7 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse,
+    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse,
 };
 use trimtab_registry::outcome::Outcome;
 
@@ -101,6 +101,13 @@ impl Peer for Door {
     }
 
     async fn load(&self, _: Request<LoadRequest>) -> Result<Response<LoadResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn rollout_checkpoints(
+        &self,
+        _: Request<RolloutCheckpointsRequest>,
+    ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
         Err(Status::unimplemented(""))
     }
 

@@ -1,0 +1,119 @@
+//! Builds the description of a rollout from its replicated state and a checkpoint (pure).
+
+use std::time::Duration;
+
+use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_proto::v1::{self, RolloutTarget};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
+use trimtab_registry::state::Registry;
+use trimtab_rollout::{Step, cause_to_wire, interval, stored_checkpoint};
+
+use crate::convert;
+
+/// With fewer instances, the analysis cannot tell a sick machine from a bad release.
+const INSTANCES_ADVISED: u32 = 3;
+
+/// Describes a rollout. `current` is the leader's checkpoint, if it is known. With `only`, the
+/// other services are left out.
+pub(super) fn describe(
+    registry: &Registry,
+    rollout: &Rollout,
+    current: Option<RolloutCheckpoint>,
+    only: Option<&ServiceName>,
+) -> v1::Rollout {
+    let current = current.filter(|_| rollout.is_open());
+    let mut checkpoint = current.unwrap_or_else(|| stored_checkpoint(rollout));
+    // An operator's end stores no checkpoint, so the figures could be a minute old.
+    let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
+    if checkpoint.step != rollout.step || is_ended_by_operator {
+        checkpoint.intervals = 0;
+        checkpoint.services.clear();
+        checkpoint.waits_for.take_if(|_| rollout.is_live());
+    }
+    let canaries = rollout.canaries.iter().enumerate();
+    let canaries = canaries.filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
+    let targets = canaries.clone().map(|(index, canary)| RolloutTarget {
+        analysis: (checkpoint.services.get(index))
+            .filter(|_| rollout.step.is_some() && checkpoint.intervals > 0)
+            .and_then(|service| service.analysis),
+        ..target(registry, canary)
+    });
+    let warnings = canaries.filter_map(|(_, canary)| few_instances(registry, canary));
+    let plan = &rollout.plan;
+    let time = |intervals: u32| interval(plan).saturating_mul(intervals);
+    let step_time = |step| convert::duration(time(Step::of(plan, step).intervals));
+    let teardown_after = plan
+        .teardown_after_seconds
+        .filter(|_| rollout.awaits_teardown);
+    let teardown_in = teardown_after.map(|seconds| {
+        Duration::from_secs(seconds.into()).saturating_sub(time(checkpoint.intervals_since_done))
+    });
+    let (cause, message) = explanation(rollout, &checkpoint);
+    v1::Rollout {
+        id: rollout.id.0,
+        state: convert::rollout_state(rollout.state).into(),
+        cause: cause.into(),
+        message,
+        targets: targets.collect(),
+        plan: Some(convert::rollout_plan(plan)),
+        step: rollout.step,
+        step_elapsed: Some(convert::duration(time(checkpoint.intervals))),
+        step_time: rollout.step.map(step_time),
+        evidence_percent: checkpoint.evidence_percent,
+        started_at: Some(convert::timestamp(rollout.started_at_ms)),
+        changed_at: Some(convert::timestamp(rollout.changed_at_ms)),
+        actor: rollout.author.actor.to_string(),
+        identity: rollout.author.identity.to_string(),
+        reason: rollout.reason.to_string(),
+        route_revision: rollout.route_revision.0,
+        teardown_in: teardown_in.map(convert::duration),
+        warnings: warnings.filter(|_| rollout.is_live()).collect(),
+    }
+}
+
+/// The cause and the message. The checkpoint has newer numbers than the replicated state.
+fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::RolloutCause, String) {
+    let (cause, message) = (
+        cause_to_wire(rollout.finding.cause),
+        &rollout.finding.message,
+    );
+    let Some(waits_for) = &checkpoint.waits_for else {
+        return (cause, message.clone());
+    };
+    let newer = &waits_for.message;
+    match rollout.state {
+        State::Starting | State::Progressing | State::Held => (waits_for.cause(), newer.clone()),
+        State::Paused => (
+            cause,
+            format!("{message}. The step has not passed: {newer}"),
+        ),
+        State::Done if rollout.awaits_teardown && checkpoint.intervals_since_done > 0 => {
+            (cause, format!("{message}. The teardown waits: {newer}"))
+        }
+        State::Done | State::RolledBack | State::TakenOver => (cause, message.clone()),
+    }
+}
+
+fn target(registry: &Registry, canary: &Canary) -> RolloutTarget {
+    let service = registry.service(&canary.service);
+    RolloutTarget {
+        service: canary.service.to_string(),
+        canary: canary.group.to_string(),
+        controls: canary.controls.iter().map(ToString::to_string).collect(),
+        basis_points: registry.canary_weight(canary),
+        can_roll_back: service.is_some_and(|service| service.check_control(canary).is_ok()),
+        analysis: None,
+    }
+}
+
+fn few_instances(registry: &Registry, canary: &Canary) -> Option<String> {
+    let Canary { service, group, .. } = canary;
+    let instances = registry.service(service)?.group(group)?.instances;
+    (instances < INSTANCES_ADVISED).then(|| {
+        format!(
+            "{service} {group} has fewer than {INSTANCES_ADVISED} instances, so a sick machine can \
+             look like a bad release"
+        )
+    })
+}

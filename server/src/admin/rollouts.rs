@@ -1,0 +1,281 @@
+//! Starts, steers and lists rollouts.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tonic::Status;
+use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutCheckpointsRequest};
+use trimtab_proto::v1::get_rollout_request::Key;
+use trimtab_proto::v1::{
+    self, GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
+    RolloutState, StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest,
+    SteerRolloutResponse,
+};
+use trimtab_registry::command::Command;
+use trimtab_registry::limits::ENDED_ROLLOUTS_MAX;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::outcome::{Outcome, Routed};
+use trimtab_registry::rejection::{Invalid, Rejection, RolloutRefusal};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Rollout;
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::admin::Admin;
+use crate::admin::changes::{is_dry_run, routed};
+use crate::admin::describe_rollout::describe;
+use crate::callers::connected::DNS;
+use crate::convert;
+use crate::raft::transport::requests::Client;
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, from_rejection, unexpected_outcome};
+
+/// How long a description waits for other replicas.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+type Checkpoints = BTreeMap<u64, RolloutCheckpoint>;
+
+impl Admin {
+    /// Starts a rollout, or joins the one with the same canaries.
+    pub(crate) async fn start_rollout(
+        &self,
+        client: Identity,
+        request: StartRolloutRequest,
+    ) -> Result<StartRolloutResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::start_rollout(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        let outcome = self.decide(Command::StartRollout(command), dry_run).await?;
+        let (mut rollout, joined, outcome) = self.describe_outcome(outcome).await?;
+        self.warn_of_dns_callers(&mut rollout).await;
+        Ok(StartRolloutResponse {
+            rollout: Some(rollout),
+            joined,
+            changes: routed(&outcome).1,
+            warnings: outcome.warnings,
+            dry_run,
+        })
+    }
+
+    /// Pauses, resumes, promotes or aborts a rollout.
+    pub(crate) async fn steer_rollout(
+        &self,
+        client: Identity,
+        request: SteerRolloutRequest,
+    ) -> Result<SteerRolloutResponse, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command =
+            convert::steer_rollout(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        let outcome = self.decide(Command::SteerRollout(command), dry_run).await?;
+        let (rollout, _, outcome) = self.describe_outcome(outcome).await?;
+        Ok(SteerRolloutResponse {
+            rollout: Some(rollout),
+            changes: routed(&outcome).1,
+            warnings: outcome.warnings,
+            dry_run,
+        })
+    }
+
+    /// Describes one rollout.
+    pub(crate) async fn get_rollout(
+        &self,
+        request: GetRolloutRequest,
+    ) -> Result<GetRolloutResponse, Status> {
+        let (registry, possibly_stale) = self.current_registry().await?;
+        let rollouts = registry.rollouts();
+        let found = match &request.key {
+            Some(Key::Id(id)) => rollouts
+                .get(Revision(*id))
+                .ok_or(RolloutRefusal::Unknown(Revision(*id))),
+            Some(Key::Service(name)) => {
+                let service = self.known_service(&registry, name)?;
+                let newest = rollouts.of(&service).next();
+                newest.ok_or(RolloutRefusal::NoneOfService(service))
+            }
+            None => {
+                return Err(from_invalid(Invalid::new(
+                    "key",
+                    "",
+                    "must be a service or an id",
+                )));
+            }
+        };
+        let found = found.map_err(|refusal| self.missing(refusal.into(), possibly_stale))?;
+        let mut rollout = self
+            .describe_rollouts(&registry, &[found], None)
+            .await
+            .pop();
+        // A command that follows a rollout asks each second. Listing all callers costs too much for
+        // that.
+        let is_followed = |rollout: &v1::Rollout| {
+            let has_answer = matches!(rollout.state(), RolloutState::Done | RolloutState::Held);
+            matches!(request.key, Some(Key::Id(_))) && !has_answer
+        };
+        if let Some(rollout) = rollout.as_mut().filter(|rollout| !is_followed(rollout)) {
+            self.warn_of_dns_callers(rollout).await;
+        }
+        Ok(GetRolloutResponse {
+            rollout,
+            possibly_stale,
+        })
+    }
+
+    /// Lists the live and the recent rollouts of one service, or of all.
+    pub(crate) async fn list_rollouts(
+        &self,
+        request: ListRolloutsRequest,
+    ) -> Result<ListRolloutsResponse, Status> {
+        let (registry, possibly_stale) = self.current_registry().await?;
+        let rollouts = registry.rollouts();
+        let mut listed: Vec<&Arc<Rollout>> = if request.service.is_empty() {
+            let ended = rollouts.closed().take(ENDED_ROLLOUTS_MAX);
+            rollouts.open().chain(ended).collect()
+        } else {
+            let service = self.known_service(&registry, &request.service)?;
+            rollouts.of(&service).collect()
+        };
+        listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+        Ok(ListRolloutsResponse {
+            rollouts: self.describe_rollouts(&registry, &listed, None).await,
+            possibly_stale,
+        })
+    }
+
+    /// The rollout in the description of a service, with the leader's newest figures.
+    pub(super) async fn live_rollout_of(&self, service: &ServiceName) -> Option<v1::Rollout> {
+        let registry = self.context.handle.registry();
+        let live = registry.rollouts().live(service)?;
+        self.describe_rollouts(&registry, &[live], Some(service))
+            .await
+            .pop()
+    }
+
+    /// The registry with all changes so far, or a copy that may be stale and `true`. A script must
+    /// not get the rollout before the one that it has just started.
+    async fn current_registry(&self) -> Result<(Registry, bool), Status> {
+        let context = &self.context;
+        context.require_caught_up()?;
+        let is_current =
+            !context.possibly_stale() && context.handle.operator_read_barrier().await.is_ok();
+        Ok((context.handle.registry(), !is_current))
+    }
+
+    fn known_service(&self, registry: &Registry, name: &str) -> Result<ServiceName, Status> {
+        let service = ServiceName::parse(name).map_err(from_invalid)?;
+        match registry.service(&service) {
+            Some(_) => Ok(service),
+            None => Err(self.context.unknown_service(&service)),
+        }
+    }
+
+    /// Only a replica with a leader knows that a rollout does not exist.
+    fn missing(&self, rejection: Rejection, possibly_stale: bool) -> Status {
+        if !possibly_stale {
+            return from_rejection(rejection);
+        }
+        Status::unavailable(format!(
+            "replica {} knows no such rollout, but it has no leader and may be behind; use another \
+             replica",
+            self.context.id
+        ))
+    }
+
+    async fn describe_outcome(
+        &self,
+        outcome: Outcome,
+    ) -> Result<(v1::Rollout, bool, Routed), Status> {
+        let Outcome::Rollout {
+            rollout,
+            joined,
+            routed,
+        } = outcome
+        else {
+            return Err(unexpected_outcome(&outcome));
+        };
+        let registry = self.context.handle.registry();
+        let described = self.describe_rollouts(&registry, &[&rollout], None).await;
+        let mut described = described.into_iter().next().unwrap_or_default();
+        // After a dry run, the registry does not have the new weights.
+        for change in routed
+            .changes
+            .iter()
+            .filter(|change| change.revision.0 == 0)
+        {
+            let mut targets = rollout.canaries.iter().zip(&mut described.targets);
+            if let Some((canary, target)) =
+                targets.find(|(canary, _)| canary.service == change.service)
+            {
+                target.basis_points = change.after.weights.get(&canary.group);
+            }
+        }
+        Ok((described, joined, routed))
+    }
+
+    async fn describe_rollouts(
+        &self,
+        registry: &Registry,
+        rollouts: &[&Arc<Rollout>],
+        only: Option<&ServiceName>,
+    ) -> Vec<v1::Rollout> {
+        let open = rollouts.iter().filter(|rollout| rollout.is_open());
+        let mut current = self
+            .leader_checkpoints(open.map(|rollout| rollout.id.0).collect())
+            .await;
+        let described = rollouts.iter().map(|rollout| {
+            let checkpoint = current.as_mut().and_then(|all| all.remove(&rollout.id.0));
+            let mut described = describe(registry, rollout, checkpoint, only);
+            if current.is_none() && rollout.is_live() {
+                let warning = "no leader answered, so these figures are from its last checkpoint";
+                described.warnings.push(warning.to_owned());
+            }
+            described
+        });
+        described.collect()
+    }
+
+    /// `None` if no leader answered.
+    async fn leader_checkpoints(&self, ids: Vec<u64>) -> Option<Checkpoints> {
+        let context = &self.context;
+        let leader = context.handle.status().borrow().leader();
+        if ids.is_empty() || leader == Some(context.id) {
+            return Some(own_checkpoints(context, &ids));
+        }
+        let cluster_id = context.handle.cluster_id();
+        let call = |mut client: Client| {
+            let ids = ids.clone();
+            async move {
+                client
+                    .rollout_checkpoints(RolloutCheckpointsRequest { cluster_id, ids })
+                    .await
+            }
+        };
+        let answer = timeout(ANSWER_TIMEOUT, context.peers.ask(leader?, call)).await;
+        Some(answer.ok()?.ok()?.checkpoints)
+    }
+
+    async fn warn_of_dns_callers(&self, rollout: &mut v1::Rollout) {
+        let names = rollout.targets.iter().map(|target| target.service.parse());
+        let services: Vec<ServiceName> = names.flatten().collect();
+        let collect = self.context.ack_collector.collect(&services);
+        let Ok(callers) = timeout(ANSWER_TIMEOUT, collect).await else {
+            return;
+        };
+        for service in &services {
+            if callers.callers_of(service).any(|caller| caller.kind == DNS) {
+                rollout.warnings.push(format!(
+                    "{service} has callers that use DNS. They report nothing, so their calls are \
+                     not judged"
+                ));
+            }
+        }
+    }
+}
+
+/// The current checkpoints of some rollouts, if this replica leads.
+pub(crate) fn own_checkpoints(context: &Context, ids: &[u64]) -> Checkpoints {
+    let controller = context.rollouts.lock();
+    let checkpoint = |id: &u64| Some((*id, controller.as_ref()?.checkpoint(Revision(*id))?));
+    ids.iter().filter_map(checkpoint).collect()
+}

@@ -1,0 +1,59 @@
+//! `trimtab.v1.Rollouts`: starts, steers and describes rollouts.
+
+use tonic::{Request, Response, Status};
+use trimtab_proto::v1::rollouts_server::Rollouts;
+use trimtab_proto::v1::{
+    GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
+    StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
+};
+
+use crate::admin::Admin;
+use crate::auth::client_connection::ClientConnection;
+
+#[derive(Debug)]
+pub(crate) struct RolloutsService {
+    admin: Admin,
+}
+
+impl RolloutsService {
+    pub(crate) fn new(admin: Admin) -> RolloutsService {
+        RolloutsService { admin }
+    }
+}
+
+#[tonic::async_trait]
+impl Rollouts for RolloutsService {
+    async fn start_rollout(
+        &self,
+        request: Request<StartRolloutRequest>,
+    ) -> Result<Response<StartRolloutResponse>, Status> {
+        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let response = self.admin.start_rollout(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+
+    async fn steer_rollout(
+        &self,
+        request: Request<SteerRolloutRequest>,
+    ) -> Result<Response<SteerRolloutResponse>, Status> {
+        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let response = self.admin.steer_rollout(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+
+    async fn get_rollout(
+        &self,
+        request: Request<GetRolloutRequest>,
+    ) -> Result<Response<GetRolloutResponse>, Status> {
+        let response = self.admin.get_rollout(request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn list_rollouts(
+        &self,
+        request: Request<ListRolloutsRequest>,
+    ) -> Result<Response<ListRolloutsResponse>, Status> {
+        let response = self.admin.list_rollouts(request.into_inner()).await?;
+        Ok(Response::new(response))
+    }
+}

@@ -1,0 +1,124 @@
+//! Runs the rollout controller while this replica leads: polls all replicas, and proposes the
+//! moves. The decisions are in the crate `trimtab-rollout`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{MissedTickBehavior, interval};
+use tracing::{debug, info};
+use trimtab_proto::SERVICES_PER_PAGE_MAX;
+use trimtab_proto::internal::v1::LoadRequest;
+use trimtab_proto::v1::{ChangeOptions, TeardownRequest};
+use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Move;
+use trimtab_registry::text::Identity;
+use trimtab_rollout::{Controller, Decision, Poll, TICK};
+
+use crate::admin::Admin;
+use crate::raft::transport::requests::Client;
+use crate::replica::context::Context;
+
+/// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
+/// length.
+const POLL_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(context: Context) {
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
+    let mut tasks = JoinSet::new();
+    loop {
+        ticks.tick().await;
+        while tasks.try_join_next().is_some() {}
+        for decision in tick(&context).await {
+            let context = context.clone();
+            match decision {
+                Decision::Move(command) => tasks.spawn(propose(context, command)),
+                Decision::TearDown { id, service, group } => {
+                    let request = TeardownRequest {
+                        service: service.to_string(),
+                        group: group.to_string(),
+                        ..TeardownRequest::default()
+                    };
+                    tasks.spawn(tear_down(context, id, request))
+                }
+            };
+        }
+    }
+}
+
+async fn tick(context: &Context) -> Vec<Decision> {
+    let term = {
+        let status = context.handle.status();
+        let status = status.borrow();
+        status.leads_up_to_date.then_some(status.term)
+    };
+    let registry = context.handle.registry();
+    let services = {
+        let mut controller = context.rollouts.lock();
+        controller.take_if(|controller| Some(controller.term()) != term);
+        let Some(term) = term else {
+            return Vec::new();
+        };
+        let controller = controller.get_or_insert_with(|| Controller::new(term));
+        controller.tick(&registry)
+    };
+    if registry.rollouts().open().len() == 0 {
+        return Vec::new();
+    }
+    let poll = poll(context, &services).await;
+    let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
+    let judge = move || Some(controller.lock().as_mut()?.judge(&registry, &poll, now_ms));
+    spawn_blocking(judge)
+        .await
+        .ok()
+        .flatten()
+        .unwrap_or_default()
+}
+
+async fn poll(context: &Context, services: &[ServiceName]) -> Poll {
+    let mut poll = Poll::default();
+    for page in services.chunks(SERVICES_PER_PAGE_MAX as usize) {
+        let request = LoadRequest {
+            cluster_id: context.handle.cluster_id(),
+            services: page.iter().map(ToString::to_string).collect(),
+        };
+        let call = |mut client: Client| {
+            let request = request.clone();
+            async move { client.load(request).await }
+        };
+        let own = context.reports.totals(context.started.elapsed(), page);
+        poll.add(context.id, Some(own));
+        for (replica, answer) in context.peers.ask_all(POLL_TIMEOUT, call).await {
+            poll.add(replica, answer);
+        }
+    }
+    poll
+}
+
+async fn propose(context: Context, command: MoveRollout) {
+    let (rollout, to, reason) = (command.id.0, command.to, command.finding.message.clone());
+    match context.handle.propose(Command::MoveRollout(command)).await {
+        Ok(_) if to == Move::Stay => {}
+        Ok(_) => info!(rollout, ?to, reason, "rollout moved"),
+        Err(error) => debug!(rollout, ?to, %error, "rollout not moved yet"),
+    }
+}
+
+async fn tear_down(context: Context, id: Revision, mut request: TeardownRequest) {
+    request.options = Some(ChangeOptions {
+        actor: format!("rollout {id}"),
+        reason: "the time of --teardown-after is over".to_owned(),
+        ..ChangeOptions::default()
+    });
+    let admin = Admin::new(context.clone());
+    if let Err(refusal) = admin.teardown(Identity::default(), request).await
+        && let Some(controller) = context.rollouts.lock().as_mut()
+    {
+        controller.teardown_refused(id, refusal.message());
+    }
+}

@@ -1,0 +1,144 @@
+//! Converts requests about rollouts, and their plans.
+
+use std::time::Duration;
+
+use trimtab_proto::v1;
+use trimtab_registry::command::{NewCanary, StartRollout, SteerRollout};
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::{Action, IfNoData, IfSlower, Plan, State};
+use trimtab_registry::text::Identity;
+
+use super::duration;
+use super::route::change_options;
+
+pub(crate) fn start_rollout(
+    request: v1::StartRolloutRequest,
+    identity: Identity,
+    at_ms: u64,
+) -> Result<StartRollout, Invalid> {
+    let canaries = request.canaries.iter().map(|canary| {
+        Ok(NewCanary {
+            service: ServiceName::parse(&canary.service)?,
+            group: GroupName::parse(&canary.group)?,
+        })
+    });
+    Ok(StartRollout {
+        canaries: canaries.collect::<Result<_, Invalid>>()?,
+        plan: parse_plan(request.plan.unwrap_or_default())?,
+        replace: request.replace,
+        change: change_options(request.options, identity, at_ms)?,
+    })
+}
+
+pub(crate) fn steer_rollout(
+    request: v1::SteerRolloutRequest,
+    identity: Identity,
+    at_ms: u64,
+) -> Result<SteerRollout, Invalid> {
+    let action = match request.action() {
+        v1::RolloutAction::Pause => Action::Pause,
+        v1::RolloutAction::Resume => Action::Resume,
+        v1::RolloutAction::Promote => Action::Promote,
+        v1::RolloutAction::PromoteAll => Action::PromoteAll,
+        v1::RolloutAction::Abort => Action::Abort,
+        v1::RolloutAction::Unspecified => return Err(unknown("action", request.action)),
+    };
+    Ok(SteerRollout {
+        service: ServiceName::parse(&request.service)?,
+        action,
+        expected_id: (request.expected_id != 0).then_some(Revision(request.expected_id)),
+        checked_step: request.checked_step,
+        change: change_options(request.options, identity, at_ms)?,
+    })
+}
+
+/// Fills in the defaults, and checks the plan before it gets into the log.
+fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
+    let default = Plan::default();
+    let if_slower = match v1::IfSlower::try_from(wire.if_slower) {
+        Ok(v1::IfSlower::Unspecified | v1::IfSlower::Hold) => IfSlower::Hold,
+        Ok(v1::IfSlower::Rollback) => IfSlower::RollBack,
+        Ok(v1::IfSlower::Continue) => IfSlower::Continue,
+        Err(_) => return Err(unknown("if_slower", wire.if_slower)),
+    };
+    let if_no_data = match v1::IfNoData::try_from(wire.if_no_data) {
+        Ok(v1::IfNoData::Unspecified | v1::IfNoData::Hold) => IfNoData::Hold,
+        Ok(v1::IfNoData::Continue) => IfNoData::Continue,
+        Err(_) => return Err(unknown("if_no_data", wire.if_no_data)),
+    };
+    let plan = Plan {
+        steps: Some(wire.steps_basis_points)
+            .filter(|steps| !steps.is_empty())
+            .unwrap_or(default.steps),
+        step_seconds: seconds("step_time", wire.step_time)?.unwrap_or(default.step_seconds),
+        bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
+        pause_at: wire.pause_at_basis_points,
+        pause_for_checks: wire.pause_for_checks,
+        max_slowdown_percent: (wire.max_slowdown_percent).unwrap_or(default.max_slowdown_percent),
+        if_slower,
+        if_no_data,
+        report_only: wire.report_only,
+        ignore_client_errors: wire.ignore_client_errors,
+        teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
+    };
+    plan.check()?;
+    Ok(plan)
+}
+
+/// Rounds up to whole seconds.
+fn seconds(field: &str, wire: Option<prost_types::Duration>) -> Result<Option<u32>, Invalid> {
+    let parse = |wire| {
+        let time = trimtab_proto::duration::parse(&wire);
+        let time = time.ok_or_else(|| Invalid::new(field, wire, "must not be negative"))?;
+        Ok(u32::try_from(time.as_nanos().div_ceil(1_000_000_000)).unwrap_or(u32::MAX))
+    };
+    wire.map(parse).transpose()
+}
+
+fn unknown(field: &str, number: i32) -> Invalid {
+    Invalid::new(
+        field,
+        number,
+        "must be a value that this release of trimtab knows",
+    )
+}
+
+pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
+    let time = |seconds: u32| duration(Duration::from_secs(seconds.into()));
+    let if_slower = match plan.if_slower {
+        IfSlower::Hold => v1::IfSlower::Hold,
+        IfSlower::RollBack => v1::IfSlower::Rollback,
+        IfSlower::Continue => v1::IfSlower::Continue,
+    };
+    let if_no_data = match plan.if_no_data {
+        IfNoData::Hold => v1::IfNoData::Hold,
+        IfNoData::Continue => v1::IfNoData::Continue,
+    };
+    v1::RolloutPlan {
+        steps_basis_points: plan.steps.clone(),
+        step_time: Some(time(plan.step_seconds)),
+        bake: Some(time(plan.bake_seconds)),
+        pause_at_basis_points: plan.pause_at.clone(),
+        pause_for_checks: plan.pause_for_checks,
+        max_slowdown_percent: Some(plan.max_slowdown_percent),
+        if_slower: if_slower.into(),
+        if_no_data: if_no_data.into(),
+        report_only: plan.report_only,
+        ignore_client_errors: plan.ignore_client_errors,
+        teardown_after: plan.teardown_after_seconds.map(time),
+    }
+}
+
+pub(crate) fn rollout_state(state: State) -> v1::RolloutState {
+    match state {
+        State::Starting => v1::RolloutState::Starting,
+        State::Progressing => v1::RolloutState::Progressing,
+        State::Paused => v1::RolloutState::Paused,
+        State::Held => v1::RolloutState::Held,
+        State::Done => v1::RolloutState::Done,
+        State::RolledBack => v1::RolloutState::RolledBack,
+        State::TakenOver => v1::RolloutState::TakenOver,
+    }
+}
