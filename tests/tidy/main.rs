@@ -118,6 +118,7 @@ fn crates_without_io_depend_on_data_alone() {
         "prost-types",
         "rand",
         "serde",
+        "slab",
         "thiserror",
         "tracing",
         "trimtab-proto",
