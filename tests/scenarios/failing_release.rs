@@ -6,7 +6,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::{GroupLoad, LoadReports};
+use trimtab_proto::v1::{GroupLoad, InstanceErrors, LoadReports};
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -104,6 +104,63 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         forced.warnings[0].contains("fails 30.0%"),
         "{:?}",
         forced.warnings
+    );
+}
+
+/// Reports 600 calls to each release after `change`. Then tries a switch to v2, and returns the
+/// warnings.
+async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, Error> {
+    let cluster = Cluster::start(1).await;
+    let operator = cluster.operator();
+    register_releases(&cluster, &operator).await;
+    cluster.register(1, "catalog", "v2", "c").await;
+    let mut watch = Watch::open(&cluster, 1, "web").await;
+    watch.follow("catalog", 3).await;
+    let Ask::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 0)]) else {
+        unreachable!("it reports");
+    };
+    change(&mut reports);
+    watch.ask(Ask::LoadReports(reports)).await;
+    eventually(
+        "the reported calls",
+        async || operator.describe("catalog").await.expect("described"),
+        |status| status.group("v2").is_some_and(|group| group.calls == 600),
+    )
+    .await;
+    let target = ShiftTarget::SwitchTo("v2".to_owned());
+    let shift = [ServiceShift::new("catalog", target)];
+    let switched = operator.shift(&shift, &ChangeOptions::default()).await;
+    switched.map(|switched| switched.warnings)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn client_errors_and_unreachable_calls_refuse_a_switch() {
+    let refused = switch_after(|reports| reports.loads[1].client_errors = 600).await;
+    let words = refused.expect_err("client errors").to_string();
+    assert!(
+        words.contains("returns client errors for 100.0%"),
+        "{words}"
+    );
+    let refused = switch_after(|reports| reports.loads[1].unreachable = 200).await;
+    let words = refused.expect_err("unreachable calls").to_string();
+    assert!(words.contains("fails 25.0% of its 800 calls"), "{words}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sick_instance_does_not_refuse_a_switch_and_is_named() {
+    let switched = switch_after(|reports| {
+        reports.loads[1].errors = 300;
+        reports.instance_errors.push(InstanceErrors {
+            service: "catalog".to_owned(),
+            instance_id: "c".to_owned(),
+            errors: 300,
+            client_errors: 0,
+        });
+    });
+    let warnings = switched.await.expect("the release is healthy").join("\n");
+    assert!(
+        warnings.contains("trimtab instance drain catalog c"),
+        "{warnings}"
     );
 }
 

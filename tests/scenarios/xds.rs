@@ -17,7 +17,7 @@ use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::Aggr
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse, Node};
 use trimtab_proto::xds::load_stats::v3::load_reporting_service_client::LoadReportingServiceClient;
 use trimtab_proto::xds::load_stats::v3::{
-    ClusterStats, LoadStatsRequest, LoadStatsResponse, UpstreamLocalityStats,
+    ClusterStats, LoadStatsRequest, LoadStatsResponse, Locality, UpstreamLocalityStats,
 };
 use trimtab_proto::xds::v1::RouteConfiguration;
 use trimtab_server::api::xds::names::Type;
@@ -387,6 +387,39 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
     eventually("the next report", in_flight, |calls| *calls == Some(0)).await;
     let torn_down = operator.teardown(&teardown, &options).await;
     torn_down.expect("no calls in flight");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
+    let cluster = Cluster::start(1).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    cluster.register(1, "catalog", "v2", "b").await;
+    let reports = LoadReports::open(cluster.xds_address(1)).await;
+    let answered = |cluster: &str, group: &str, calls| ClusterStats {
+        cluster_name: cluster.to_owned(),
+        upstream_locality_stats: vec![UpstreamLocalityStats {
+            locality: Some(Locality {
+                region: group.to_owned(),
+                ..Locality::default()
+            }),
+            total_successful_requests: calls,
+            ..UpstreamLocalityStats::default()
+        }],
+        ..ClusterStats::default()
+    };
+    let fallback = answered("catalog/v2", "v1", 7);
+    let by_name = answered("v2.catalog/v2", "v2", 50);
+    reports.send(vec![fallback, by_name]).await;
+    let operator = cluster.operator();
+    let groups = async || {
+        let status = operator.describe("catalog").await.expect("described");
+        let groups = status.groups.into_iter();
+        let counts =
+            groups.map(|group| (group.calls, group.unreachable, group.observed_basis_points));
+        counts.collect::<Vec<_>>()
+    };
+    let expected = [(7, 0, Some(10_000)), (50, 7, Some(0))];
+    eventually("the report", groups, |groups| *groups == expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

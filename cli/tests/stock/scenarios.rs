@@ -1,6 +1,7 @@
 //! The list of all scenarios.
 
 mod conformance;
+mod faults;
 mod older;
 mod over_tls;
 mod protos;
@@ -36,6 +37,14 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "calls_of_stock_clients_are_counted",
         play: reports::play,
+    },
+    Scenario {
+        name: "envoy_reports_sick_instance_and_hang",
+        play: faults::through_envoy,
+    },
+    Scenario {
+        name: "grpcio_reports_sick_instance_and_hang",
+        play: faults::from_grpcio,
     },
     Scenario {
         name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",

@@ -43,15 +43,19 @@ impl Stage {
         self.instances.start(&self.console, group, id, &[]);
     }
 
-    /// Starts a caller of each of these kinds, and waits for its first 50 calls. None of them may
-    /// fail.
-    pub(crate) fn call(&mut self, kinds: &[Kind], installs: &Installs) {
-        let ground = Ground {
+    pub(crate) fn ground<'a>(&'a self, installs: &'a Installs) -> Ground<'a> {
+        Ground {
             installs,
             registry: &self.registry,
             instances: &self.instances,
             directory: &self.directory,
-        };
+        }
+    }
+
+    /// Starts a caller of each of these kinds, and waits for its first 50 calls. None of them may
+    /// fail.
+    pub(crate) fn call(&mut self, kinds: &[Kind], installs: &Installs) {
+        let ground = self.ground(installs);
         let started = kinds.iter().map(|kind| Caller::start(*kind, &ground));
         let started: Vec<Caller> = started.collect();
         for caller in &started {

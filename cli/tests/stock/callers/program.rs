@@ -12,6 +12,10 @@ use crate::instances::SERVICE;
 
 /// The Python caller of `trimtab demo`.
 const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/demo/caller.py");
+const IMPATIENT: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/stock/callers/impatient.py"
+);
 const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.js");
 
 const PROTO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto");
@@ -66,6 +70,13 @@ pub(crate) fn python(
     let mut python = command(&ground.installs.python);
     python.args([PYTHON, target, &rate.to_string(), SERVICE]);
     start(ground, name, python, calls)
+}
+
+/// Starts a Python caller that gives up each call after a second. `given_up` gets these calls.
+pub(crate) fn impatient(ground: &Ground<'_>, target: &str, given_up: &Calls) -> Process {
+    let mut python = command(&ground.installs.python);
+    python.args([IMPATIENT, target]);
+    start(ground, "impatient", python, given_up)
 }
 
 fn start(ground: &Ground<'_>, name: &str, mut program: Command, calls: &Calls) -> Process {
