@@ -128,7 +128,7 @@ enum Command {
     /// Save the state of the registry, inspect it, and restore it
     #[command(after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::SnapshotArgs),
-    /// Ship a release and roll one back, on this machine
+    /// Ship a good release and refuse a bad one, on this machine
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::DemoArgs),
     /// Print a completion script for a shell

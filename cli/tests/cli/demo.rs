@@ -9,8 +9,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
+use trimtab_tests::eventually::wait_at_most;
 
-use crate::process::{TRIMTAB, read_all, trimtab};
+use crate::process::{read_all, trimtab};
+use crate::rollback::ship_script;
+
+/// The exit codes of a rollout that was rolled back, and of one that is held.
+const ROLLED_BACK: i32 = 17;
+const HELD: i32 = 18;
 
 /// The command lines that contain `directory`, of all processes. Empty on systems without `/proc`.
 fn processes_using(directory: &Path) -> Vec<String> {
@@ -44,7 +50,7 @@ fn every_check_of_the_demo_passes() {
     assert_eq!(report["passed"], true);
     assert_eq!(report["totals"]["observed"]["lost"], 0);
     assert_ne!(report["totals"]["observed"]["releases"]["v3"]["errors"], 0);
-    assert_eq!(report["checks"].as_array().unwrap().len(), 7);
+    assert_eq!(report["checks"].as_array().unwrap().len(), 8);
     nothing_is_left(directory.path());
 }
 
@@ -82,7 +88,7 @@ struct Playground {
 impl Playground {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut demo = trimtab(&["demo", "--stay", "--output", "json"])
+        let mut demo = trimtab(&["demo", "--stay", "--calls-per-second=600", "--output=json"])
             .env("TMPDIR", directory.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -110,31 +116,21 @@ impl Playground {
         status["route"]["weights"].clone()
     }
 
-    /// Runs the script of docs/shipping.md, with shorter waits. Returns its exit code and its
+    /// Runs the script of docs/shipping.md with one short step. Returns its exit code and its
     /// output.
-    fn ship(&self, arguments: &[&str]) -> (Option<i32>, String) {
-        let page = include_str!("../../../docs/shipping.md");
-        let (_, script) = page.split_once("```sh\n").unwrap();
-        let (script, _) = script.split_once("```").unwrap();
-        let (hasty, teardown) = ("teardown --quiet 1s ", "teardown ");
-        assert!(script.contains(teardown), "{script}");
-        let binaries = Path::new(TRIMTAB).parent().unwrap().display();
-        let shipped = Command::new("sh")
-            .args(["-c", &script.replace(teardown, hasty), "ship"])
-            .args(arguments)
-            .env(
-                "PATH",
-                format!("{binaries}:{}", std::env::var("PATH").unwrap()),
-            )
-            .env("TRIMTAB_ENDPOINTS", &self.endpoints)
-            .env("BAKE", "3")
-            .output()
-            .unwrap();
-        let told = [shipped.stdout, shipped.stderr].concat();
-        (
-            shipped.status.code(),
-            String::from_utf8_lossy(&told).into_owned(),
-        )
+    fn ship(&self, old: &str, new: &str, bake: &str) -> (Option<i32>, String) {
+        let mut ship = ship_script(&self.endpoints, old, new, "4");
+        ship.args(["--steps=50%", "--step-time=1s", "--bake", bake])
+            .arg("--if-slower=continue");
+        let mut told = String::new();
+        // On a slow machine, the rollout is held until it has enough calls. The script joins it
+        // when it is repeated.
+        let code = wait_at_most(Duration::from_secs(120), || {
+            let shipped = ship.output().unwrap();
+            told = String::from_utf8_lossy(&[shipped.stdout, shipped.stderr].concat()).into();
+            shipped.status.code().filter(|code| *code != HELD)
+        });
+        (code, told)
     }
 
     fn end(mut self) {
@@ -150,12 +146,12 @@ impl Playground {
 #[test]
 fn deploy_script_ships_a_good_release_and_takes_a_failing_one_back() {
     let playground = Playground::start();
-    let (code, told) = playground.ship(&["catalog", "v1", "v2", "4"]);
+    let (code, told) = playground.ship("v1", "v2", "3s");
     assert_eq!(code, Some(0), "{told}");
     assert_eq!(playground.weights()["v2"], 10_000, "{told}");
 
-    let (code, told) = playground.ship(&["catalog", "v2", "v3", "1"]);
-    assert_eq!(code, Some(1), "{told}");
+    let (code, told) = playground.ship("v2", "v3", "1m");
+    assert_eq!(code, Some(ROLLED_BACK), "{told}");
     assert_eq!(playground.weights()["v2"], 10_000, "{told}");
     playground.end();
 }

@@ -2,6 +2,7 @@
 //! instance.
 
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 use trimtab_tests::process::Process;
@@ -24,28 +25,37 @@ fn alarms(registry: &Registry) -> String {
     registry.json(&["status", "catalog"])["alarms"].to_string()
 }
 
-#[test]
-fn deploy_script_stops_at_the_rollback_of_a_person() {
-    let (registry, _old, _new) = registry();
+/// The script of docs/shipping.md for `catalog`, with a shorter wait before the teardown.
+pub(crate) fn ship_script(endpoints: &str, old: &str, new: &str, instances: &str) -> Command {
     let page = include_str!("../../../docs/shipping.md");
     let script = page.split("```sh\n").nth(1).unwrap();
     let script = script.split("```").next().unwrap();
+    let script = script.replace("trimtab teardown ", "trimtab teardown --quiet 1s ");
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-    let ship = |check: &str, retry: &str| {
-        let mut ship = bare("sh", &["-c", script, "ship", "catalog", "v1", "v2", "1"]);
-        ship.env("PATH", &path)
-            .env("TRIMTAB_ENDPOINTS", &registry.endpoint)
-            .envs([("BAKE", "0"), ("CHECK", check), ("RETRY", retry)]);
-        ship.output().unwrap()
+    let mut ship = bare("sh", &["-c", &script, "ship", "catalog", old, new]);
+    ship.arg(instances)
+        .env("PATH", path)
+        .env("TRIMTAB_ENDPOINTS", endpoints);
+    ship
+}
+
+#[test]
+fn deploy_script_stops_at_the_rollback_of_a_person() {
+    let (registry, _old, _new) = registry();
+    let ship = |flags: &[&str]| {
+        let mut ship = ship_script(&registry.endpoint, "v1", "v2", "1");
+        ship.args(["--steps=50%", "--step-time=1s", "--bake=1s"])
+            .arg("--if-no-data=continue");
+        ship.args(flags).output().unwrap()
     };
 
     // The check runs between two steps, like the person.
-    let stopped = ship("trimtab rollback catalog v2 --actor ann --reason slow", "");
-    assert_eq!(stopped.status.code(), Some(1));
-    let again = ship("true", "");
+    let stopped = ship(&["--check=trimtab rollback catalog v2 --actor ann --reason slow"]);
+    assert_eq!(stopped.status.code(), Some(17));
+    let again = ship(&[]);
     let said = String::from_utf8_lossy(&again.stderr);
-    assert_eq!(again.status.code(), Some(1), "{said}");
+    assert_eq!(again.status.code(), Some(5), "{said}");
     for part in ["taken back by a rollback by ann", "(slow)", "--retry"] {
         assert!(said.contains(part), "{said}");
     }
@@ -56,11 +66,11 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     assert_eq!(weights(&registry), json!({"v1": 10_000}));
 
     let _repair = registry.register("catalog", "v3", "c", "127.0.0.1:9003");
-    let stopped = ship("trimtab switch catalog v3", "yes");
-    assert_eq!(stopped.status.code(), Some(1));
+    let stopped = ship(&["--retry", "--check=trimtab switch catalog v3"]);
+    assert_eq!(stopped.status.code(), Some(17));
     assert_eq!(weights(&registry), json!({"v3": 10_000}));
 
-    assert_eq!(ship("true", "yes").status.code(), Some(0));
+    assert_eq!(ship(&["--retry"]).status.code(), Some(0));
     assert_eq!(weights(&registry), json!({"v2": 10_000}));
 }
 

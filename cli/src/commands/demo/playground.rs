@@ -8,7 +8,7 @@ use trimtab_tls::Role;
 use super::calls::ClientCalls;
 use super::processes::Processes;
 use super::screen::Screen;
-use super::{BROKEN, NEW, OLD, SERVICE};
+use super::{BROKEN, INSTANCES, NEW, OLD, SERVICE};
 use crate::error::CliError;
 use crate::output::Output;
 
@@ -33,8 +33,8 @@ pub(super) async fn stay(
     let screen = Screen::open(Vec::new());
     screen.headline("starting three replicas, three releases and callers");
     processes.start_replicas().await?;
-    for (release, instances) in [(OLD, 4), (NEW, 4), (BROKEN, 1)] {
-        processes.start_servers(release, instances).await?;
+    for release in [OLD, NEW, BROKEN] {
+        processes.start_servers(release, INSTANCES).await?;
     }
     processes.start_callers(calls_per_second, &calls).await?;
     drop(screen);
@@ -60,11 +60,10 @@ impl Playground {
             "\nIn another terminal:
   export PATH=\"{}:$PATH\"
   export TRIMTAB_ENDPOINTS={}{}
-  trimtab status {SERVICE}         {OLD} has all calls, {NEW} and {BROKEN} have none
-  trimtab canary {SERVICE} {NEW}      an equal share for each instance
-  trimtab switch {SERVICE} {NEW}      all calls
-  trimtab canary {SERVICE} {BROKEN}      a release that fails a fifth of its calls
-  trimtab rollback {SERVICE}       takes it back
+  trimtab status {SERVICE}              {OLD} has all calls, {NEW} and {BROKEN} have none
+  trimtab rollout start {SERVICE} {BROKEN}    fails a fifth of its calls, and is rolled back
+  trimtab rollout start {SERVICE} {NEW} --step-time 5s --bake 20s
+  trimtab rollback {SERVICE}            takes {NEW} back by hand
   trimtab history {SERVICE}
 
 Ctrl-C here ends everything and removes its files.

@@ -315,13 +315,14 @@ impl Processes {
                 SERVICE,
                 release,
                 &id,
+                "--latency=20ms",
                 "--endpoints",
                 &endpoints,
             ];
             let mut command = this_program(&server)?;
             command.args(self.tls_flag(&Role::Service(SERVICE.into()))?);
             if release == BROKEN {
-                command.args(["--fail", "20%", "--latency", "25ms"]);
+                command.args(["--fail", "20%", "--slow", "1.5"]);
             }
             let mut process = Process::start(&id, command, self.directory())?;
             process.ready().await?;

@@ -1,19 +1,18 @@
-//! Ships a release, rolls back a broken release, and kills the leader during a change.
+//! Ships a good release and refuses a broken one by rollouts. Then it kills the leader during a
+//! change.
 
 use tokio::time::{Instant, sleep};
-use trimtab_admin::change::{CanaryShare, ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::change::{ServiceShift, ShiftTarget, Teardown};
 use trimtab_client::Error;
-use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_proto::v1::{RolloutCause, RolloutState};
 
 use super::report::{Check, Report};
 use super::scenario::{LOOK_INTERVAL, STEP_TIMEOUT, Scenario, options};
-use super::{BROKEN, NEW, OLD, SERVICE};
+use super::{BROKEN, INSTANCES, NEW, OLD, SERVICE, rollout};
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_duration;
 use crate::output::percent::WHOLE;
-
-/// The number of instances of a release that can take all calls.
-const INSTANCES: usize = 4;
+use crate::output::rollout::summary;
 
 pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> {
     scenario
@@ -28,51 +27,42 @@ pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> 
         .await?;
     scenario.begin().await?;
 
-    scenario.processes.start_servers(NEW, 1).await?;
-    scenario.shift("canary of v2", canary(NEW)).await?;
-    scenario.processes.start_servers(NEW, INSTANCES - 1).await?;
-    scenario.measure("all of v2 started").await?;
-    let switch = ShiftTarget::SwitchTo(NEW.into());
-    scenario.shift("switch to v2", switch).await?;
-
-    take_back_broken_release(&mut scenario).await?;
+    ship_good_release(&mut scenario).await?;
+    refuse_broken_release(&mut scenario).await?;
     kill_leader(&mut scenario).await?;
     scenario.roll_back(OLD).await?;
-    for (release, instances) in [(OLD, INSTANCES), (BROKEN, 1)] {
-        tear_down(&mut scenario, release, instances).await?;
+    for release in [OLD, BROKEN] {
+        tear_down(&mut scenario, release).await?;
     }
     scenario.finish().await
 }
 
-fn canary(release: &str) -> ShiftTarget {
-    ShiftTarget::Canary {
-        group: release.to_owned(),
-        share: CanaryShare::Even,
-    }
+async fn ship_good_release(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
+    scenario.screen.headline("rollout of v2");
+    scenario.processes.start_servers(NEW, INSTANCES).await?;
+    let rollout = rollout::run(scenario, NEW).await?;
+    scenario.checks.push(Check::new(
+        "a rollout ships the good release",
+        rollout.state() == RolloutState::Done,
+        summary(&rollout),
+    ));
+    scenario.measure("after the rollout of v2").await
 }
 
-async fn take_back_broken_release(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
-    let before = scenario.admin()?.route(SERVICE).await?;
-    scenario.processes.start_servers(BROKEN, 1).await?;
-    scenario
-        .shift("canary of v3, which is broken", canary(BROKEN))
-        .await?;
-    let is_noticed =
-        |alarm: &Alarm| alarm.kind() == AlarmKind::ReleaseFails && alarm.group == BROKEN;
-    let status = scenario
-        .until("status has an alarm about v3", |status| {
-            status.alarms.iter().any(is_noticed)
-        })
-        .await?;
-    let alarm = status.alarms.into_iter().find(is_noticed);
-    let cause = alarm.unwrap_or_default().message;
-    let restored = scenario.roll_back(BROKEN).await? == *before.route();
+async fn refuse_broken_release(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
+    scenario.screen.headline("rollout of v3, which is broken");
+    let admin = scenario.admin()?;
+    let before = admin.route(SERVICE).await?;
+    scenario.processes.start_servers(BROKEN, INSTANCES).await?;
+    let rollout = rollout::run(scenario, BROKEN).await?;
+    let end = (rollout.state(), rollout.cause());
+    let is_restored = admin.route(SERVICE).await?.route() == before.route();
     scenario.checks.push(Check::new(
-        "status names the broken release, and a rollback restores the route",
-        restored,
-        cause,
+        "a rollout takes the broken release back, and restores the route",
+        end == (RolloutState::RolledBack, RolloutCause::Failures) && is_restored,
+        summary(&rollout),
     ));
-    Ok(())
+    scenario.measure("after the rollout of v3").await
 }
 
 /// Kills the leader with SIGKILL during a shift.
@@ -111,11 +101,7 @@ async fn kill_leader(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
 }
 
 /// Tears a release down. Its instances drain and end by themselves.
-async fn tear_down(
-    scenario: &mut Scenario<'_>,
-    release: &str,
-    instances: usize,
-) -> Result<(), CliError> {
+async fn tear_down(scenario: &mut Scenario<'_>, release: &str) -> Result<(), CliError> {
     let what = format!("teardown of {release}");
     scenario.screen.headline(&what);
     let teardown = Teardown {
@@ -144,8 +130,8 @@ async fn tear_down(
         .await?;
     scenario.checks.push(Check::new(
         &format!("after its teardown {release} drains and ends by itself"),
-        ended == instances,
-        format!("{ended} of {instances} instances"),
+        ended == INSTANCES,
+        format!("{ended} of {INSTANCES} instances"),
     ));
     Ok(())
 }

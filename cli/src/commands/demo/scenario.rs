@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
-use trimtab_proto::v1::{DescribeResponse, Route};
+use trimtab_proto::v1::DescribeResponse;
 
 use super::SERVICE;
 use super::calls::ClientCalls;
@@ -79,12 +79,19 @@ impl<'a> Scenario<'a> {
 
     /// Waits until all callers watch, and measures the first route.
     pub(super) async fn begin(&mut self) -> Result<(), CliError> {
-        let callers = self.processes.callers();
-        let all_watch = |status: &DescribeResponse| {
-            status.callers == callers && status.callers_confirmed == callers
-        };
-        self.until("every caller watches", all_watch).await?;
+        self.until_callers_follow().await?;
         self.measure("steady").await
+    }
+
+    /// Waits until all callers use the current route.
+    pub(super) async fn until_callers_follow(&self) -> Result<(), CliError> {
+        let callers = self.processes.callers();
+        let revision = self.admin()?.route(SERVICE).await?.route_revision;
+        self.until("every caller uses the route", |status| {
+            let counts = (status.callers, status.callers_confirmed);
+            status.route_revision >= revision && counts == (callers, callers)
+        })
+        .await
     }
 
     /// Counts the calls of one phase under the current route.
@@ -148,8 +155,8 @@ impl<'a> Scenario<'a> {
         self.measure(what).await
     }
 
-    /// Takes all calls from a release, and measures the new route. Returns that route.
-    pub(super) async fn roll_back(&mut self, release: &str) -> Result<Route, CliError> {
+    /// Takes all calls from a release, and measures the new route.
+    pub(super) async fn roll_back(&mut self, release: &str) -> Result<(), CliError> {
         let what = format!("rollback of {release}");
         self.screen.headline(&what);
         let sent = Instant::now();
@@ -158,18 +165,17 @@ impl<'a> Scenario<'a> {
             Undo::Group(release.to_owned()),
         )];
         let outcome = self.admin()?.rollback(&target, &options(&what)).await?;
-        let route = self.confirm(&what, &outcome, sent).await?;
-        self.measure(&what).await?;
-        Ok(route)
+        self.confirm(&what, &outcome, sent).await?;
+        self.measure(&what).await
     }
 
-    /// Waits until every caller uses a change. Returns the new route.
+    /// Waits until every caller uses a change.
     pub(super) async fn confirm(
         &mut self,
         what: &str,
         outcome: &impl RouteOutcome,
         sent: Instant,
-    ) -> Result<Route, CliError> {
+    ) -> Result<(), CliError> {
         let Some(change) = outcome.changes().first() else {
             let message = format!("{what}: nothing was changed");
             return Err(CliError::new(ExitCode::Failed, message));
@@ -185,7 +191,7 @@ impl<'a> Scenario<'a> {
             confirmed: acks.progress.confirmed,
             followed_ms: acks.followed_ms,
         });
-        Ok(change.after().clone())
+        Ok(())
     }
 
     /// Requests the state of the service until `condition` is true.
@@ -193,12 +199,11 @@ impl<'a> Scenario<'a> {
         &self,
         what: &str,
         condition: impl Fn(&DescribeResponse) -> bool,
-    ) -> Result<DescribeResponse, CliError> {
+    ) -> Result<(), CliError> {
         let (admin, deadline) = (self.admin()?, Instant::now() + STEP_TIMEOUT);
         loop {
-            let status = admin.describe(SERVICE).await?;
-            if condition(&status) {
-                return Ok(status);
+            if condition(&admin.describe(SERVICE).await?) {
+                return Ok(());
             }
             if Instant::now() >= deadline {
                 let message = format!("not within {STEP_TIMEOUT:.0?}: {what}");

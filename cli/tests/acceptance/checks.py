@@ -1,0 +1,247 @@
+"""The checks. Each takes a Stage, raises Failed if it does not pass, and may return figures for its line."""
+
+import json
+import time
+from datetime import datetime
+from functools import partial
+
+from stage import NEW, OLD, require, share_of, until
+
+MINUTE = 60
+# The interval of the analysis stays at its default.
+SHORT = "--step-time 5s --bake 60s"
+# The longest time until a call that hangs is given up, and printed.
+CALLER_DEADLINE = 30
+ALL = 10_000
+
+
+def releases(stage, old="", new="", client="crate", rate=100, latency="20ms"):
+    stage.serve(OLD, old, latency=latency)
+    stage.serve(NEW, new, latency=latency)
+    stage.call(client, rate)
+
+
+def seconds(timestamp):
+    return datetime.fromisoformat(timestamp.replace("Z", "+00:00")).timestamp()
+
+
+def is_shipped(stage, limit):
+    stage.reaches(["done"], limit)
+    require(stage.weights() == {NEW: ALL}, "the new release does not have all calls")
+
+
+def is_rolled_back(stage, limit):
+    """Returns the time of the rollback."""
+    rollout = stage.reaches(["rolled_back"], limit)
+    require(stage.weights() == {OLD: ALL}, "the old release does not have all calls")
+    return seconds(rollout["changed_at"])
+
+
+def healthy(stage):
+    releases(stage)
+    stage.start("--wait")
+    minutes = (time.time() - stage.started) / MINUTE
+    is_shipped(stage, 0)
+    require(15 <= minutes <= 17, f"it took {minutes:.1f} min")
+    require(stage.failed == 0, "calls failed")
+    return f"exit 0 after {minutes:.1f} min"
+
+
+def dead(fault, stage):
+    releases(stage, new=fault)
+    stage.start()
+    rolled_back_at = is_rolled_back(stage, 5 * MINUTE)
+    time.sleep(CALLER_DEADLINE)
+    took = rolled_back_at - stage.first_new_call
+    require(took <= 60 and stage.failed < 60, f"rolled back {took:.0f} s after its first call")
+    return f"rolled back {took:.0f} s after its first call"
+
+
+def fails_2_percent(client, stage):
+    releases(stage, new="--fail 2%", client=client)
+    stage.start()
+    took = is_rolled_back(stage, 16 * MINUTE) - stage.started
+    require(took <= 6 * MINUTE, f"rolled back after {took:.0f} s")
+    return f"rolled back after {took:.0f} s"
+
+
+def slower(stage):
+    releases(stage, new="--slow 1.5")
+    stage.start(SHORT)
+    held = stage.reaches(["held"], 8 * MINUTE, share=50)
+    require(held["cause"] == "slower", f"held for {held['cause']}")
+    stage.plant("", NEW)
+    is_shipped(stage, 6 * MINUTE)
+    return f"held at 50% (\"{held['message']}\"), then fast"
+
+
+def queues(stage):
+    # 100 calls a second of 60 ms keep 6 of 10 instances busy.
+    releases(stage, old="--serial", new="--serial", latency="60ms")
+    stage.start(SHORT)
+    is_shipped(stage, 10 * MINUTE)
+
+
+def shared_outage(client, stage):
+    releases(stage, client=client)
+    shares = [1, 5, 25, 50, 90]
+    # The pauses keep each outage within its step. Failures roll a paused rollout back too.
+    stage.start(f"{SHORT} --pause-at {','.join(f'{share}%' for share in shares)}")
+    for share in shares:
+        stage.reaches(["paused"], 6 * MINUTE, share)
+        stage.plant("--fail 20%", OLD, NEW)
+        time.sleep(MINUTE)
+        stage.plant("", OLD, NEW)
+        time.sleep(10)
+        stage.reaches(["paused"], 10, share)
+        stage.must(f"rollout resume {stage.service}")
+    is_shipped(stage, 5 * MINUTE)
+    return "an outage of a minute in each of 5 steps"
+
+
+def dead_old_instance(client, stage):
+    stage.serve(OLD, instances=9)
+    stage.serve(OLD, "--fail 100%", instances=1, name="dead")
+    stage.serve(NEW, "--fail 8%")
+    stage.call(client)
+    stage.start(SHORT)
+    is_rolled_back(stage, 8 * MINUTE)
+
+
+def sick_canary(client, stage):
+    stage.serve(OLD)
+    stage.serve(NEW, instances=9)
+    stage.serve(NEW, instances=1, name="sick")
+    stage.call(client)
+    stage.start(SHORT)
+    stage.reaches(["progressing"], 5 * MINUTE, share=50)
+    stage.plant("--fail 100%", "sick")
+    named, end = None, time.time() + MINUTE
+    while time.time() < end:
+        alarms = (stage.registry.json(f"status {stage.service}") or {}).get("alarms", [])
+        require(not any("rollback" in (alarm["action"] or {}) for alarm in alarms), f"a rollback is advised: {alarms}")
+        named = named or next((alarm["message"] for alarm in alarms if "sick-1" in json.dumps(alarm)), None)
+        time.sleep(2)
+    stage.plant("", "sick")
+    is_shipped(stage, 10 * MINUTE)
+    require(named, "no alarm named the instance")
+    return f'alarm "{named}"'
+
+
+def kills(stage):
+    """Has a registry of its own."""
+    registry, delays = stage.registry, []
+
+    def kill_in(state):
+        for kills_all in (False, True):
+            before = stage.reaches([state], 5 * MINUTE)
+            killed = (1, 2, 3) if kills_all else (until("a leader", 10, registry.leader),)
+            registry.kill(*killed)
+            killed_at = time.time()
+            if kills_all:
+                registry.start(*killed)
+            after = until("a rollout", 30, stage.rollout, 0.2)
+            same = all(after[field] == before[field] for field in ("id", "state", "step"))
+            require(same, f"{state} at {share_of(before):g}% became {after['state']} at {share_of(after):g}%")
+            if state in ("progressing", "paused", "held"):
+                is_judged = lambda: (stage.rollout() or after)["step_elapsed_ms"] > after["step_elapsed_ms"]
+                until(f"an interval is judged while {state}", 30, is_judged, 0.2)
+            delays.append((time.time() - killed_at, f"{state}, {'all' if kills_all else 'leader'}"))
+            if not kills_all:
+                registry.start(*killed)
+                until("three replicas", 30, lambda: registry.run("cluster status")[0] == 0)
+
+    stage.serve(OLD)
+    stage.serve(NEW, "--slow 1.5", instances=1, name="first")
+    stage.call()
+    stage.start("--steps 25%,50%,90% --step-time 45s --bake 45s --pause-at 25%")
+    kill_in("starting")
+    stage.serve(NEW, "--slow 1.5", instances=9)
+    kill_in("progressing")
+    kill_in("paused")
+    stage.must(f"rollout resume {stage.service}")
+    kill_in("held")
+    stage.plant("", "first", NEW)
+    is_shipped(stage, 8 * MINUTE)
+    kill_in("done")
+
+    history = sorted(registry.json(f"history {stage.service}"), key=lambda change: change["revision"])
+    steps = [(change["after"]["weights"].get(NEW), seconds(change["at"])) for change in history[1:]]
+    require([share for share, _ in steps] == [2_500, 5_000, 9_000, ALL], f"the steps were {steps}")
+    times = [round(end - begin) for (_, begin), (_, end) in zip(steps, steps[1:])]
+    require(all(time >= least for time, least in zip(times, [45, 45, 90])), f"the steps took {times} s")
+
+    stage.must(f"rollout abort {stage.service}")
+    kill_in("rolled_back")
+    delay, case = max(delays)
+    figures = f"{len(delays)} kills, continued within {delay:.1f} s ({case}); the steps took {times} s"
+    require(delay <= 10 and stage.failed == 0, figures)
+    return figures
+
+
+def by_hand(stage):
+    def take_back_in(state, flags, then=None):
+        for command in ("rollback", "rollout abort"):
+            stage.start(f"--retry {flags}")
+            if then:
+                stage.must(f"rollout {then} {stage.service}")
+            stage.reaches([state], 2 * MINUTE)
+            stage.must(f"{command} {stage.service}")
+            is_rolled_back(stage, 0)
+
+    stage.serve(OLD)
+    stage.serve(NEW, instances=1, name="first")
+    stage.call()
+    take_back_in("starting", "--steps 50%")
+    stage.serve(NEW, instances=9)
+    take_back_in("progressing", "")
+    take_back_in("paused", "", "pause")
+    take_back_in("held", "--steps 1% --step-time 1s --bake 2s")
+    take_back_in("done", "", "promote --all")
+    require(stage.failed == 0, "calls failed")
+
+    stage.start(f"--retry {SHORT} --pause-at 25%")
+    stage.reaches(["paused"], 3 * MINUTE)
+    stage.plant("--fail 20%", "first", NEW)
+    planted_at = time.time()
+    took = is_rolled_back(stage, 2 * MINUTE) - planted_at
+    return f"both commands in 5 states; a paused rollout was rolled back {took:.0f} s after its first failures"
+
+
+def bad_release(fault, rate, client, stage):
+    releases(stage, new=fault, client=client, rate=rate)
+    stage.start(SHORT)
+    if stage.reaches(["rolled_back", "held"], 10 * MINUTE)["state"] == "held":
+        # A held rollout continues by itself if its cause ends.
+        time.sleep(2 * MINUTE)
+        stage.reaches(["rolled_back", "held"], 5 * MINUTE)
+    require(stage.weights().get(NEW) != ALL, "it has all calls")
+
+
+def not_found(client, stage):
+    releases(stage, old="--not-found 10%", new="--not-found 10%", client=client)
+    stage.start(SHORT)
+    is_shipped(stage, 15 * MINUTE)
+
+
+CHECKS = {
+    "1-healthy": healthy,
+    "2-fails": partial(dead, "--fail 100%"),
+    "2-hangs": partial(dead, "--hang 100%"),
+    **{f"3-{client}": partial(fails_2_percent, client) for client in ("crate", "grpcio", "envoy")},
+    "4-slower": slower,
+    "5-queues": queues,
+    "7-kills": kills,
+    "8-by-hand": by_hand,
+}
+for client in ("crate", "grpcio"):
+    CHECKS[f"6-shared-outage-{client}"] = partial(shared_outage, client)
+    CHECKS[f"6-dead-old-instance-{client}"] = partial(dead_old_instance, client)
+    CHECKS[f"6-sick-canary-{client}"] = partial(sick_canary, client)
+for client in ("envoy", "grpcio"):
+    CHECKS[f"stock-no-calls-{client}"] = partial(bad_release, "--fail 100%", 0, client)
+    CHECKS[f"stock-few-calls-{client}"] = partial(bad_release, "--fail 100%", 0.7, client)
+    CHECKS[f"stock-fails-5-percent-{client}"] = partial(bad_release, "--fail 5%", 20, client)
+    CHECKS[f"stock-fails-3-percent-{client}"] = partial(bad_release, "--fail 3%", 40, client)
+    CHECKS[f"stock-800ms-longer-{client}"] = partial(bad_release, "--slow 41", 40, client)
+    CHECKS[f"stock-not-found-{client}"] = partial(not_found, client)

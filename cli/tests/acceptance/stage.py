@@ -1,0 +1,212 @@
+"""The processes of a check: three replicas, demo servers, and one kind of caller."""
+
+import json
+import os
+import socket
+import subprocess
+import threading
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+CLIENTS = ROOT / "target/clients/python/bin"
+PYTHON_CALLER = ROOT / "cli/src/commands/demo/caller.py"
+OLD, NEW = "v41", "v42"
+ENDS = ("done", "rolled_back", "taken_over")
+
+
+class Failed(Exception):
+    """A check did not pass."""
+
+
+def require(condition, message):
+    if not condition:
+        raise Failed(message)
+
+
+def until(what, seconds, probe, interval=1.0):
+    """Returns the first true result of `probe`."""
+    deadline = time.monotonic() + seconds
+    while not (result := probe()):
+        require(time.monotonic() < deadline, f"not within {seconds} s: {what}")
+        time.sleep(interval)
+    return result
+
+
+def free_addresses(count):
+    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
+    addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
+    for listener in listeners:
+        listener.close()
+    return addresses
+
+
+def listens(address):
+    host, port = address.split(":")
+    with socket.socket() as probe:
+        return probe.connect_ex((host, int(port))) == 0
+
+
+class Processes:
+    """Starts programs with their logs in `directory`. `close` kills them."""
+
+    def __init__(self, directory):
+        directory.mkdir(parents=True)
+        self.directory, self.started, self.lock, self.is_over = directory, [], threading.Lock(), False
+
+    def start(self, name, command, stdout=None, **variables):
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith("TRIMTAB_")}
+        with self.lock, open(self.directory / f"{name}.log", "a") as log:
+            require(not self.is_over, "interrupted")
+            process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=stdout or log, stderr=log, text=True, env=inherited | variables
+            )
+            self.started = [other for other in self.started if other.poll() is None] + [process]
+        return process
+
+    def close(self):
+        with self.lock:
+            self.is_over = True
+            for process in reversed(self.started):
+                process.kill()
+                process.wait()
+
+
+class Registry:
+    """Three replicas."""
+
+    def __init__(self, trimtab, processes):
+        self.trimtab, self.processes, self.replicas = trimtab, processes, {}
+        addresses = free_addresses(6)
+        self.addresses, self.xds = addresses[:3], addresses[3:]
+        self.endpoints = ",".join(self.addresses)
+        self.start(1, 2, 3)
+        until("a leader", 60, self.leader)
+
+    def start(self, *ids):
+        peers = ",".join(f"{id}={address}" for id, address in enumerate(self.addresses, 1))
+        for id in ids:
+            flags = f"--id={id} --listen={self.addresses[id - 1]} --xds={self.xds[id - 1]} --peers={peers}".split()
+            data = self.processes.directory / f"replica-{id}"
+            command = [self.trimtab, "serve", "--until-stdin-closes", "--data-dir", data, *flags]
+            self.replicas[id] = self.processes.start(f"replica-{id}", command)
+
+    def kill(self, *ids):
+        for id in ids:
+            self.replicas[id].kill()
+            self.replicas[id].wait()
+
+    def leader(self):
+        return (self.json("cluster status") or {}).get("leader_id")
+
+    def run(self, line):
+        """Runs a command of `trimtab`. Returns its exit code and its output."""
+        command = [self.trimtab, "--endpoints", self.endpoints, *line.split()]
+        process = self.processes.start("commands", command, subprocess.PIPE)
+        output, _ = process.communicate()
+        return process.returncode, output
+
+    def json(self, line):
+        """The result of a command, or None if it has none."""
+        _, output = self.run(f"{line} --output json")
+        result = json.loads(output or "null")
+        return None if isinstance(result, dict) and "error" in result else result
+
+
+class Stage:
+    """A service with an old and a new release, and its caller."""
+
+    def __init__(self, service, registry, processes):
+        self.service, self.registry, self.processes = service, registry, processes
+        self.servers, self.ready = {}, {OLD: 0, NEW: 0}
+        self.calls, self.failed, self.first_new_call, self.started = 0, 0, None, None
+
+    def must(self, line):
+        code, output = self.registry.run(line)
+        require(code == 0, f"`trimtab {line}` ended with {code}")
+        return output
+
+    def serve(self, group, flags="", instances=10, name=None, latency="20ms"):
+        """Starts instances in one process. `name` is for `plant`, and begins their ids."""
+        name = name or group
+        line = f"demo server {self.service} {group} {name} --instances {instances} --latency {latency} --random {flags}"
+        command = [self.registry.trimtab, *line.split(), "--endpoints", self.registry.endpoints]
+        self.servers[name] = self.processes.start(name, command)
+        self.ready[group] += instances
+        self.must(f"wait {self.service} {group} --ready {self.ready[group]} --timeout 2m")
+
+    def plant(self, faults, *names):
+        for name in names:
+            print(faults, file=self.servers[name].stdin, flush=True)
+
+    def call(self, client="crate", rate=100):
+        """Starts the caller. `client` is crate, grpcio or envoy."""
+        variables = {}
+        if client == "crate":
+            command = [self.registry.trimtab, "demo", "caller", self.service, f"--rate={rate}"]
+            command += ["--endpoints", self.registry.endpoints]
+        else:
+            config = self.processes.directory / "bootstrap.json"
+            if client == "grpcio":
+                config.write_text(self.must(f"xds bootstrap {self.service}"))
+                target, variables = f"xds:///{self.service}", {"GRPC_XDS_BOOTSTRAP": str(config)}
+            else:
+                target = self.start_envoy(config)
+            # At this rate the first call comes after all checks have ended.
+            command = [CLIENTS / "python3", PYTHON_CALLER, target, str(rate or 1e-5), self.service]
+        caller = self.processes.start("caller", command, subprocess.PIPE, **variables)
+        threading.Thread(target=self.count, args=[caller.stdout], daemon=True).start()
+        until("the first call", 60, lambda: self.calls or not rate)
+
+    def start_envoy(self, config):
+        [address] = free_addresses(1)
+        config.write_text(self.must(f"xds bootstrap --for envoy --listen {address} {self.service}"))
+        flags = "--disable-hot-restart --concurrency 1 --log-level warning".split()
+        self.processes.start("envoy", [CLIENTS / "envoy", "--config-path", config, *flags])
+        until("Envoy listens", 60, lambda: listens(address))
+        return f"http://{address}"
+
+    def count(self, lines):
+        for call in map(json.loads, lines):
+            self.calls += 1
+            if call["error"] and "no such item" not in call["error"]:
+                self.failed += 1
+            # A call without a release has hung.
+            if call["release"] != OLD:
+                self.first_new_call = min(self.first_new_call or call["began"], call["began"])
+
+    def start(self, flags=""):
+        self.started = time.time()
+        self.must(f"rollout start {self.service} {NEW} {flags}")
+
+    def rollout(self):
+        """The newest rollout, or None while no replica has a leader."""
+        status = self.registry.json(f"rollout status {self.service}")
+        return status["rollout"] if status and not status["possibly_stale"] else None
+
+    def reaches(self, states, seconds, share=None):
+        """Waits until the rollout has one of `states`, at `share` percent. Fails if it ends in another way."""
+
+        def probe():
+            rollout = self.rollout()
+            if rollout and rollout["state"] in states and share in (None, share_of(rollout)):
+                return rollout
+            require(not rollout or rollout["state"] not in ENDS, f"it is not {' or '.join(states)}")
+
+        return until(" or ".join(states), seconds, probe, interval=2.0)
+
+    def weights(self):
+        return until("the route", 10, lambda: self.registry.json(f"resolve {self.service}"))["route"]["weights"]
+
+    def summary(self):
+        """The state of the rollout, and what the caller saw."""
+        calls = f"{self.failed} of {self.calls} calls failed"
+        if not (rollout := self.started and self.rollout()):
+            return calls
+        state = f"{rollout['state']} at {share_of(rollout):g}%"
+        return f"{state}, {time.time() - self.started:.0f} s after the start; {calls}; \"{rollout['message']}\""
+
+
+def share_of(rollout):
+    """The share of the last step that it reached, in percent."""
+    return 0 if rollout["step"] is None else rollout["plan"]["steps_basis_points"][rollout["step"]] / 100
