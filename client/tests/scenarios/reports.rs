@@ -109,7 +109,7 @@ async fn layer_reports_each_kind_of_response() {
         let http = ResolveLayer::new(client).layer(http);
         let request = Request::get("http://catalog.trimtab/").body(Empty::new());
         let get = async {
-            let body = http.oneshot(request?).await?.into_body();
+            let body = http.clone().oneshot(request?).await?.into_body();
             Ok::<_, BoxError>(body.collect().await?)
         };
         let limit = Duration::from_millis(response.map_or(2_000, |_| 60_000));
