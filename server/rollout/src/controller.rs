@@ -210,8 +210,8 @@ fn with_instances(registry: &Registry, canary: &Canary, mut samples: [Sample; 2]
     let tallies = registry.service(&canary.service).map(Service::tally);
     let tallies = tallies.unwrap_or_default();
     let ready = |group| tallies.get(group).map_or(0, |tally| tally.ready);
-    samples[0].instances = ready(&canary.group);
     samples[1].instances = canary.controls.iter().map(ready).sum();
+    samples[0].instances = ready(&canary.group);
     samples
 }
 

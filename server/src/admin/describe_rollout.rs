@@ -86,7 +86,7 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         State::Starting | State::Progressing | State::Held => (waits_for.cause(), newer.clone()),
         State::Paused => (
             cause,
-            format!("{message}. The step has not passed: {newer}"),
+            format!("{message}. After a resume, the step would wait: {newer}"),
         ),
         State::Done if rollout.awaits_teardown && checkpoint.intervals_since_done > 0 => {
             (cause, format!("{message}. The teardown waits: {newer}"))

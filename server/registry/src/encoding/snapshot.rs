@@ -59,8 +59,9 @@ impl Snapshot {
         }
         for rollout in &self.rollouts {
             let id = rollout.id;
-            if id.max(rollout.revision) > applied.revision() {
-                return fail(format!("rollout {id} has revision {}", rollout.revision));
+            let newest = id.max(rollout.revision);
+            if newest > applied.revision() {
+                return fail(format!("rollout {id} has something of revision {newest}"));
             }
             if let Err(invalid) = rollout.plan.check() {
                 return fail(format!("rollout {id}: {invalid}"));

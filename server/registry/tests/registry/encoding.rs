@@ -9,8 +9,10 @@ use std::path::PathBuf;
 use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, Target};
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::{Action, Move};
 
 use crate::properties::reborn;
+use crate::rollout::{start, steer};
 use crate::snapshot::{encode, full_world};
 use crate::world::*;
 
@@ -59,6 +61,9 @@ fn commands() -> Vec<Command> {
         forget(&["catalog", "cart"]),
         revoke("spiffe://trimtab/service/cart", false),
         Command::SetClusterVersion(1),
+        start(&[("catalog", "v2"), ("cart", "v7")]),
+        steer(Action::Abort),
+        World::rolling_out().move_to(Move::Hold),
     ]
 }
 

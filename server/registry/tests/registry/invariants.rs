@@ -34,6 +34,7 @@ fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
 
 /// Checks the invariants of a registry.
 pub(crate) fn check_invariants(registry: &Registry) {
+    check_rollouts(registry);
     for service in registry.services() {
         assert!(service.revision() <= registry.applied().revision());
         assert!(service.route_revision() <= service.revision());
@@ -61,6 +62,20 @@ pub(crate) fn check_invariants(registry: &Registry) {
             assert_eq!(group.instances, tally.instances);
             let is_decided = group.had_weight || group.rolled_back_by.is_some();
             assert!(tally.instances > 0 || (is_decided && !group.retiring));
+        }
+    }
+}
+
+/// Checks that a live rollout is the only one of its services, and that they have its share.
+fn check_rollouts(registry: &Registry) {
+    let rollouts = registry.rollouts();
+    for rollout in rollouts.open().filter(|rollout| rollout.is_live()) {
+        for canary in &rollout.canaries {
+            assert_eq!(rollouts.live(&canary.service), Some(rollout));
+            let has_route = registry.view(&canary.service).is_some();
+            if has_route && rollout.step.is_some() {
+                assert_eq!(registry.canary_weight(canary), rollout.share());
+            }
         }
     }
 }

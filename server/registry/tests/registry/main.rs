@@ -22,6 +22,8 @@ mod rebase_revisions;
 mod registration;
 mod revocation;
 mod rollback;
+mod rollout;
+mod rollout_events;
 mod shift;
 mod snapshot;
 mod steps;

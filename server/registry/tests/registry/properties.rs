@@ -54,6 +54,22 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
             }
             Outcome::Shifted(routed)
         }
+        Outcome::Rollout {
+            mut rollout,
+            joined,
+            routed,
+        } => {
+            let changed = std::sync::Arc::make_mut(&mut rollout);
+            (changed.id, changed.route_revision) = (none, none);
+            let Outcome::Shifted(routed) = undated(Outcome::Shifted(routed)) else {
+                panic!("another kind of outcome");
+            };
+            Outcome::Rollout {
+                rollout,
+                joined,
+                routed,
+            }
+        }
         judged @ Outcome::LeasesExpired(_) => judged,
         other @ (Outcome::Forgotten { .. } | Outcome::Revoked { .. }) => other,
         version @ Outcome::ClusterVersion(_) => version,

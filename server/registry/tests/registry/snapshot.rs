@@ -26,6 +26,11 @@ pub(crate) fn full_world() -> World {
     world.ask(&teardown("ending", "v1", forced())).unwrap();
     let revoked = revoke("spiffe://trimtab/service/cart", false);
     world.ask(&revoked).unwrap();
+    world.register("rolling", "v1", "old");
+    world.register("rolling", "v2", "new");
+    world
+        .ask(&crate::rollout::start(&[("rolling", "v2")]))
+        .unwrap();
     world
 }
 

@@ -6,15 +6,17 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
 use trimtab_registry::command::{
-    Adjustment, Change, Command, ExpireLeases, Expiry, RollbackTarget, Share, Target,
+    Adjustment, Change, Command, ExpireLeases, Expiry, RollbackTarget, Share, StartRollout, Target,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey};
 use trimtab_registry::name::Address;
 use trimtab_registry::policy::{Count, RoutePolicy};
 use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::{Action, Move, Plan};
 use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 use trimtab_registry::state::Registry;
 
+use crate::rollout::{asked, decided, steering};
 use crate::world::*;
 pub(crate) const SERVICES: [&str; 2] = ["s0", "s1"];
 pub(crate) const GROUPS: [&str; 3] = ["g0", "g1", "g2"];
@@ -58,6 +60,9 @@ pub(crate) enum Step {
     },
     Teardown(&'static str, &'static str, Change),
     Adjust(&'static str, &'static str, Adjustment),
+    StartRollout(Vec<&'static str>, &'static str, bool, Change),
+    SteerRollout(&'static str, Action, Change),
+    MoveRollout(&'static str, Move),
     Revoke(&'static str, bool),
 }
 
@@ -215,12 +220,40 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         3 => expire_leases,
         5 => shift,
         3 => rollback,
+        5 => rollout_steps(),
         1 => (select(&SERVICES), select(&GROUPS), changes())
             .prop_map(|(of, name, change)| Step::Teardown(of, name, change)),
         1 => (select(&SERVICES), select(&INSTANCES), adjustment)
             .prop_map(|(of, id, adjustment)| Step::Adjust(of, id, adjustment)),
         1 => (select(&IDENTITIES), any::<bool>())
             .prop_map(|(identity, restore)| Step::Revoke(identity, restore)),
+    ]
+}
+
+fn rollout_steps() -> impl Strategy<Value = Step> {
+    let actions = vec![
+        Action::Pause,
+        Action::Resume,
+        Action::Promote,
+        Action::PromoteAll,
+        Action::Abort,
+    ];
+    let moves = vec![
+        Move::Stay,
+        Move::Hold,
+        Move::Continue,
+        Move::Pause,
+        Move::Advance,
+        Move::Advance,
+        Move::RollBack,
+        Move::EndTeardown,
+    ];
+    prop_oneof![
+        (services(), select(&GROUPS), any::<bool>(), changes())
+            .prop_map(|(of, name, replace, change)| Step::StartRollout(of, name, replace, change)),
+        (select(&SERVICES), select(actions), changes())
+            .prop_map(|(of, action, change)| Step::SteerRollout(of, action, change)),
+        (select(&SERVICES), select(moves)).prop_map(|(of, to)| Step::MoveRollout(of, to)),
     ]
 }
 
@@ -315,6 +348,23 @@ impl Step {
             }
             Step::Teardown(of, name, change) => teardown(of, name, change),
             Step::Adjust(of, id, adjustment) => adjust(of, id, adjustment),
+            Step::StartRollout(of, name, replace, change) => {
+                let canaries: Vec<_> = of.into_iter().map(|of| (of, name)).collect();
+                let plan = Plan {
+                    teardown_after_seconds: Some(1),
+                    ..Plan::default()
+                };
+                Command::StartRollout(StartRollout {
+                    plan,
+                    replace,
+                    change,
+                    ..asked(&canaries)
+                })
+            }
+            Step::SteerRollout(of, action, change) => {
+                Command::SteerRollout(steering(of, action, change))
+            }
+            Step::MoveRollout(of, to) => Command::MoveRollout(decided(registry, of, to)),
             Step::Revoke(identity, restore) => revoke(identity, restore),
         }
     }

@@ -158,6 +158,7 @@ impl World {
 /// Checks that two registries are equal, except for the position of the last entry and the
 /// remembered requests.
 pub(crate) fn assert_same_contents(a: &Registry, b: &Registry) {
+    assert_eq!(a.rollouts(), b.rollouts());
     assert_eq!(a.services().len(), b.services().len());
     for (a, b) in a.services().zip(b.services()) {
         assert_eq!(a.revision(), b.revision());

@@ -123,20 +123,23 @@ impl ServiceJudge {
     }
 
     pub(super) fn failures(&self) -> Finding {
-        let tolerated = self.analysis.totals().tolerated_errors;
         let counts = self.counts("failed", |calls| calls.errors);
+        let limit = self.limit(self.analysis.totals().tolerated_errors);
         let sources = self.errors.describe();
-        let message = format!("{counts}. At most {tolerated:.0} are tolerated{sources}");
-        Finding::new(Cause::Failures, message)
+        Finding::new(Cause::Failures, format!("{counts}. {limit}{sources}"))
     }
 
     pub(super) fn client_errors(&self) -> Finding {
-        let tolerated = self.analysis.totals().tolerated_client_errors;
         let verb = "returned a client error, such as 404 or NOT_FOUND, for";
         let counts = self.counts(verb, |calls| calls.client_errors);
+        let limit = self.limit(self.analysis.totals().tolerated_client_errors);
         let sources = self.client_errors.describe();
-        let message = format!("{counts}. At most {tolerated:.0} are tolerated{sources}");
-        Finding::new(Cause::ClientErrors, message)
+        Finding::new(Cause::ClientErrors, format!("{counts}. {limit}{sources}"))
+    }
+
+    fn limit(&self, tolerated: f64) -> String {
+        let calls = self.analysis.totals().canary().calls.max(1);
+        format!("The limit is {:.2}%", 100.0 * tolerated / calls as f64)
     }
 
     /// What the bake has shown, and what it has not.

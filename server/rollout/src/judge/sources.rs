@@ -56,7 +56,7 @@ impl Sources {
         let mut text = String::new();
         let (failing, ready) = (self.instances.ranked().len(), self.ready as usize);
         if (1..=ready).contains(&failing) {
-            text += &format!(". They come from {failing} of {ready} instances");
+            text += &format!(". This happened on {failing} of {ready} instances");
         }
         if let Some((identity, _)) = self.identities.ranked().first() {
             text += &format!(". The caller that reported most is {identity}");

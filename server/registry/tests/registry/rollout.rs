@@ -1,0 +1,335 @@
+//! Rollouts: start, the moves of the leader, and the requests of operators.
+
+use std::sync::Arc;
+
+use trimtab_registry::command::{
+    Change, Command, MoveRollout, NewCanary, StartRollout, SteerRollout,
+};
+use trimtab_registry::outcome::{Effect, Outcome};
+use trimtab_registry::rejection::RefusalKind;
+use trimtab_registry::rollout::{Action, Cause, Finding, Move, Plan, Rollout, State};
+use trimtab_registry::state::Registry;
+
+use crate::world::*;
+
+/// The request to roll out these groups of these services with the default plan.
+pub(crate) fn asked(canaries: &[(&str, &str)]) -> StartRollout {
+    let canaries = canaries.iter().map(|(of, name)| NewCanary {
+        service: service(of),
+        group: group(name),
+    });
+    StartRollout {
+        canaries: canaries.collect(),
+        plan: Plan::default(),
+        replace: false,
+        change: change(),
+    }
+}
+
+pub(crate) fn start(canaries: &[(&str, &str)]) -> Command {
+    Command::StartRollout(asked(canaries))
+}
+
+pub(crate) fn steering(of: &str, action: Action, change: Change) -> SteerRollout {
+    SteerRollout {
+        service: service(of),
+        action,
+        expected_id: None,
+        checked_step: None,
+        change,
+    }
+}
+
+pub(crate) fn steer(action: Action) -> Command {
+    Command::SteerRollout(steering("s", action, change()))
+}
+
+/// The move that a leader decides for the newest rollout of a service.
+pub(crate) fn decided(registry: &Registry, of: &str, to: Move) -> MoveRollout {
+    let rollout = registry.rollouts().of(&service(of)).next();
+    MoveRollout {
+        term: TERM,
+        id: rollout.map(|rollout| rollout.id).unwrap_or_default(),
+        from: rollout.map(|rollout| rollout.revision).unwrap_or_default(),
+        to,
+        finding: Finding::new(Cause::Check, "a reason"),
+        checkpoint: vec![1, 2, 3].into(),
+        at_ms: 1_700_000_060_000,
+    }
+}
+
+impl World {
+    /// Service "s" with the groups v1, v2 and v3, and a rollout of v2 at its first step.
+    pub(crate) fn rolling_out() -> Self {
+        let mut world = Self::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
+        world.ask(&start(&[("s", "v2")])).unwrap();
+        world
+    }
+
+    pub(crate) fn rollout(&self) -> Arc<Rollout> {
+        let mut rollouts = self.registry.rollouts().of(&service("s"));
+        Arc::clone(rollouts.next().unwrap())
+    }
+
+    pub(crate) fn move_to(&self, to: Move) -> Command {
+        Command::MoveRollout(decided(&self.registry, "s", to))
+    }
+
+    pub(crate) fn moved(&mut self, to: Move) {
+        self.ask(&self.move_to(to)).unwrap();
+    }
+
+    /// The state of the rollout and the weights of "s", in the format "held: v1=9900 v2=100".
+    pub(crate) fn stage(&self) -> String {
+        format!("{}: {}", self.rollout().state, self.weights("s"))
+    }
+
+    pub(crate) fn remove(&mut self, of: &str, ids: &[&str]) {
+        for id in ids {
+            self.ask(&deregister(self.lease(of, id))).unwrap();
+        }
+    }
+}
+
+#[test]
+fn each_step_changes_state_and_weights_at_one_revision() {
+    let mut world = World::rolling_out();
+    for share in [100, 500, 2_500, 5_000, 9_000] {
+        let rest = 10_000 - share;
+        assert_eq!(world.stage(), format!("progressing: v1={rest} v2={share}"));
+        assert_eq!(world.rollout().revision, world.route_revision("s"));
+        world.moved(Move::Advance);
+    }
+    assert_eq!(world.stage(), "done: v2=10000");
+    assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:DARK");
+    assert_eq!(world.rollout().checkpoint, vec![1, 2, 3]);
+    world.refused(&world.move_to(Move::RollBack));
+}
+
+#[test]
+fn move_of_another_term_or_from_an_earlier_state_is_refused() {
+    let mut world = World::rolling_out();
+    let advance = decided(&world.registry, "s", Move::Advance);
+    world.refused(&Command::MoveRollout(MoveRollout {
+        term: TERM - 1,
+        ..advance.clone()
+    }));
+    let advance = Command::MoveRollout(advance);
+    world.ask(&advance).unwrap();
+    assert_eq!(world.refused(&advance).kind(), RefusalKind::Outdated);
+
+    let advance = world.move_to(Move::Advance);
+    world.ask(&steer(Action::Pause)).unwrap();
+    world.refused(&advance);
+    for to in [Move::Advance, Move::Hold, Move::Continue] {
+        world.refused(&world.move_to(to));
+    }
+    world.moved(Move::RollBack);
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn steps_wait_for_the_capacity_of_the_canary() {
+    let mut world = World::with(&[("v1", 10), ("v2", 2)]);
+    let plan = Plan {
+        steps: vec![2_500, 5_000],
+        ..Plan::default()
+    };
+    let asked = StartRollout {
+        plan,
+        ..asked(&[("s", "v2")])
+    };
+    world.ask(&Command::StartRollout(asked)).unwrap();
+    assert_eq!(world.stage(), "starting: v1=10000");
+    assert_eq!(world.rollout().finding.cause, Cause::CanaryTooSmall);
+    world.refused(&world.move_to(Move::Advance));
+
+    world.grow("s", "v2", 8);
+    world.moved(Move::Advance);
+    let refusal = world.refused(&world.move_to(Move::Advance)).to_string();
+    assert!(refusal.contains("capacity 800, and needs 900"), "{refusal}");
+    world.grow("s", "v2", 9);
+    world.moved(Move::Advance);
+    assert_eq!(world.stage(), "progressing: v1=5000 v2=5000");
+    let refusal = world.refused(&steer(Action::Promote)).to_string();
+    assert!(refusal.ends_with("or use --force"), "{refusal}");
+}
+
+#[test]
+fn control_that_shrinks_stops_the_steps_at_a_quarter_until_an_operator_promotes() {
+    let mut world = World::rolling_out();
+    world.remove("s", &["v1-0", "v1-1"]);
+    world.moved(Move::Advance);
+    world.moved(Move::Advance);
+    let refusal = world.refused(&world.move_to(Move::Advance)).to_string();
+    assert!(refusal.contains("cannot take all calls back"), "{refusal}");
+    world.ask(&steer(Action::PromoteAll)).unwrap();
+    assert_eq!(world.stage(), "done: v2=10000");
+    let message = &world.rollout().finding.message;
+    assert!(message.contains("without a verdict"), "{message}");
+}
+
+#[test]
+fn rollback_to_a_control_without_ready_instances_needs_force() {
+    let mut world = World::rolling_out();
+    world.remove("s", &["v1-0", "v1-1", "v1-2", "v1-3"]);
+    world.refused(&world.move_to(Move::RollBack));
+    world.refused(&steer(Action::Abort));
+    let abort = steering("s", Action::Abort, forced());
+    world.ask(&Command::SteerRollout(abort)).unwrap();
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
+    let mut world = World::rolling_out();
+    world.moved(Move::Advance);
+    let first = world.rollout();
+    let joined = world.ask(&start(&[("s", "v2")])).unwrap();
+    assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
+    let refusal = world.refused(&start(&[("s", "v3")])).to_string();
+    assert!(refusal.contains("--replace"), "{refusal}");
+
+    let replacing = |name| StartRollout {
+        replace: true,
+        ..asked(&[("s", name)])
+    };
+    // v1 would have all calls after the rollback of v2.
+    world.refused(&Command::StartRollout(replacing("v1")));
+    world.ask(&Command::StartRollout(replacing("v3"))).unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:ROLLED_BACK v3:DARK");
+    let replaced = world.registry.rollouts().get(first.id).unwrap();
+    assert_eq!(replaced.state, State::RolledBack);
+    world.moved(Move::Advance);
+    assert_eq!(world.stage(), "progressing: v1=9900 v3=100");
+}
+
+#[test]
+fn start_joins_a_rollout_that_is_done_only_while_its_group_has_all_calls() {
+    let mut world = World::rolling_out();
+    world.ask(&steer(Action::PromoteAll)).unwrap();
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    assert_eq!(world.stage(), "done: v2=10000");
+    world.shift(switch("v3")).unwrap();
+    world.refused(&steer(Action::Abort));
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    assert_eq!(world.stage(), "progressing: v2=100 v3=9900");
+}
+
+#[test]
+fn group_that_was_rolled_back_needs_a_retry() {
+    let mut world = World::rolling_out();
+    world.moved(Move::RollBack);
+    let refusal = world.refused(&start(&[("s", "v2")])).to_string();
+    assert!(
+        refusal.contains("(a reason)") && refusal.contains("--retry"),
+        "{refusal}"
+    );
+    let asked = StartRollout {
+        change: retried(),
+        ..asked(&[("s", "v2")])
+    };
+    world.ask(&Command::StartRollout(asked)).unwrap();
+    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
+}
+
+#[test]
+fn repeated_requests_start_and_promote_once() {
+    let mut world = World::with(&[("v1", 4), ("v2", 4)]);
+    let start = Command::StartRollout(StartRollout {
+        change: named("start"),
+        ..asked(&[("s", "v2")])
+    });
+    let promote = Command::SteerRollout(steering("s", Action::Promote, named("promote")));
+    for command in [&start, &promote, &promote] {
+        world.ask(command).unwrap();
+    }
+    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
+    world.rollback().unwrap();
+    let Outcome::Rollout { routed, .. } = world.ask(&start).unwrap() else {
+        panic!("not the outcome of a rollout");
+    };
+    assert_eq!(routed.effect, Effect::Replayed);
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn result_of_a_check_resumes_only_the_pause_for_that_check() {
+    let mut world = World::rolling_out();
+    let checked = |step| {
+        Command::SteerRollout(SteerRollout {
+            checked_step: Some(step),
+            ..steering("s", Action::Resume, change())
+        })
+    };
+    world.moved(Move::Pause);
+    world.refused(&checked(1));
+    world.ask(&steer(Action::Pause)).unwrap();
+    world.refused(&checked(0));
+    world.ask(&steer(Action::Resume)).unwrap();
+    assert_eq!(world.rollout().resumed_from, Cause::None);
+
+    world.moved(Move::Pause);
+    world.ask(&checked(0)).unwrap();
+    assert_eq!(world.rollout().resumed_from, Cause::Check);
+    world.moved(Move::Advance);
+    assert_eq!(world.rollout().resumed_from, Cause::None);
+}
+
+#[test]
+fn invalid_plans_are_refused() {
+    let with_steps = |steps: &[u32]| Plan {
+        steps: steps.to_vec(),
+        ..Plan::default()
+    };
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    for (plan, rule) in [
+        (with_steps(&[]), "1 to 20 steps"),
+        (with_steps(&[0, 500]), "above 0%"),
+        (with_steps(&[500, 10_000]), "below 100%"),
+        (with_steps(&[500, 500]), "must rise"),
+        (with_steps(&[6_000, 9_000]), "at most 50%"),
+        (
+            Plan {
+                pause_at: vec![700],
+                ..Plan::default()
+            },
+            "1%,5%,25%,50%,90%",
+        ),
+        (
+            Plan {
+                bake_seconds: 0,
+                ..Plan::default()
+            },
+            "1 s to 24 h",
+        ),
+    ] {
+        let asked = StartRollout {
+            plan,
+            ..asked(&[("s", "v2")])
+        };
+        let refusal = world.refused(&Command::StartRollout(asked)).to_string();
+        assert!(refusal.contains(rule), "{refusal}");
+    }
+}
+
+#[test]
+fn registry_has_at_most_1000_live_rollouts_and_10_ended_ones_for_a_service() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1)]);
+    let retry = Command::StartRollout(StartRollout {
+        change: retried(),
+        ..asked(&[("s", "v2")])
+    });
+    for _ in 0..12 {
+        world.ask(&retry).unwrap();
+        world.moved(Move::RollBack);
+    }
+    assert_eq!(world.registry.rollouts().of(&service("s")).count(), 10);
+    assert_eq!(world.registry.rollouts().closed().count(), 10);
+    for name in (0..1_000).map(|number| format!("s{number}")) {
+        world.register(&name, "v1", &format!("{name}-a"));
+        world.register(&name, "v2", &format!("{name}-b"));
+        world.ask(&start(&[(&name, "v2")])).unwrap();
+    }
+    assert_eq!(world.refused(&retry).kind(), RefusalKind::Full);
+}

@@ -1,0 +1,203 @@
+//! What other commands do to a rollout, and what a rollout forbids.
+
+use trimtab_registry::command::{Change, Command, StartRollout};
+use trimtab_registry::revision::Position;
+use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
+
+use crate::rollout::{asked, start, steer};
+use crate::world::*;
+
+/// A rollout of v2 in each state in which it can be rolled back. v1 has replaced v0 before.
+fn in_each_state() -> Vec<World> {
+    let moves: [&[Move]; 5] = [
+        &[],
+        &[Move::Advance],
+        &[Move::Advance, Move::Pause],
+        &[Move::Advance, Move::Hold],
+        &[Move::Advance, Move::Advance],
+    ];
+    let world = |moves: &[Move]| {
+        let mut world = World::with(&[("v0", 4), ("v1", 4), ("v2", 1)]);
+        world.shift(switch("v1")).unwrap();
+        let plan = Plan {
+            steps: vec![5_000],
+            ..Plan::default()
+        };
+        let asked = StartRollout {
+            plan,
+            ..asked(&[("s", "v2")])
+        };
+        world.ask(&Command::StartRollout(asked)).unwrap();
+        world.grow("s", "v2", 4);
+        moves.iter().for_each(|to| world.moved(*to));
+        world
+    };
+    let worlds: Vec<World> = moves.into_iter().map(world).collect();
+    let states: Vec<_> = worlds
+        .iter()
+        .map(|world| world.rollout().state.to_string())
+        .collect();
+    assert_eq!(
+        states,
+        ["starting", "progressing", "paused", "held", "done"]
+    );
+    worlds
+}
+
+/// A rollout of v2 in the services "s" and "t".
+fn two_services() -> World {
+    let mut world = World::with(&[("v1", 2), ("v2", 2)]);
+    world.register("t", "v1", "t-a");
+    world.register("t", "v2", "t-b");
+    world.ask(&start(&[("t", "v2"), ("s", "v2")])).unwrap();
+    world
+}
+
+#[test]
+fn rollback_and_abort_work_in_each_state() {
+    let by_name = rollback("s", Undo::Group(Some(group("v2"))));
+    for command in [
+        rollback("s", Undo::Group(None)),
+        by_name,
+        steer(Action::Abort),
+    ] {
+        for mut world in in_each_state() {
+            let late_move = world.move_to(Move::Advance);
+            world.ask(&command).unwrap();
+            assert_eq!(world.stage(), "rolled back: v1=10000", "{command:?}");
+            assert_eq!(world.groups("s"), "v0:STANDBY v1:ACTIVE v2:ROLLED_BACK");
+            world.refused(&late_move);
+            world.refused(&steer(Action::Promote));
+            world.ask(&steer(Action::Abort)).unwrap();
+        }
+    }
+}
+
+#[test]
+fn rollback_is_not_refused_because_a_job_resumed_the_rollout_meanwhile() {
+    let mut world = World::rolling_out();
+    let started = Some(world.registry.applied().revision());
+    world.ask(&steer(Action::Resume)).unwrap();
+    let change = Change {
+        started,
+        ..change()
+    };
+    world
+        .ask(&rollback_all(&["s"], Undo::Group(None), change))
+        .unwrap();
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn switch_to_another_group_takes_a_live_rollout_over() {
+    for mut world in in_each_state().into_iter().take(4) {
+        world.shift(switch("v1")).unwrap();
+        assert_eq!(world.stage(), "taken over: v1=10000");
+        world.refused(&world.move_to(Move::Advance));
+    }
+}
+
+#[test]
+fn rollback_of_the_last_step_takes_the_rollout_over() {
+    let mut world = World::rolling_out();
+    world.moved(Move::Advance);
+    world.step_back().unwrap();
+    assert_eq!(world.stage(), "taken over: v1=9900 v2=100");
+    world.ask(&steer(Action::Abort)).unwrap();
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn other_shifts_and_teardowns_are_refused_also_with_force_but_a_policy_passes() {
+    let mut world = World::rolling_out();
+    let targets = [
+        switch("v2"),
+        canary("v2", 5_000),
+        canary("v3", 100),
+        weights(&[("v1", 10_000)]),
+    ];
+    let shifts = targets.map(|target| shift(vec![to("s", target)], forced()));
+    let teardowns = ["v1", "v2"].map(|name| teardown("s", name, forced()));
+    for command in shifts.iter().chain(&teardowns) {
+        let refusal = world.refused(command).to_string();
+        assert!(
+            refusal.contains("rollout promote s") && refusal.contains("rollout abort s"),
+            "{refusal}"
+        );
+    }
+    world.ask(&teardown("s", "v3", change())).unwrap();
+    world.ask(&policy("s", every_policy())).unwrap();
+    world.moved(Move::Advance);
+    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
+    world.moved(Move::RollBack);
+    let view = world.registry.view(&service("s")).unwrap();
+    assert_eq!(view.route.policy, every_policy());
+}
+
+#[test]
+fn rollback_restores_the_weights_of_several_controls() {
+    let mut world = World::with(&[("v1", 3), ("v2", 3), ("v3", 6)]);
+    world
+        .shift(weights(&[("v1", 3_333), ("v2", 6_667)]))
+        .unwrap();
+    world.ask(&start(&[("s", "v3")])).unwrap();
+    (0..4).for_each(|_| world.moved(Move::Advance));
+    world.moved(Move::RollBack);
+    assert_eq!(world.stage(), "rolled back: v1=3333 v2=6667");
+}
+
+#[test]
+fn services_of_one_rollout_move_and_roll_back_together() {
+    let mut world = two_services();
+    world.moved(Move::Advance);
+    assert_eq!(world.weights("t"), "v1=9500 v2=500");
+    assert_eq!(world.route_revision("s"), world.route_revision("t"));
+    assert_eq!(world.rollback().unwrap().changes.len(), 2);
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+    assert_eq!(world.groups("t"), "v1:ACTIVE v2:ROLLED_BACK");
+}
+
+#[test]
+fn rollback_of_one_service_wins_although_another_has_no_way_back() {
+    let mut world = two_services();
+    world.remove("t", &["t-a"]);
+    let warnings = world.rollback().unwrap().warnings.join("\n");
+    assert!(
+        warnings.contains("v2 of service t keeps 1% of the calls"),
+        "{warnings}"
+    );
+    assert_eq!(world.stage(), "taken over: v1=10000");
+}
+
+#[test]
+fn teardown_after_the_end_is_cancelled_when_the_control_gets_calls_again() {
+    let mut world = World::with(&[("v1", 2), ("v2", 2)]);
+    let plan = Plan {
+        teardown_after_seconds: Some(60),
+        ..Plan::default()
+    };
+    let asked = StartRollout {
+        plan,
+        ..asked(&[("s", "v2")])
+    };
+    world.ask(&Command::StartRollout(asked)).unwrap();
+    world.ask(&steer(Action::PromoteAll)).unwrap();
+    assert!(world.rollout().awaits_teardown);
+    world.shift(canary("v1", 100)).unwrap();
+    assert_eq!(world.registry.rollouts().open().len(), 0);
+}
+
+#[test]
+fn restore_from_a_backup_pauses_live_rollouts() {
+    let mut world = World::rolling_out();
+    let at = Position {
+        index: 1_000,
+        term: TERM,
+    };
+    world.registry.rebase_revisions(at).unwrap();
+    let rollout = world.rollout();
+    assert_eq!(
+        (rollout.state, rollout.finding.cause),
+        (State::Paused, Cause::Restored)
+    );
+}

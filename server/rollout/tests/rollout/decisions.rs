@@ -1,0 +1,316 @@
+//! The answer of a rollout for each kind of release, and the options that change it.
+
+use trimtab_registry::rollout::{Action, Cause, IfNoData, IfSlower, Plan};
+
+use crate::world::{HEALTHY, Release, World};
+
+fn with(canary: Release, plan: Plan) -> World {
+    World {
+        canary,
+        ..World::new(plan)
+    }
+}
+
+fn failing(fails: f64) -> Release {
+    Release { fails, ..HEALTHY }
+}
+
+fn taking(latency_ms: f64) -> Release {
+    Release {
+        latency_ms,
+        ..HEALTHY
+    }
+}
+
+#[track_caller]
+fn assert_says(world: &World, text: &str) {
+    assert!(world.message().contains(text), "{}", world.message());
+}
+
+#[test]
+fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
+    let mut world = World::new(Plan::default());
+    let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
+    assert_eq!(times, [61, 61, 61, 601, 121]);
+    assert_eq!(world.stage(), "done at 9000");
+    assert_says(&world, "bake at 50%: s v2 failed 0 of 30000 calls");
+    assert_says(&world, "Its p50 is");
+}
+
+#[test]
+fn failing_release_is_rolled_back_early() {
+    for (calls_per_second, fails, seconds_max) in [
+        (100.0, 1.0, 30),
+        (100.0, 0.02, 240),
+        (40.0, 0.03, 300),
+        (20.0, 0.05, 300),
+        (0.7, 1.0, 600),
+    ] {
+        let mut world = World {
+            calls_per_second,
+            ..with(failing(fails), Plan::default())
+        };
+        let answer = world.answer();
+        assert!(answer.starts_with("rolled back"), "{fails}: {answer}");
+        assert!(world.seconds <= seconds_max, "{fails}: {}", world.seconds);
+        assert_eq!(world.log.rollout().finding.cause, Cause::Failures);
+    }
+}
+
+#[test]
+fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
+    let control = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    let mut world = World {
+        control,
+        ..with(failing(0.08), Plan::default())
+    };
+    assert_eq!(world.answer(), "rolled back at 100");
+    assert_says(&world, "of 10 instances");
+}
+
+#[test]
+fn outage_of_both_releases_in_any_step_is_no_reason_for_a_rollback() {
+    for start in [10, 70, 130, 400, 800] {
+        let mut world = World::new(Plan::default());
+        world.run(start);
+        (world.canary, world.control) = (failing(0.2), failing(0.2));
+        world.run(60);
+        (world.canary, world.control) = (HEALTHY, HEALTHY);
+        assert_eq!(world.answer(), "done at 9000", "{start}");
+    }
+}
+
+#[test]
+fn releases_that_both_fail_most_calls_are_held() {
+    let mut world = World {
+        control: failing(0.7),
+        ..with(failing(0.7), Plan::default())
+    };
+    assert_eq!(world.answer(), "held at 5000");
+}
+
+#[test]
+fn dead_canary_instance_holds_the_rollout_and_is_named() {
+    let canary = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    let mut world = with(canary, Plan::default());
+    assert_eq!(world.answer(), "held at 100");
+    assert_says(&world, "trimtab instance drain s v2-0");
+    world.canary = HEALTHY;
+    world.run_to_next_stage();
+    assert_eq!(world.answer(), "done at 9000");
+}
+
+#[test]
+fn client_errors_count_only_beyond_those_of_the_control() {
+    let not_found = |client_errors| Release {
+        client_errors,
+        ..HEALTHY
+    };
+    let answer = |canary, ignore_client_errors| {
+        let plan = Plan {
+            ignore_client_errors,
+            ..Plan::default()
+        };
+        let mut world = World {
+            control: not_found(0.1),
+            ..with(not_found(canary), plan)
+        };
+        (world.answer(), world.log.rollout().finding.cause)
+    };
+    assert_eq!(answer(0.1, false).0, "done at 9000");
+    assert_eq!(
+        answer(1.0, false),
+        ("rolled back at 100".into(), Cause::ClientErrors)
+    );
+    assert_eq!(answer(1.0, true).0, "done at 9000");
+}
+
+#[test]
+fn slower_release_is_held_and_finishes_when_it_is_fast() {
+    let mut world = with(taking(30.0), Plan::default());
+    assert_eq!(world.answer(), "held at 5000");
+    assert_says(&world, "s v2 is slower: p50 is");
+    world.canary = HEALTHY;
+    world.run_to_next_stage();
+    assert_eq!(world.answer(), "done at 9000");
+}
+
+#[test]
+fn slow_release_is_found_without_reported_latencies() {
+    let mut world = World {
+        calls_per_second: 40.0,
+        reports_latencies: false,
+        ..with(taking(800.0), Plan::default())
+    };
+    assert_eq!(world.answer(), "held at 2500");
+    assert_says(&world, "estimated mean latency is 800.0ms");
+}
+
+#[test]
+fn if_slower_selects_the_answer() {
+    for (if_slower, answer) in [
+        (IfSlower::RollBack, "rolled back at 5000"),
+        (IfSlower::Continue, "done at 9000"),
+    ] {
+        let mut world = with(
+            taking(30.0),
+            Plan {
+                if_slower,
+                ..Plan::default()
+            },
+        );
+        assert_eq!(world.answer(), answer);
+        assert_says(&world, "and the limit");
+    }
+}
+
+#[test]
+fn rollout_without_calls_is_held_at_a_quarter_unless_told_to_continue() {
+    let idle = |plan| World {
+        calls_per_second: 0.0,
+        ..World::new(plan)
+    };
+    let mut world = idle(Plan::default());
+    assert_eq!(world.answer(), "held at 2500");
+    assert_eq!(
+        (world.seconds, world.log.rollout().finding.cause),
+        (183, Cause::NoData)
+    );
+    world.calls_per_second = 100.0;
+    world.run_to_next_stage();
+    assert_eq!(world.answer(), "done at 9000");
+
+    let mut world = idle(Plan {
+        steps: vec![100, 200],
+        ..Plan::default()
+    });
+    assert_eq!(world.answer(), "held at 200");
+
+    let mut world = idle(Plan {
+        if_no_data: IfNoData::Continue,
+        ..Plan::default()
+    });
+    assert_eq!(world.answer(), "done at 9000");
+    assert_says(&world, "NOT judged");
+}
+
+#[test]
+fn few_calls_are_no_proof() {
+    let mut world = World {
+        calls_per_second: 0.5,
+        ..World::new(Plan::default())
+    };
+    assert_eq!(world.answer(), "held at 5000");
+    assert_eq!(world.log.rollout().finding.cause, Cause::TooFewCalls);
+}
+
+#[test]
+fn canary_that_callers_do_not_reach_is_held_after_a_minute() {
+    let canary = Release {
+        is_reached: false,
+        ..HEALTHY
+    };
+    let mut world = with(canary, Plan::default());
+    assert_eq!(world.answer(), "held at 100");
+    assert_eq!(
+        (world.seconds, world.log.rollout().finding.cause),
+        (61, Cause::Unreachable)
+    );
+}
+
+#[test]
+fn canary_that_loses_all_instances_is_rolled_back() {
+    let mut world = World::new(Plan::default());
+    world.log.empty("v2");
+    assert_eq!(world.answer(), "rolled back at 100");
+    assert_says(&world, "has lost all its instances");
+}
+
+#[test]
+fn bad_release_is_held_until_the_control_can_take_its_calls() {
+    let mut world = with(failing(1.0), Plan::default());
+    world.log.empty("v1");
+    assert_eq!(world.answer(), "held at 100");
+    assert_says(&world, "as soon as that is possible");
+    world.canary = HEALTHY;
+    world.run(600);
+    world.elect();
+    world.log.grow("s", "v1");
+    world.run(1);
+    assert_eq!(world.stage(), "rolled back at 100");
+}
+
+#[test]
+fn report_only_holds_a_bad_release() {
+    let mut world = with(
+        failing(1.0),
+        Plan {
+            report_only: true,
+            ..Plan::default()
+        },
+    );
+    assert_eq!(world.answer(), "held at 100");
+    assert_says(&world, "--report-only");
+}
+
+#[test]
+fn paused_rollout_makes_no_step_but_is_rolled_back() {
+    let mut world = World::new(Plan::default());
+    world.log.steer(Action::Pause);
+    world.run(1_800);
+    assert_eq!(world.stage(), "paused at 100");
+    world.canary = failing(1.0);
+    world.run(60);
+    assert_eq!(world.stage(), "rolled back at 100");
+}
+
+#[test]
+fn planned_pauses_come_when_a_step_has_passed() {
+    let mut world = World::new(Plan {
+        steps: vec![500, 5_000],
+        pause_at: vec![500],
+        pause_for_checks: true,
+        ..Plan::default()
+    });
+    for (stage, cause) in [
+        ("paused at 500", Cause::Check),
+        ("paused at 500", Cause::PauseAt),
+        ("paused at 5000", Cause::Check),
+    ] {
+        assert_eq!(world.answer(), stage);
+        assert_eq!(world.log.rollout().finding.cause, cause);
+        world.log.steer(Action::Resume);
+    }
+    assert_eq!(world.answer(), "done at 5000");
+}
+
+#[test]
+fn bake_that_an_operator_ended_has_no_verdict() {
+    let mut world = World::new(Plan::default());
+    (0..4).for_each(|_| world.log.steer(Action::Promote));
+    assert_eq!(world.answer(), "done at 9000");
+    assert_says(&world, "no verdict");
+}
+
+#[test]
+fn one_bad_service_rolls_back_all_services() {
+    let mut world = World {
+        canary: failing(1.0),
+        ..World::of(&["s", "t", "u"], Plan::default())
+    };
+    assert_eq!(world.answer(), "rolled back at 100");
+    assert_says(&world, "s v2 failed");
+    let rollout = world.log.rollout();
+    assert!(
+        rollout
+            .canaries
+            .iter()
+            .all(|canary| world.log.registry.canary_weight(canary) == 0)
+    );
+}

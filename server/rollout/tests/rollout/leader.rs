@@ -1,0 +1,124 @@
+//! Rollouts while leaders change, and while replicas restart or do not answer.
+
+use trimtab_registry::command::{Change, Command, Teardown};
+use trimtab_registry::rollout::{Action, Plan};
+
+use crate::world::{HEALTHY, Release, World};
+
+/// The calls to the canary that the current step has judged.
+fn judged_calls(world: &World) -> u64 {
+    let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
+    checkpoint.services[0].analysis.unwrap().canary().calls
+}
+
+fn in_the_bake() -> World {
+    let mut world = World::new(Plan::default());
+    world.run_until(|world| world.stage() == "progressing at 5000");
+    world
+}
+
+#[test]
+fn new_leader_loses_at_most_a_minute_of_the_bake() {
+    let mut world = in_the_bake();
+    world.run(290);
+    world.elect();
+    let time = 290 + world.run_to_next_stage();
+    assert!((600..=662).contains(&time), "{time}");
+}
+
+#[test]
+fn new_leader_fills_the_window_of_latencies_before_the_step_passes() {
+    let mut world = in_the_bake();
+    world.run(590);
+    world.elect();
+    assert_eq!(world.run_to_next_stage(), 181);
+}
+
+#[test]
+fn new_leader_keeps_the_evidence_and_the_hold() {
+    let canary = Release {
+        fails: 0.06,
+        ..HEALTHY
+    };
+    let mut world = World {
+        canary,
+        ..World::new(Plan::default())
+    };
+    world.run_until(|world| world.stage() == "progressing at 500");
+    let evidence = |world: &World| {
+        world
+            .controller
+            .checkpoint(world.log.rollout().id)
+            .unwrap()
+            .evidence_percent
+    };
+    let before = evidence(&world);
+    world.elect();
+    world.run(1);
+    assert!(before > 0 && evidence(&world) >= before, "{before}");
+
+    let canary = Release {
+        latency_ms: 30.0,
+        ..HEALTHY
+    };
+    let mut world = World {
+        canary,
+        ..World::new(Plan::default())
+    };
+    assert_eq!(world.answer(), "held at 5000");
+    world.elect();
+    for _ in 0..300 {
+        world.run(1);
+        assert_eq!(world.stage(), "held at 5000");
+    }
+}
+
+#[test]
+fn calls_count_once_when_a_replica_restarts_or_misses_a_poll() {
+    let mut world = in_the_bake();
+    world.run(51);
+    assert_eq!(judged_calls(&world), 2_500);
+    world.replicas[1].restart();
+    world.run(15);
+    assert_eq!(judged_calls(&world), 3_000);
+    world.replicas[1].is_silent = true;
+    world.run(5);
+    world.replicas[1].is_silent = false;
+    world.run(10);
+    assert_eq!(judged_calls(&world), 3_250);
+}
+
+#[test]
+fn intervals_are_left_out_only_if_the_silent_replica_had_most_callers() {
+    for (replica, seconds) in [(0, 41), (1, 66)] {
+        let mut world = World::new(Plan::default());
+        world.run(20);
+        world.replicas[replica].is_silent = true;
+        world.run(20);
+        world.replicas[replica].is_silent = false;
+        assert_eq!(20 + world.run_to_next_stage(), seconds, "{replica}");
+    }
+}
+
+#[test]
+fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
+    let mut world = World::new(Plan {
+        teardown_after_seconds: Some(600),
+        ..Plan::default()
+    });
+    world.log.steer(Action::PromoteAll);
+    world.run(330);
+    world.elect();
+    let time = 330 + world.run_until(|world| !world.teardowns.is_empty());
+    assert!((600..=662).contains(&time), "{time}");
+    assert_eq!(world.teardowns, ["v1"]);
+    world.log.apply(&Command::Teardown(Teardown {
+        service: "s".parse().unwrap(),
+        group: "v1".parse().unwrap(),
+        end_streams_after_ms: 0,
+        expected: None,
+        change: Change::default(),
+    }));
+    world.run(5);
+    assert!(!world.log.rollout().is_open());
+}
