@@ -62,25 +62,25 @@ run exits with the code of its program, or with 128 + the signal that ended the 
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
 const FLAGS: [(&str, &str); 20] = [
+    ("bake", "--bake"),
     ("canary.basis_points", "--share"),
     ("instance.capacity", "--capacity"),
     ("instance.id", "--id"),
     ("instance.metadata", "--metadata"),
     ("instance.zone", "--zone"),
+    ("max_slowdown", "--max-slowdown"),
     ("options.actor", "--actor"),
     ("options.reason", "--reason"),
     ("options.request_id", "--request-id"),
-    ("plan.bake", "--bake"),
-    ("plan.max_slowdown_percent", "--max-slowdown"),
-    ("plan.pause_at_basis_points", "--pause-at"),
-    ("plan.step_time", "--step-time"),
-    ("plan.steps_basis_points", "--steps"),
-    ("plan.teardown_after", "--teardown-after"),
+    ("pause_at", "--pause-at"),
     ("policy.outliers.base_ejection", "--ejection"),
     ("policy.outliers.consecutive_failures", "--eject-after"),
     ("policy.outliers.max_ejected_percent", "--max-ejected"),
     ("policy.subset_size", "--subset"),
     ("policy.warm_up", "--warm-up"),
+    ("step_time", "--step-time"),
+    ("steps", "--steps"),
+    ("teardown_after", "--teardown-after"),
     ("ttl", "--ttl"),
 ];
 

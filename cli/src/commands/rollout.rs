@@ -6,8 +6,8 @@ use trimtab_proto::v1::RolloutAction;
 use crate::context::Context;
 use crate::error::CliError;
 
-mod callers;
 mod check;
+mod confirmation;
 mod progress;
 mod screen;
 mod start;

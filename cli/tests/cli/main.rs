@@ -38,6 +38,7 @@ mod overload;
 mod process;
 mod read_commands;
 mod rollback;
+mod rollout;
 mod security;
 mod serve;
 mod snapshot;

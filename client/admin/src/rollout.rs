@@ -10,7 +10,7 @@ use trimtab_proto::v1::get_rollout_request::Key;
 use crate::AdminClient;
 use crate::change::ChangeOptions;
 use crate::convert::duration_to_wire;
-use crate::stubs::{rollouts, routing};
+use crate::stubs::rollouts;
 
 /// The start of a rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -121,25 +121,13 @@ impl AdminClient {
         .await
     }
 
-    /// A rollout, with its newest analysis.
+    /// A rollout, with its newest analysis. Unless `possibly_stale` is set, it has every change
+    /// that was acknowledged before.
     pub async fn rollout(&self, key: &RolloutKey) -> Result<wire::GetRolloutResponse, Error> {
         self.read_fresh("GetRollout", |channel| async move {
             rollouts(channel).get_rollout(key.to_wire()).await
         })
         .await
-    }
-
-    /// Like [`AdminClient::rollout`], with every change that was acknowledged before. Use it to
-    /// decide whether a rollout has ended. A registry without a quorum does not answer.
-    pub async fn linearizable_rollout(&self, key: &RolloutKey) -> Result<wire::Rollout, Error> {
-        let answer = self.read("GetRollout", |channel| async move {
-            // The replica answers this when it has applied all acknowledged changes.
-            let barrier = wire::GetRevisionRequest {};
-            routing(channel.clone()).get_revision(barrier).await?;
-            rollouts(channel).get_rollout(key.to_wire()).await
-        });
-        let rollout = answer.await?.rollout;
-        rollout.ok_or_else(|| Error::Malformed("rollout".to_owned()))
     }
 
     /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
@@ -162,8 +150,8 @@ impl Plan {
     fn to_wire(&self) -> Result<wire::RolloutPlan, Error> {
         Ok(wire::RolloutPlan {
             steps_basis_points: self.steps_basis_points.clone(),
-            step_time: duration_to_wire("plan.step_time", self.step_time)?,
-            bake: duration_to_wire("plan.bake", self.bake)?,
+            step_time: duration_to_wire("step_time", self.step_time)?,
+            bake: duration_to_wire("bake", self.bake)?,
             pause_at_basis_points: self.pause_at_basis_points.clone(),
             pause_for_checks: self.pause_for_checks,
             max_slowdown_percent: self.max_slowdown_percent,
@@ -171,7 +159,7 @@ impl Plan {
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,
             ignore_client_errors: self.ignore_client_errors,
-            teardown_after: duration_to_wire("plan.teardown_after", self.teardown_after)?,
+            teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,
         })
     }
 }

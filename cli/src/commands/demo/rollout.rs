@@ -37,7 +37,7 @@ pub(super) async fn run(scenario: &mut Scenario<'_>, release: &str) -> Result<Ro
     let limit = TIMEOUT + Duration::from_secs((CALLS_MAX / scenario.rate).into());
     let (deadline, mut shown) = (Instant::now() + limit, None);
     loop {
-        let rollout = admin.linearizable_rollout(&key).await?;
+        let rollout = admin.rollout(&key).await?.rollout().clone();
         let position = Some((rollout.step, rollout.state()));
         if shown != position {
             scenario.screen.say(&sentence(&rollout));

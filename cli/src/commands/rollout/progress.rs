@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use trimtab_client::Error;
 use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use super::screen;
@@ -28,7 +27,7 @@ pub(super) struct Progress {
     started: Instant,
     last_line: Instant,
     last: Option<Rollout>,
-    /// The last error, while the registry does not answer.
+    /// The cause, while the registry does not answer.
     outage: Option<String>,
 }
 
@@ -76,11 +75,11 @@ impl Progress {
     }
 
     /// Says once for each outage that the registry does not answer.
-    pub(super) fn show_outage(&mut self, error: &Error) -> Result<(), CliError> {
-        if self.outage.replace(error.to_string()).is_none() {
+    pub(super) fn show_outage(&mut self, cause: &str) -> Result<(), CliError> {
+        if self.outage.replace(cause.to_owned()).is_none() {
             self.erase()?;
             self.output.warn(&format!(
-                "{error}. Without a quorum the rollout does not move, and is not rolled back. \
+                "{cause}. Without a quorum the rollout does not move, and is not rolled back. \
                  Still waiting"
             ));
         }

@@ -76,13 +76,6 @@ fn safety(rollout: &Rollout) -> String {
     if has_ended(rollout) || rollout.step.is_none() {
         return String::new();
     }
-    let result = if rollout.plan().report_only {
-        "held, because of --report-only"
-    } else {
-        "rolled back"
-    };
-    let evidence = rollout.evidence_percent;
-    let evidence = format!("{evidence}% against the release. At 100% it is {result}");
     let way_back = match controls(rollout, |target| !target.can_roll_back).as_str() {
         "" => {
             let able = format!("{} can take all calls", controls(rollout, |_| true));
@@ -93,7 +86,22 @@ fn safety(rollout: &Rollout) -> String {
             wrapped("rollback:", NOTICE, &unable)
         }
     };
-    wrapped("evidence:", PLAIN, &evidence) + &way_back
+    wrapped("evidence:", PLAIN, &evidence(rollout)) + &way_back
+}
+
+fn evidence(rollout: &Rollout) -> String {
+    let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
+    let has_calls = analyses.any(|analysis| analysis.canary().calls > 0);
+    let result = if rollout.plan().report_only {
+        "held, because of --report-only"
+    } else {
+        "rolled back"
+    };
+    match rollout.evidence_percent {
+        // "0%" would read like a good result.
+        0 if !has_calls => "unknown: no call to the release was judged in this step".to_owned(),
+        percent => format!("{percent}% against the release. At 100% it is {result}"),
+    }
 }
 
 /// Names the controls of the selected targets: "v41", or "v16 of cart, v41 of catalog".

@@ -8,7 +8,7 @@ use trimtab_admin::rollout::{Plan, RolloutKey, Start};
 use trimtab_proto::v1::{self as wire, GroupRef};
 
 use super::check::CheckArgs;
-use super::{screen, wait};
+use super::{confirmation, screen, wait};
 use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs, positive_duration, service_groups};
 use crate::change;
 use crate::context::Context;
@@ -157,7 +157,8 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
             "to wait for its end: trimtab rollout wait {service}"
         ));
     }
-    Ok(())
+    // A repeated request gets the rollout as it is now.
+    confirmation::check_not_undone(rollout)
 }
 
 impl StartArgs {

@@ -6,7 +6,7 @@ use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::Steering;
 use trimtab_proto::v1::{RolloutAction, SteerRolloutResponse};
 
-use super::{callers, screen};
+use super::{confirmation, screen};
 use crate::args::{RecordArgs, RequestIdArgs, WaitingArgs};
 use crate::change;
 use crate::context::Context;
@@ -57,10 +57,9 @@ pub(super) async fn move_calls(
     if steered.dry_run {
         Ok(())
     } else if args.waiting.waits(context.output.is_attended()) {
-        callers::confirm(context, steered.rollout(), sent).await
+        confirmation::wait_for_callers(context, steered.rollout(), sent).await
     } else if args.steer.request_id.is_set() {
-        // A repeated request gets its first answer.
-        callers::check_in_effect(context, steered.rollout()).await
+        confirmation::check_in_effect(context, steered.rollout()).await
     } else {
         Ok(())
     }
@@ -88,6 +87,9 @@ async fn send(
     output.warnings(&steered.warnings);
     if steered.dry_run {
         output.note(change::DRY_RUN);
+    } else if action != RolloutAction::Abort {
+        // A repeated request gets the rollout as it is now.
+        confirmation::check_not_undone(steered.rollout())?;
     }
     Ok(steered)
 }

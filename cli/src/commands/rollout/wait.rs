@@ -13,7 +13,7 @@ use trimtab_proto::v1::{Rollout, RolloutState};
 
 use super::check::{CheckArgs, CheckRunner, awaited_step};
 use super::progress::Progress;
-use super::{callers, screen};
+use super::{confirmation, screen};
 use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
@@ -23,6 +23,8 @@ use crate::signals::asked_to_stop;
 
 /// The interval between requests.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+
+const NO_LEADER: &str = "the replicas that answer have no leader";
 
 pub(super) const EXAMPLES: &str = "\
 Follows the newest rollout of the service, also while the registry has no leader or restarts. There
@@ -99,8 +101,11 @@ async fn follow(
     progress: &mut Progress,
 ) -> Result<Rollout, CliError> {
     loop {
-        match admin.linearizable_rollout(&key).await {
-            Ok(rollout) => {
+        match admin.rollout(&key).await {
+            // An old state must not become the answer.
+            Ok(answer) if answer.possibly_stale => progress.show_outage(NO_LEADER)?,
+            Ok(answer) => {
+                let rollout = answer.rollout.unwrap_or_default();
                 // A newer rollout of the service must not give the answer for this one.
                 key = RolloutKey::Id(rollout.id);
                 let is_outdated = match &mut check {
@@ -114,7 +119,7 @@ async fn follow(
                     progress.show(rollout, check.as_ref().is_some_and(CheckRunner::is_running))?;
                 }
             }
-            Err(error) if error.is_transient() => progress.show_outage(&error)?,
+            Err(error) if error.is_transient() => progress.show_outage(&error.to_string())?,
             Err(error) => return Err(error.into()),
         }
         sleep(LOOK_INTERVAL).await;
@@ -133,7 +138,7 @@ fn is_answer(rollout: &Rollout) -> bool {
 async fn conclude(context: &Context, rollout: &Rollout) -> Result<(), CliError> {
     let printed = print(context, rollout);
     let context = context.for_next_change();
-    let confirm = async || callers::confirm(&context, rollout, Instant::now()).await;
+    let confirm = async || confirmation::wait_for_callers(&context, rollout, Instant::now()).await;
     // A closed stdout has the exit code 0, so it must not replace any answer.
     let (exit, answer) = match rollout.state() {
         RolloutState::Done => return confirm().await.and(printed),

@@ -1,4 +1,4 @@
-//! Confirms that callers use the weights of a rollout.
+//! Confirms that a change of a rollout is in effect, and that callers use its weights.
 
 use tokio::time::Instant;
 use trimtab_admin::rollout::RolloutKey;
@@ -11,7 +11,7 @@ use crate::{replaced, wait};
 
 /// Waits until all callers use the last weights of the rollout. `since` is the start of the time
 /// that the report shows.
-pub(super) async fn confirm(
+pub(super) async fn wait_for_callers(
     context: &Context,
     rollout: &Rollout,
     since: Instant,
@@ -35,9 +35,14 @@ pub(super) async fn check_in_effect(context: &Context, rollout: &Rollout) -> Res
     let Ok(now) = admin.rollout(&RolloutKey::Id(rollout.id)).await else {
         return Ok(());
     };
-    match now.rollout().state() {
+    check_not_undone(now.rollout())
+}
+
+/// Fails if the rollout was rolled back or taken over after a change that continued it.
+pub(super) fn check_not_undone(rollout: &Rollout) -> Result<(), CliError> {
+    match rollout.state() {
         RolloutState::RolledBack | RolloutState::TakenOver => {
-            let message = format!("the step was made, and then: {}", sentence(now.rollout()));
+            let message = format!("the change was made, and then: {}", sentence(rollout));
             Err(CliError::new(ExitCode::Replaced, message))
         }
         _ => Ok(()),

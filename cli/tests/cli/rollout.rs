@@ -1,0 +1,139 @@
+//! `trimtab rollout`: its three answers, its checks, and what operators do meanwhile.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::process::{Process, log_file};
+
+use crate::process::{Done, Registry, trimtab};
+
+mod answers;
+mod caller;
+mod checks;
+mod outages;
+mod steering;
+
+const ROLLED_BACK: i32 = 17;
+const HELD: i32 = 18;
+
+/// A plan whose steps pass by time, so that it needs no caller.
+const BY_TIME: &str = "--steps 10%,50% --step-time 1s --bake 1s --if-no-data continue";
+
+/// A registry in which each service has v1 with all calls, and v2 and v3 without calls.
+struct Releases {
+    registry: Registry,
+    instances: Vec<Process>,
+}
+
+impl Releases {
+    fn of(services: &[&str]) -> Self {
+        let registry = Registry::start();
+        let mut instances = Vec::new();
+        for service in services {
+            for group in ["v1", "v2", "v3"] {
+                let address = format!("127.0.0.1:{}", 9_001 + instances.len());
+                instances.push(registry.register(service, group, group, &address));
+            }
+        }
+        Self {
+            registry,
+            instances,
+        }
+    }
+
+    /// Runs a command line without quotes. Panics unless it ends with this exit code.
+    #[track_caller]
+    fn expect(&self, code: i32, line: &str) -> Done {
+        let done = self.registry.run(&words(line));
+        let output = format!("{line}\n{}{}", done.stdout, done.stderr);
+        assert_eq!(done.code, Some(code), "{output}");
+        done
+    }
+
+    fn json(&self, line: &str) -> Value {
+        self.registry.json(&words(line))
+    }
+
+    /// The newest rollout of `catalog`.
+    fn rollout(&self) -> Value {
+        self.json("rollout status catalog")["rollout"].clone()
+    }
+
+    fn weights(&self, service: &str) -> Value {
+        self.json(&format!("resolve {service}"))["route"]["weights"].clone()
+    }
+
+    fn job(&self, line: &str, check: Option<&str>) -> Job {
+        Job::start(&self.registry.endpoint, line, check)
+    }
+}
+
+/// A command that runs in the background, in an empty directory.
+struct Job {
+    process: Process,
+    directory: TempDir,
+}
+
+impl Job {
+    fn start(endpoints: &str, line: &str, check: Option<&str>) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let mut command = trimtab(&words(line));
+        command
+            .args(check.iter().flat_map(|check| ["--check", check]))
+            .args(["--endpoints", endpoints])
+            .current_dir(&directory)
+            .stderr(log_file("stderr", directory.path()));
+        let process = Process::start_with_lines(line, command);
+        Self { process, directory }
+    }
+
+    fn stderr(&self) -> String {
+        fs::read_to_string(self.directory.path().join("stderr.log")).unwrap()
+    }
+
+    /// Waits until stderr has this text.
+    fn until_said(&self, text: &str) {
+        wait_until(text, || self.stderr().contains(text).then_some(()));
+    }
+
+    /// Creates an empty file in the directory of the job.
+    fn touch(&self, name: &str) {
+        fs::write(self.directory.path().join(name), "").unwrap();
+    }
+
+    /// Waits for the end. Panics unless it has this exit code.
+    #[track_caller]
+    fn expect(mut self, code: i32) -> Done {
+        let status = self.process.wait();
+        let lines = std::iter::from_fn(|| self.process.next_line());
+        let done = Done {
+            code: status.code(),
+            stdout: lines.map(|line| line + "\n").collect(),
+            stderr: self.stderr(),
+        };
+        assert_eq!(done.code, Some(code), "{}{}", done.stdout, done.stderr);
+        done
+    }
+}
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+/// The weights of a route in which one group has all calls.
+fn only(group: &str) -> Value {
+    json!({ group: 10_000 })
+}
+
+/// Asserts that `text` has these parts in this order, wherever its lines are wrapped.
+#[track_caller]
+fn assert_says(text: &str, parts: &[&str]) {
+    let joined = words(text).join(" ");
+    let mut rest = joined.as_str();
+    for part in parts {
+        let found = rest.split_once(part);
+        (_, rest) = found.unwrap_or_else(|| panic!("{part:?} is missing in:\n{text}"));
+    }
+}

@@ -1,0 +1,132 @@
+//! A wait ends with one of three answers: shipped, rolled back, or held.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use trimtab_tests::process::Signal;
+
+use super::caller::{Caller, Faults};
+use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
+
+const CATALOG: &[&str] = &["catalog"];
+
+#[test]
+fn healthy_release_is_shipped_and_can_still_be_aborted() {
+    let releases = Releases::of(CATALOG);
+    let _caller = Caller::start(&releases, CATALOG, Faults::default());
+    let start = "rollout start catalog v2 --steps 10%,50% --step-time 1s --bake 5s --wait";
+    let shipped = releases.expect(0, start);
+    let said = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
+    assert_says(&shipped.stderr, &said);
+    let shown = ["catalog: v2 SHIPPED", "[100%]", "failed 0.00%", "p50"];
+    assert_says(&shipped.stdout, &shown);
+    assert_says(&shipped.stdout, &["trimtab teardown catalog v1"]);
+    assert_eq!(releases.weights("catalog"), only("v2"));
+
+    // A job that is repeated gets the same answer.
+    assert_says(&releases.expect(0, start).stderr, &["joined rollout"]);
+    let aborted = releases.expect(0, "rollout abort catalog --wait");
+    assert_says(&aborted.stderr, &["in effect on 1 of 1 callers"]);
+    assert_eq!(releases.weights("catalog"), only("v1"));
+    releases.expect(ROLLED_BACK, "rollout wait catalog");
+}
+
+#[test]
+fn failures_of_one_service_roll_back_all_services() {
+    let services = &["cart", "catalog"];
+    let releases = Releases::of(services);
+    let faults = Faults {
+        failed_percent: 30,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, services, faults);
+    let start = "rollout start catalog=v2 cart=v3 --steps 10%,50% --step-time 1s --wait";
+    let ended = releases.expect(ROLLED_BACK, start);
+    let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
+    let shown = ["cart=v3 catalog=v2 ROLLED BACK", "failed 30.00%", retry];
+    assert_says(&ended.stdout, &shown);
+    assert_says(&ended.stderr, &["in effect on", "error: not shipped"]);
+    for service in services {
+        assert_eq!(releases.weights(service), only("v1"));
+    }
+    assert_says(&releases.expect(5, start).stderr, &["--retry"]);
+
+    let waited = releases.expect(ROLLED_BACK, "rollout wait cart --output json");
+    let answer: Value = serde_json::from_str(&waited.stdout).unwrap();
+    let rollout = &answer["rollout"];
+    assert_eq!(
+        [&rollout["state"], &rollout["cause"]],
+        ["rolled_back", "failures"]
+    );
+    assert_says(&waited.stderr, &[r#""code":"rolled_back""#]);
+}
+
+#[test]
+fn slow_release_is_held() {
+    let releases = Releases::of(CATALOG);
+    let faults = Faults {
+        added_latency: Duration::from_millis(800),
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    let start = "rollout start catalog v2 --steps 50% --step-time 1s --bake 3s --wait";
+    let held = releases.expect(HELD, start);
+    assert_says(&held.stdout, &["v2 HELD at 50%", "p50"]);
+    assert_eq!(releases.rollout()["cause"], "slower");
+}
+
+#[test]
+fn release_without_reported_calls_is_held_and_has_an_alarm() {
+    let releases = Releases::of(CATALOG);
+    let start = "rollout start catalog v2 --steps 50% --step-time 1s --bake 1s --wait";
+    let held = releases.expect(HELD, start);
+    let shown = ["v2 HELD at 50%", "rollout promote catalog", "rollout abort"];
+    assert_says(&held.stdout, &shown);
+    assert_says(&held.stdout, &["evidence: unknown"]);
+    assert_eq!(releases.rollout()["cause"], "no_data");
+    let half = json!({"v1": 5_000, "v2": 5_000});
+    assert_eq!(releases.weights("catalog"), half);
+    for status in ["status --check", "status catalog --check"] {
+        let shown = ["rollout: v2 HELD at 50%", "trimtab rollout status catalog"];
+        assert_says(&releases.expect(11, status).stdout, &shown);
+    }
+}
+
+#[test]
+fn caller_that_does_not_confirm_is_no_success_and_hides_no_rollback() {
+    let releases = Releases::of(CATALOG);
+    let faults = Faults {
+        sends_no_acks: true,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    releases.expect(0, "rollout start catalog v2");
+    releases.expect(0, "rollout promote catalog --all");
+    let wait = "rollout wait catalog --timeout 3s";
+    let unconfirmed = "not all callers confirmed";
+    assert_says(&releases.expect(7, wait).stderr, &[unconfirmed]);
+    releases.expect(0, "rollout abort catalog");
+    let ended = releases.expect(ROLLED_BACK, wait);
+    assert_says(&ended.stderr, &[unconfirmed, "error: not shipped"]);
+}
+
+#[test]
+fn release_that_was_shipped_and_replaced_is_no_success() {
+    let releases = Releases::of(CATALOG);
+    releases.expect(0, &format!("rollout start catalog v2 {BY_TIME} --wait"));
+    releases.expect(0, "switch catalog v3");
+    releases.expect(14, "rollout wait catalog");
+}
+
+#[test]
+fn timeout_and_signal_end_only_the_wait() {
+    let releases = Releases::of(CATALOG);
+    let job = releases.job("rollout start catalog v2 --wait", None);
+    job.until_said("v2 at 1%");
+    job.process.signal(Signal::TERM);
+    let said = ["interrupted; the rollout goes on", "rollout wait catalog"];
+    assert_says(&job.expect(HELD).stderr, &said);
+    let late = releases.expect(HELD, "rollout wait catalog --timeout 2s");
+    assert_says(&late.stderr, &["no answer within 2 s"]);
+    assert_eq!(releases.rollout()["state"], "progressing");
+}

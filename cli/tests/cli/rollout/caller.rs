@@ -1,0 +1,114 @@
+//! A caller that makes no calls. It reports calls by the weights, so tests need no load.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use trimtab_proto::latency::bucket;
+use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use trimtab_proto::v1::watch_request::Kind as Ask;
+use trimtab_proto::v1::watch_response::Kind as Answer;
+use trimtab_proto::v1::{Ack, GroupLoad, Hello, LoadReports, Route, Subscribe, WatchRequest};
+use trimtab_proto::view::decode;
+
+use super::Releases;
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The calls to each service in one report.
+const CALLS: u32 = 2_000;
+
+const USUAL_LATENCY: Duration = Duration::from_millis(20);
+
+/// What the caller reports about v2 of `catalog`, and whether it confirms routes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Faults {
+    pub(super) failed_percent: u32,
+    pub(super) added_latency: Duration,
+    pub(super) sends_no_acks: bool,
+}
+
+/// Reports until it is dropped.
+pub(super) struct Caller {
+    _runtime: Runtime,
+}
+
+impl Caller {
+    /// Returns when the registry has calls to all `services`.
+    pub(super) fn start(releases: &Releases, services: &'static [&str], faults: Faults) -> Self {
+        let mut runtime = Builder::new_multi_thread();
+        let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
+        runtime.spawn(report(releases.registry.endpoint.clone(), services, faults));
+        for service in services {
+            let status = ["status", service];
+            let registry = &releases.registry;
+            registry.until(&status, |status| {
+                status["totals"]["calls"].as_u64() > Some(0)
+            });
+        }
+        Self { _runtime: runtime }
+    }
+}
+
+async fn report(endpoint: String, services: &[&str], faults: Faults) {
+    let (requests, receiver) = mpsc::unbounded_channel();
+    // This fails if the registry has ended.
+    let send = |kind| drop(requests.send(WatchRequest { kind: Some(kind) }));
+    send(Ask::Hello(Hello {
+        caller_id: "web".into(),
+        name: "web".into(),
+        ..Hello::default()
+    }));
+    for service in services {
+        send(Ask::Subscribe(Subscribe {
+            service: (*service).into(),
+            ..Subscribe::default()
+        }));
+    }
+    let client = DiscoveryClient::connect(format!("http://{endpoint}")).await;
+    let requested = UnboundedReceiverStream::new(receiver);
+    let mut answers = client.unwrap().watch(requested).await.unwrap().into_inner();
+    let mut routes = BTreeMap::new();
+    let mut ticks = interval(REPORT_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            answer = answers.message() => {
+                let Ok(Some(answer)) = answer else { return };
+                let Some(Answer::View(update)) = answer.kind else { continue };
+                routes.insert(update.service.clone(), decode(&update).unwrap().route().clone());
+                if !faults.sends_no_acks {
+                    send(Ask::Ack(Ack { service: update.service, revision: update.revision }));
+                }
+            }
+            _ = ticks.tick() => send(Ask::LoadReports(loads(&routes, faults))),
+        }
+    }
+}
+
+fn loads(routes: &BTreeMap<String, Route>, faults: Faults) -> LoadReports {
+    let mut reports = LoadReports::default();
+    for (service, route) in routes {
+        for weight in &route.weights {
+            let is_faulty = service == "catalog" && weight.group == "v2";
+            let faults = if is_faulty { faults } else { Faults::default() };
+            let calls = CALLS * weight.basis_points / 10_000;
+            let latency = USUAL_LATENCY + faults.added_latency;
+            let mut latency_buckets = vec![0; bucket(latency)];
+            latency_buckets.push(calls);
+            reports.loads.push(GroupLoad {
+                service: service.clone(),
+                group: weight.group.clone(),
+                calls: calls.into(),
+                errors: (calls * faults.failed_percent / 100).into(),
+                latency_total: (latency * calls).try_into().ok(),
+                latency_buckets,
+                ..GroupLoad::default()
+            });
+        }
+    }
+    reports
+}

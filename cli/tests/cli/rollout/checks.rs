@@ -1,0 +1,70 @@
+//! `--check`: a command decides after each step.
+
+use trimtab_tests::process::Signal;
+
+use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
+
+/// A check that runs until it is stopped, or for a minute.
+const HANGS: &str = "trap 'echo stopped; exit 1' TERM; echo running; sleep 60 & wait";
+
+fn start() -> String {
+    format!("rollout start catalog v2 {BY_TIME}")
+}
+
+#[test]
+fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
+    let releases = Releases::of(&["catalog"]);
+    let check = "echo $TRIMTAB_ROLLOUT_ID $TRIMTAB_ROLLOUT_SERVICES $TRIMTAB_ROLLOUT_CANARIES \
+                 $TRIMTAB_ROLLOUT_SHARE";
+    let job = releases.job(&(start() + " --output json"), Some(check));
+    let shipped = job.expect(0);
+    let rollout = &shipped.json()["rollout"];
+    assert_eq!(rollout["state"], "done");
+    let id = &rollout["id"];
+    let checks = format!("{id} catalog v2 10% {id} catalog v2 50%");
+    assert_says(&shipped.stderr, &[&checks]);
+}
+
+#[test]
+fn failed_check_rolls_back() {
+    let releases = Releases::of(&["catalog"]);
+    let job = releases.job(&start(), Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || exit 3"));
+    let shown = ["ROLLED BACK", "the check at 50% failed with exit status: 3"];
+    assert_says(&job.expect(ROLLED_BACK).stdout, &shown);
+    assert_eq!(releases.weights("catalog"), only("v1"));
+}
+
+#[test]
+fn rollback_stops_the_check_and_ends_the_wait() {
+    let releases = Releases::of(&["catalog"]);
+    let mut job = releases.job(&start(), Some(HANGS));
+    job.until_said("running");
+    releases.expect(0, "rollback catalog");
+    assert_eq!(job.process.wait().code(), Some(ROLLED_BACK));
+    job.until_said("stopped");
+}
+
+#[test]
+fn new_job_takes_over_the_check_of_one_that_ended() {
+    let releases = Releases::of(&["catalog"]);
+    let job = releases.job(&start(), Some(HANGS));
+    job.until_said("running");
+    let watcher = releases.job("rollout wait catalog", None);
+    watcher.until_said("PAUSED at 10%");
+    job.process.signal(Signal::TERM);
+    assert_says(&job.expect(HELD).stderr, &["rollout wait catalog --check"]);
+    assert_eq!(releases.rollout()["cause"], "check");
+
+    releases.expect(0, "rollout wait catalog --check true");
+    watcher.expect(0);
+}
+
+#[test]
+fn check_is_refused_for_a_rollout_without_checks() {
+    let releases = Releases::of(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2");
+    for command in ["start catalog v2", "wait catalog"] {
+        let refused = releases.expect(5, &format!("rollout {command} --check true"));
+        assert_says(&refused.stderr, &["started without --check"]);
+    }
+}

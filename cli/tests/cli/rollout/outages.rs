@@ -1,0 +1,55 @@
+//! A rollout and the job that waits for it survive the loss of replicas.
+
+use serde_json::Value;
+use trimtab_tests::eventually::wait_until;
+
+use super::{Job, assert_says, words};
+use crate::process::{Trio, start};
+
+/// Passes when a file has the name of the share. Fails after two minutes without it.
+const GATE: &str = "for _ in $(seq 1200); do \
+                    [ -e $TRIMTAB_ROLLOUT_SHARE ] && exit; sleep 0.1; done; exit 1";
+
+#[test]
+fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_killed() {
+    let mut trio = Trio::start();
+    let endpoints = trio.processes.endpoints();
+    let _instances = ["v1 127.0.0.1:9001", "v2 127.0.0.1:9002"].map(|instance| {
+        let register = format!("register catalog {instance} --endpoints {endpoints}");
+        let instance = start(&words(&register));
+        instance.line();
+        instance
+    });
+    let plan = "--steps 5%,10%,50% --step-time 1s --bake 2s --if-no-data continue";
+    let rollout = format!("rollout start catalog v2 {plan}");
+    let job = Job::start(&endpoints, &rollout, Some(GATE));
+
+    job.until_said("v2 at 5%");
+    trio.kill_and_restart(trio.leader());
+    job.touch("5%");
+
+    // The result of this check must wait for the registry.
+    job.until_said("the check at 10% begins");
+    let said_before = job.stderr().matches("Still waiting").count();
+    for id in 1..=3 {
+        trio.processes.kill(id);
+    }
+    job.touch("10%");
+    job.touch("50%");
+    trio.start_replica(1);
+    wait_until("a warning about the quorum", || {
+        (job.stderr().matches("Still waiting").count() > said_before).then_some(())
+    });
+    trio.start_replica(2);
+    trio.start_replica(3);
+
+    let shipped = job.expect(0);
+    let checks = ["at 5% passed", "at 10% passed", "at 50% passed"];
+    assert_says(&shipped.stderr, &checks);
+    let history = trio.run(&[1, 2, 3], &words("history catalog --output json"));
+    let history = history.json();
+    let changes = history.as_array().unwrap().iter().rev();
+    let moves = changes.filter(|change| !change["before"].is_null());
+    let shares: Vec<&Value> = moves.map(|step| &step["after"]["weights"]["v2"]).collect();
+    assert_eq!(shares, [500, 1_000, 5_000, 10_000]);
+}

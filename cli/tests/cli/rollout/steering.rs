@@ -1,0 +1,146 @@
+//! What operators do during a rollout, and what is refused.
+
+use serde_json::json;
+
+use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
+
+#[test]
+fn operator_pauses_resumes_promotes_and_aborts() {
+    let releases = Releases::of(&["catalog"]);
+    releases.expect(4, "rollout wait catalog");
+    let start = "rollout start catalog v2 --actor ann --reason friday";
+    let tried = releases.expect(0, &format!("{start} --dry-run --wait"));
+    assert_says(&tried.stdout, &["would be: v2 at 1%"]);
+    assert_says(
+        &releases.expect(0, "rollout status").stdout,
+        &["no rollouts"],
+    );
+
+    let shown = ["catalog: v2 at 1%, next 5% in", "by ann: friday", "[1%]"];
+    assert_says(&releases.expect(0, start).stdout, &shown);
+    releases.expect(0, "rollout pause catalog --actor bob --reason lunch");
+    let paused = releases.expect(HELD, "rollout wait catalog");
+    assert_says(&paused.stdout, &["PAUSED at 1%", "bob", "lunch", "resume"]);
+    let resumed = releases.json("rollout resume catalog");
+    assert_eq!(resumed["rollout"]["state"], "progressing");
+
+    let promote = "rollout promote catalog --request-id once";
+    releases.expect(0, "rollout promote catalog --all --dry-run");
+    releases.expect(0, promote);
+    releases.expect(0, promote);
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_500, "v2": 500}));
+    let listed = releases.expect(0, "rollout status").stdout;
+    assert_says(&listed, &["catalog=v2 at 5%, next 25%"]);
+
+    let aborted = releases.expect(0, "rollout abort catalog --actor bob");
+    assert_says(
+        &aborted.stdout,
+        &["v2 5% 0%", "ROLLED BACK", "at 5%", "bob"],
+    );
+    releases.expect(0, "rollout abort catalog");
+    releases.expect(14, promote);
+    releases.expect(5, "rollout resume catalog");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+    let history = releases.expect(0, "history catalog").stdout;
+    assert_says(&history, &["rollback", "rollout: v2 paused", "bob: lunch"]);
+}
+
+#[test]
+fn pause_at_a_step_ends_the_wait() {
+    let releases = Releases::of(&["catalog"]);
+    let start = format!("rollout start catalog v2 {BY_TIME} --pause-at 10% --wait");
+    assert_says(&releases.expect(HELD, &start).stdout, &["PAUSED at 10%"]);
+    releases.expect(0, "rollout resume catalog");
+    releases.expect(0, "rollout wait catalog");
+}
+
+#[test]
+fn wrong_plan_is_refused_with_its_flag() {
+    let releases = Releases::of(&["catalog"]);
+    for (code, flag, value) in [
+        (3, "--steps", "60%,90%"),
+        (3, "--steps", "5%,1%"),
+        (3, "--pause-at", "7%"),
+        (3, "--bake", "2d"),
+        (3, "--step-time", "2d"),
+        (3, "--teardown-after", "31d"),
+        (3, "--max-slowdown", "0%"),
+        (2, "--max-slowdown", "2"),
+        (2, "--check", "true --no-wait"),
+    ] {
+        let start = format!("rollout start catalog v2 {flag} {value}");
+        assert_says(&releases.expect(code, &start).stderr, &[flag]);
+    }
+    releases.expect(4, "rollout start catalog v9");
+    releases.expect(5, "rollout start catalog v1");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+}
+
+#[test]
+fn second_start_joins_or_replaces() {
+    let releases = Releases::of(&["catalog"]);
+    let first = releases.job("rollout start catalog v2 --wait", None);
+    first.until_said("v2 at 1%");
+    let joined = releases.json("rollout start catalog v2 --steps 50%");
+    assert_eq!(joined["joined"], true);
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v2": 100}));
+
+    let other = releases.expect(5, "rollout start catalog v3");
+    assert_says(&other.stderr, &["--replace"]);
+    let second = releases.job("rollout start catalog v3 --replace --wait", None);
+    second.until_said("v3 at 1%");
+    assert_eq!(releases.weights("catalog"), json!({"v1": 9_900, "v3": 100}));
+    // The first job gets the answer of its own rollout.
+    assert_says(&first.expect(ROLLED_BACK).stdout, &["v2 ROLLED BACK"]);
+    let listed = releases.expect(0, "rollout status catalog --list").stdout;
+    assert_says(&listed, &["catalog=v3 at 1%", "catalog=v2 ROLLED BACK"]);
+}
+
+#[test]
+fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
+    let releases = Releases::of(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2");
+    for change in [
+        "switch catalog v2",
+        "canary catalog v2 --share 50%",
+        "canary catalog v3 --share 1%",
+        "shift catalog v1=50 v2=50",
+        "teardown catalog v1",
+    ] {
+        let refused = releases.expect(5, &format!("{change} --force"));
+        assert_says(&refused.stderr, &["rollout promote", "rollout abort"]);
+    }
+    releases.expect(0, "policy catalog --warm-up 10s");
+    assert_eq!(releases.rollout()["state"], "progressing");
+
+    let ends = ["this ends the rollout of catalog"];
+    releases.expect(0, "rollback catalog");
+    assert_eq!(releases.rollout()["state"], "rolled_back");
+    assert_eq!(releases.weights("catalog"), only("v1"));
+
+    releases.expect(0, "rollout start catalog v2 --retry");
+    assert_says(&releases.expect(0, "switch catalog v3").stderr, &ends);
+    let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
+    assert_says(&ended.stderr, &["not shipped: v2 TAKEN OVER"]);
+    assert_eq!(releases.weights("catalog"), only("v3"));
+}
+
+#[test]
+fn abort_without_a_ready_control_needs_force() {
+    let mut releases = Releases::of(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2");
+    assert_eq!(releases.instances.remove(0).terminate(), Some(0));
+    let shown = releases.expect(0, "rollout status catalog").stdout;
+    assert_says(&shown, &["v1 cannot take all calls"]);
+    releases.expect(12, "rollout abort catalog");
+    releases.expect(0, "rollout abort catalog --force");
+}
+
+#[test]
+fn canary_that_loses_all_instances_is_rolled_back() {
+    let mut releases = Releases::of(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2 --step-time 1s");
+    assert_eq!(releases.instances.remove(1).terminate(), Some(0));
+    releases.expect(ROLLED_BACK, "rollout wait catalog");
+    assert_eq!(releases.rollout()["cause"], "canary_gone");
+}
