@@ -114,7 +114,7 @@ fn only_a_rollback_or_a_repair_changes_the_weights_of_a_rollout() {
     assert_eq!(releases.rollout()["state"], "progressing");
 
     let ends = ["this ends the rollout of catalog"];
-    releases.expect(0, "rollback catalog");
+    assert_says(&releases.expect(0, "rollback catalog").stderr, &ends);
     assert_eq!(releases.rollout()["state"], "rolled_back");
     assert_eq!(releases.weights("catalog"), only("v1"));
 

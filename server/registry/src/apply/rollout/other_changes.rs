@@ -55,7 +55,9 @@ impl Registry {
                 rollout.route_revision = at.revision();
             }
             let finding = by_operator("rolled back", change);
-            done.outcome.warnings.extend(self.not_judged(&rollout));
+            let warnings = &mut done.outcome.warnings;
+            warnings.push(format!("this ends the rollout of {}", target.service));
+            warnings.extend(self.not_judged(&rollout));
             let is_complete = self.not_judged(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
