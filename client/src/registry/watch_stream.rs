@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,6 +28,24 @@ const UNSENT_MAX: usize = 64;
 /// The maximum number of responses that are read before they are applied.
 const RESPONSES_AT_ONCE: usize = 4_096;
 
+/// The time for a replica to read the last requests of a stream.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// When it is dropped, it reads the responses until the replica ends the stream. To drop them at
+/// once would reset the stream, and a load report on its way would be lost.
+struct GracefulClose(Option<Streaming<wire::WatchResponse>>);
+
+impl Drop for GracefulClose {
+    fn drop(&mut self) {
+        if let (Some(mut responses), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            runtime.spawn(async move {
+                let ended = async { while let Ok(Some(_)) = responses.message().await {} };
+                let _ = timeout(CLOSE_TIMEOUT, ended).await;
+            });
+        }
+    }
+}
+
 /// Runs a stream to its end.
 ///
 /// # Errors
@@ -39,24 +58,15 @@ pub(crate) async fn run(
 ) -> Result<DisconnectReason, Status> {
     let (sender, receiver) = mpsc::channel(UNSENT_MAX);
     // Sends the first messages with the request that opens the stream.
-    while protocol.has_requests()
-        && let Ok(permit) = sender.try_reserve()
-        && let Some(request) = subscriptions.read(|all| protocol.next_request(all))
-    {
-        permit.send(request);
-    }
+    send_queued(protocol, subscriptions, &sender);
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let opened = timeout(OPEN_TIMEOUT, client.watch(ReceiverStream::new(receiver))).await;
     match opened {
         Ok(Ok(responses)) => {
             subscriptions.set_untrusted(None);
-            let ended = exchange(
-                protocol,
-                subscriptions,
-                replicas,
-                responses.into_inner(),
-                sender,
-            );
+            let mut graceful = GracefulClose(None);
+            let responses = graceful.0.insert(responses.into_inner());
+            let ended = exchange(protocol, subscriptions, replicas, responses, sender);
             Ok(ended.await.unwrap_or_else(|reason| reason))
         }
         Ok(Err(status)) => Err(status),
@@ -66,11 +76,25 @@ pub(crate) async fn run(
     }
 }
 
+/// Passes requests to the transport while it has room for them.
+fn send_queued(
+    protocol: &mut WatchProtocol,
+    subscriptions: &SharedSubscriptions,
+    sender: &mpsc::Sender<wire::WatchRequest>,
+) {
+    while protocol.has_requests()
+        && let Ok(permit) = sender.try_reserve()
+        && let Some(request) = subscriptions.read(|all| protocol.next_request(all))
+    {
+        permit.send(request);
+    }
+}
+
 async fn exchange(
     protocol: &mut WatchProtocol,
     subscriptions: &Arc<SharedSubscriptions>,
     replicas: &Replicas,
-    responses: Streaming<wire::WatchResponse>,
+    responses: &mut Streaming<wire::WatchResponse>,
     sender: mpsc::Sender<wire::WatchRequest>,
 ) -> Result<DisconnectReason, DisconnectReason> {
     let broken = |reason: &str| DisconnectReason::Broken(reason.to_owned());
@@ -112,6 +136,8 @@ async fn exchange(
             }
             _ = reports.tick(), if protocol.is_established() => {
                 subscriptions.read(|all| protocol.report_load(all, std::time::Instant::now()));
+                // The queue is lost if the stream ends.
+                send_queued(protocol, subscriptions, &sender);
             }
             // Waits for the transport only while there is nothing to read.
             permit = sender.reserve(), if protocol.has_requests() => match permit {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::{Code, Request};
+use trimtab_client::explain::ConnectionState;
 use trimtab_client::{Balancer, Client, EndpointPicker, Error, Idempotent, PickedEndpoint};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -105,7 +106,14 @@ async fn only_idempotent_calls_are_retried_after_unavailable() {
         .state
         .publish(view(10, &[("v1", 10_000)], &[("v1", Active)], ready(&v1)));
     let client = Client::new(&registry.endpoint()).unwrap();
-    let safe = CatalogClient::new(client.service("catalog").idempotent(true).await.unwrap());
+    let balancer = client.service("catalog").idempotent(true).await.unwrap();
+    until("both connections", || {
+        let instances = &balancer.explain().groups[0].instances;
+        let mut states = instances.iter().map(|instance| instance.connection);
+        states.all(|state| state == Some(ConnectionState::Connected))
+    })
+    .await;
+    let safe = CatalogClient::new(balancer);
     assert_eq!(count(&safe, 50).await, counted([("v1", 50)]));
     // A new client, because the first one may have ejected the failing instance.
     let client = Client::new(&registry.endpoint()).unwrap();
