@@ -119,6 +119,7 @@ async fn reflection_describes_the_public_services_with_all_their_imports() {
         "trimtab.v1.Cluster",
         "trimtab.v1.Discovery",
         "trimtab.v1.Registration",
+        "trimtab.v1.Rollouts",
         "trimtab.v1.Routing",
     ];
     assert_eq!(services, expected);
