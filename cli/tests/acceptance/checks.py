@@ -166,7 +166,8 @@ def kills(stage):
     kill_in("done")
 
     history = sorted(registry.json(f"history {stage.service}"), key=lambda change: change["revision"])
-    steps = [(change["after"]["weights"].get(NEW), seconds(change["at"])) for change in history[1:]]
+    moves = [change for change in history if change["before"]]
+    steps = [(change["after"]["weights"].get(NEW), seconds(change["at"])) for change in moves]
     require([share for share, _ in steps] == [2_500, 5_000, 9_000, ALL], f"the steps were {steps}")
     times = [round(end - begin) for (_, begin), (_, end) in zip(steps, steps[1:])]
     require(all(time >= least for time, least in zip(times, [45, 45, 90])), f"the steps took {times} s")
