@@ -1,6 +1,5 @@
 """The checks. Each takes a Stage, raises Failed if it does not pass, and may return figures for its line."""
 
-import json
 import time
 from datetime import datetime
 from functools import partial
@@ -116,16 +115,18 @@ def sick_canary(client, stage):
     stage.start(SHORT)
     stage.reaches(["progressing"], 5 * MINUTE, share=50)
     stage.plant("--fail 100%", "sick")
-    named, end = None, time.time() + MINUTE
+    named, end = {}, time.time() + MINUTE
     while time.time() < end:
         alarms = (stage.registry.json(f"status {stage.service}") or {}).get("alarms", [])
         require(not any("rollback" in (alarm["action"] or {}) for alarm in alarms), f"a rollback is advised: {alarms}")
-        named = named or next((alarm["message"] for alarm in alarms if "sick-1" in json.dumps(alarm)), None)
+        said = [("an alarm", alarm["message"]) for alarm in alarms]
+        said.append(("the rollout", (stage.rollout() or {}).get("message", "")))
+        named = {source: message for source, message in said if "sick-1" in message} | named
         time.sleep(2)
     stage.plant("", "sick")
     is_shipped(stage, 10 * MINUTE)
-    require(named, "no alarm named the instance")
-    return f'alarm "{named}"'
+    require(named, "the instance was not named")
+    return "; ".join(f'{source} said "{message}"' for source, message in named.items())
 
 
 def kills(stage):

@@ -231,7 +231,14 @@ impl Judge {
             };
         }
         if !self.is_time_over(step) {
-            return Progress::Running;
+            // Callers can eject a sick instance before it has enough failures for an alarm. So the
+            // rollout names it at once.
+            let mut findings = services().flat_map(|service| {
+                let waits = service.analysis.waits(step, self.intervals).into_iter();
+                waits.map(move |wait| service.explain(wait, step))
+            });
+            let sick = findings.find(|finding| finding.cause == Cause::InstanceFails);
+            return sick.map_or(Progress::Running, Progress::Waits);
         }
         let needs_calls = self.plan.if_no_data == IfNoData::Hold;
         let is_next_safe = self.plan.share(rollout.next_step()) <= SAFE_SHARE_MAX;
