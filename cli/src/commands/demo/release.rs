@@ -95,9 +95,11 @@ async fn kill_leader(scenario: &mut Scenario<'_>) -> Result<(), CliError> {
         shifted.is_ok(),
         format!("replica {leader} was killed; the answer came after {took}"),
     ));
+    // The registry waits for callers after the loss of a replica, and after its start. So one wait
+    // covers both.
+    scenario.processes.restart_replica(leader).await?;
     scenario.confirm(what, &shifted?, sent).await?;
-    scenario.measure(what).await?;
-    scenario.processes.restart_replica(leader).await
+    scenario.measure(what).await
 }
 
 /// Tears a release down. Its instances drain and end by themselves.
