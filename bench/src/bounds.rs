@@ -5,7 +5,9 @@ use std::fmt::Write;
 
 use crate::report::{TRIMTAB, TRIMTAB_TLS, number};
 use crate::results::Results;
-use crate::workloads::{RATE, expiry, failover, keepalive, lookup, memory, pick, reconnect, watch};
+use crate::workloads::{
+    RATE, expiry, failover, keepalive, lookup, memory, pick, reconnect, rollouts, watch,
+};
 
 /// A bound for Trimtab's median in a row of the results.
 struct Bound {
@@ -148,6 +150,10 @@ const BOUNDS: &[Bound] = &[
     bound(
         [PICK, CALL_64, pick::BALANCER],
         Below(TimesRow(1.1, [TRIMTAB, PICK, CALL_64, pick::CHANNEL])),
+    ),
+    bound(
+        ["rollouts", "1000 rollouts", rollouts::ADDED_CPU],
+        Below(Fixed(10.0)),
     ),
     over_tls(["lookup", lookup::CASE, RATE], Above(Times(0.7, TRIMTAB))),
     over_tls(

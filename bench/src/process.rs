@@ -67,6 +67,18 @@ impl Process {
         Duration::from_nanos(threads.filter_map(used).sum())
     }
 
+    /// The CPU time of the process, with a precision of 10 ms. It includes threads that have ended.
+    pub(crate) fn total_cpu(&self) -> Result<Duration> {
+        let path = format!("/proc/{}/stat", self.child.id());
+        let stat = fs::read_to_string(&path).map_err(Error::io(format!("reading {path}")))?;
+        // The name of the program is field 2, and may have spaces. Fields 14 and 15 are the times.
+        let (_, fields) = stat.rsplit_once(')').unwrap_or_default();
+        let times = fields.split_whitespace().skip(11).take(2);
+        let ticks: std::result::Result<u64, _> = times.map(str::parse::<u64>).sum();
+        let ticks = ticks.map_err(Error::other("reading the CPU time"))?;
+        Ok(Duration::from_millis(10 * ticks))
+    }
+
     /// The used memory in bytes. 0 if the process has ended.
     pub(crate) fn memory(&self, kind: Memory) -> u64 {
         let key = match kind {

@@ -10,6 +10,7 @@ pub(crate) mod overload;
 pub(crate) mod pick;
 pub(crate) mod reconnect;
 pub(crate) mod register;
+pub(crate) mod rollouts;
 pub(crate) mod watch;
 
 use std::path::Path;
@@ -131,6 +132,13 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         ..DEFAULT
     },
     Workload {
+        name: "rollouts",
+        description: "1,000 rollouts bake while callers report: the CPU time of the leader of 3 replicas",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(rollouts::run(trial)),
+        ..DEFAULT
+    },
+    Workload {
         name: "overload",
         description: "twice the registrations that a server on one core can take, while others go on",
         backends: &["trimtab"],
@@ -210,6 +218,11 @@ pub(crate) struct Profile {
     /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic
     /// channel.
     pub(crate) call_rounds: usize,
+    pub(crate) rollouts: usize,
+    /// The step time of the rollouts. Below 5 s, it is also the length of their intervals.
+    pub(crate) rollout_step: Duration,
+    /// How long the rollouts are measured. Each one stores a checkpoint once a minute.
+    pub(crate) rollout_duration: Duration,
 }
 
 impl Profile {
@@ -227,6 +240,9 @@ impl Profile {
             overload: Duration::from_secs(8),
             churn: Duration::from_secs(16),
             call_rounds: 50,
+            rollouts: 1_000,
+            rollout_step: Duration::from_secs(60),
+            rollout_duration: Duration::from_secs(60),
         }
     }
 
@@ -245,6 +261,9 @@ impl Profile {
             overload: Duration::from_secs(1),
             churn: Duration::from_secs(1),
             call_rounds: 2,
+            rollouts: 10,
+            rollout_step: Duration::from_secs(1),
+            rollout_duration: Duration::from_millis(300),
         }
     }
 }

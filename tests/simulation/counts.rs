@@ -65,6 +65,13 @@ pub(crate) struct Counts {
     /// Removed replicas that noticed their removal, and stopped.
     pub(crate) members_gone: u64,
     pub(crate) disks_lost: u64,
+    pub(crate) rollouts: u64,
+    /// Rollouts whose last step the leader made.
+    pub(crate) shipped: u64,
+    /// Rollouts that the leader rolled back because of their calls.
+    pub(crate) refused_releases: u64,
+    /// Moves of rollouts that reached the log in a later term.
+    pub(crate) late_moves: u64,
     /// The checksum of all events.
     pub(crate) trace: u64,
 }
@@ -119,6 +126,10 @@ impl Counts {
         self.members_removed += other.members_removed;
         self.members_gone += other.members_gone;
         self.disks_lost += other.disks_lost;
+        self.rollouts += other.rollouts;
+        self.shipped += other.shipped;
+        self.refused_releases += other.refused_releases;
+        self.late_moves += other.late_moves;
         self.trace ^= other.trace;
     }
 }

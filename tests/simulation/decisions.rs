@@ -37,6 +37,15 @@ pub(crate) fn check(
             if is_marked && new.weight(&group.name) > 0 {
                 return Err("a group that is rolled back has weight");
             }
+            // `rollouts/checks.rs` checks when a canary may get weight.
+            let is_canary = |registry: &Registry| {
+                let newest = registry.rollouts().of(new.name()).next();
+                let canary = newest.and_then(|rollout| rollout.canary(new.name()));
+                canary.is_some_and(|canary| canary.group == group.name)
+            };
+            if is_canary(before) || is_canary(now) {
+                continue;
+            }
             if was_marked && !is_marked && !may_lift {
                 return Err("a rollback did not hold");
             }

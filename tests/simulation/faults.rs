@@ -9,6 +9,8 @@ use crate::world::{Event, GROUPS, SERVICES, World};
 
 /// The number of kinds that happen at random times. Each kind has one bit in `World::kinds`.
 const KINDS: u64 = 15;
+/// A replica crashes. Often this is the leader.
+pub(crate) const CRASHES: u64 = 4;
 /// Instances fail calls, or are slow.
 const ILLNESS: u64 = 15;
 /// A replica crashes right after it entered a new term, and perhaps voted.
@@ -47,7 +49,7 @@ impl World {
             1 => self.isolate(replica, true),
             2 => self.isolate(replica, false),
             3 => self.cut_two(),
-            4 => self.crash_if_up(replica),
+            CRASHES => self.crash_if_up(replica),
             5 => self.doom(replica),
             6 => self.break_disk(replica),
             7 => self.slow_disk(replica),

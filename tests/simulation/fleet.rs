@@ -68,7 +68,7 @@ pub(crate) struct Instance {
     /// Whether connected callers were told about its end.
     pub(crate) is_noticed: bool,
     /// The capacity that it registers.
-    capacity: u32,
+    pub(crate) capacity: u32,
     ailment: Ailment,
     /// The route that it received from a lost registry.
     pub(crate) known_route: Option<Box<KnownRoute>>,

@@ -14,12 +14,13 @@ use prost::Message as _;
 use raft::eraftpb::{Entry, MessageType};
 use tokio::sync::oneshot::channel;
 use trimtab_proto::v1::WatchResponse;
-use trimtab_registry::command::Command;
+use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::state::Registry;
 use trimtab_server::api::grpc::watch_protocol::WatchStream;
 use trimtab_server::callers::connected::Callers;
 use trimtab_server::lease::LeaseSettings;
+use trimtab_server::load::reports::Reports;
 use trimtab_server::raft::config::ReplicaConfig;
 use trimtab_server::raft::entry::encode_command;
 use trimtab_server::raft::error::FatalError;
@@ -37,6 +38,7 @@ use trimtab_server::raft::traits::ReplicaStorage as _;
 use trimtab_server::raft::transport::Report;
 use trimtab_server::views::store::Views;
 
+use self::controller::ControllerLoop;
 use self::observer::{Observer, SimulatedLessor};
 pub(crate) use self::others::campaign_now;
 use self::others::{Outgoing, UnknownSenders};
@@ -46,6 +48,7 @@ use crate::disk::Disk;
 use crate::packet::{Answer, Node, Outbox, Packet, Reply};
 use crate::planted::Planted;
 
+mod controller;
 mod observer;
 mod others;
 mod serving;
@@ -91,6 +94,8 @@ pub(crate) struct Done {
     pub(crate) voted_for: Option<u64>,
     /// Leases whose expiry was proposed, and the encoded command.
     pub(crate) proposed_expiries: Vec<(Vec<LeaseKey>, Bytes)>,
+    /// The moves of rollouts that it decided, each with the term of the decision.
+    pub(crate) moves: Vec<(u64, MoveRollout)>,
 }
 
 /// What a process starts with: its replica and its disk.
@@ -149,6 +154,8 @@ pub(crate) struct Host {
     incarnation: u64,
     observer: Observer,
     callers: Arc<Callers>,
+    reports: Reports,
+    rollouts: ControllerLoop,
     streams: BTreeMap<u64, WatchStream>,
     news: Arc<News>,
     waker: Waker,
@@ -231,6 +238,8 @@ impl Host {
             incarnation,
             observer,
             callers: Arc::default(),
+            reports: Reports::default(),
+            rollouts: ControllerLoop::default(),
             streams: BTreeMap::new(),
             waker: Waker::from(Arc::clone(&news)),
             news,
@@ -293,6 +302,7 @@ impl Host {
         self.round(done.into_iter().collect(), 1)?;
         self.notice_a_cut();
         self.end_gathering();
+        self.control_rollouts();
         Ok(())
     }
 
@@ -435,6 +445,7 @@ impl Host {
     fn relay(&mut self, id: u64, path: Vec<Node>, reply: Reply) -> Option<Input> {
         match reply {
             Reply::Observed(observed) if path.is_empty() => self.observed(id, observed),
+            Reply::Totals(replica, totals) if path.is_empty() => self.polled(id, replica, totals),
             Reply::Removed(Some(word)) if path.is_empty() => return self.told_of_removal(id, word),
             Reply::Removed(None) if path.is_empty() => {}
             Reply::Voter(replica, is_voter) if path.is_empty() => {

@@ -27,6 +27,7 @@ use trimtab_server::views::encode::encode_view;
 use crate::host::AppliedRound;
 use crate::lost_registry::{self, Former};
 use crate::registry_rules::check_step;
+use crate::rollouts::RolloutLedger;
 
 /// The entry at one index.
 #[derive(Debug, PartialEq, Eq)]
@@ -139,6 +140,7 @@ pub(crate) struct Ledger {
     pub(crate) expired: u64,
     /// The registry that was lost before the run, if there was one.
     pub(crate) former: Option<Former>,
+    pub(crate) rollouts: RolloutLedger,
 }
 
 /// A view, and what callers use to compare it.
@@ -179,6 +181,7 @@ impl Ledger {
             newest_told: 0,
             expired: 0,
             former: None,
+            rollouts: RolloutLedger::default(),
         };
         ledger.note_state();
         ledger
@@ -378,6 +381,9 @@ impl Ledger {
             let before = self.registry.clone();
             let applied = self.registry.apply(at, &command);
             check_step((&before, &self.registry), at, &command, &applied)?;
+            let (states, is_accepted) = ((&before, &self.registry), applied.outcome.is_ok());
+            let checked = (self.rollouts).check(states, (at, self.now), &command, is_accepted);
+            checked.map_err(|reason| format!("at {index}: {reason}: {command:?}"))?;
             self.check_living(&recorded.data, &command, &applied, heard)?;
             self.results.insert(index, applied.outcome.clone());
             self.note_views(&applied.events);

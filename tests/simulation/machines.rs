@@ -258,6 +258,9 @@ impl World {
             self.heard
                 .expiry_proposed(self.now, &keys, command, &self.ledger);
         }
+        for (term, command) in done.moves {
+            self.move_decided(replica, term, command);
+        }
         self.ledger.now = self.now;
         for round in done.rounds {
             let applied = self.ledger.applied(round, &self.heard);

@@ -3,7 +3,7 @@
 //!
 //! docs/internals/simulation.md describes what is simulated and checked. `TRIMTAB_SIM_SEED=K`
 //! replays seed K. `TRIMTAB_SIM_SEEDS=N` runs N seeds, and `TRIMTAB_SIM_FIRST=K` sets the first of
-//! them.
+//! them. `TRIMTAB_SIM_PLANTED=NAME` limits `how_often_planted_bugs_are_found` to one bug.
 
 #![allow(
     clippy::expect_used,
@@ -35,6 +35,7 @@ mod planted;
 mod policies;
 mod registry_rules;
 mod rolling;
+mod rollouts;
 mod run;
 mod scripts;
 mod streams;
@@ -152,9 +153,18 @@ fn find(planted: Planted, within: u64) -> Option<(u64, String)> {
 #[ignore = "a measurement: how many of TRIMTAB_SIM_SEEDS seeds find each planted bug"]
 fn how_often_planted_bugs_are_found() {
     let count = setting("TRIMTAB_SIM_SEEDS").unwrap_or(100);
+    let only = std::env::var("TRIMTAB_SIM_PLANTED").ok();
     for (planted, _) in Planted::ALL {
+        if only
+            .as_ref()
+            .is_some_and(|only| *only != format!("{planted:?}"))
+        {
+            continue;
+        }
         let seeds = (0..count).into_par_iter();
-        let found = seeds.filter(|seed| live(*seed, Some(planted)).is_err());
-        println!("{planted:?}: {} of {count} seeds", found.count());
+        let found = seeds.filter_map(|seed| live(seed, Some(planted)).err());
+        let found: Vec<String> = found.collect();
+        let first = found.first().map_or("", String::as_str);
+        println!("{planted:?}: {} of {count} seeds: {first}", found.len());
     }
 }

@@ -1,7 +1,9 @@
 //! The nodes of a run, and the messages between them.
 
 use bytes::Bytes;
+use trimtab_proto::internal::v1::LoadResponse;
 use trimtab_proto::v1::{WatchRequest, WatchResponse};
+use trimtab_registry::command::MoveRollout;
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::LeaseKey;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -80,6 +82,10 @@ pub(crate) enum Request {
     },
     /// A replica asks another one which revisions its callers have confirmed.
     Observe(Vec<ServiceName>),
+    /// The leader asks another replica for the totals of reported calls.
+    Totals(Vec<ServiceName>),
+    /// A replica proposes a move of a rollout that it has decided itself.
+    Move(MoveRollout),
     /// A change of the members. The sender gives up at `until`.
     Change {
         change: Change,
@@ -119,6 +125,8 @@ pub(crate) enum Reply {
     },
     Acks(Tally),
     Observed(Observed),
+    /// The totals of this replica.
+    Totals(u64, LoadResponse),
     /// The members were changed at this index. `None`: they were already as requested.
     Changed(Option<u64>),
     /// The leader refused the change of the members. Nothing was done.

@@ -63,6 +63,11 @@ pub(crate) enum Planted {
     RegistriesTakenForOne,
     /// Instances do not report the route that they received from a lost registry.
     RouteNotReported,
+    /// The leader counts the calls of every fourth interval of a rollout twice.
+    IntervalCountsTwice,
+    /// A move of a rollout does not keep the term of its decision. It gets the term in which it is
+    /// proposed.
+    MoveWithoutTerm,
 }
 
 impl Planted {
@@ -71,9 +76,14 @@ impl Planted {
         matches!(self, Self::RegistriesTakenForOne | Self::RouteNotReported)
     }
 
+    /// Whether only runs with rollouts can show the bug.
+    pub(crate) fn needs_rollouts(self) -> bool {
+        matches!(self, Self::IntervalCountsTwice | Self::MoveWithoutTerm)
+    }
+
     /// All planted bugs, each with the number of seeds within which it must be found. This is
     /// several times the average.
-    pub(crate) const ALL: [(Planted, u64); 27] = [
+    pub(crate) const ALL: [(Planted, u64); 29] = [
         (Planted::AcknowledgeBeforeSync, 300),
         (Planted::LostTruncation, 300),
         (Planted::PublishBeforeCommit, 20),
@@ -101,5 +111,7 @@ impl Planted {
         (Planted::DarkGroupsUnused, 50),
         (Planted::RegistriesTakenForOne, 20),
         (Planted::RouteNotReported, 20),
+        (Planted::IntervalCountsTwice, 50),
+        (Planted::MoveWithoutTerm, 150),
     ];
 }

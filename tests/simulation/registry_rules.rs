@@ -66,7 +66,8 @@ fn is_same(before: &Registry, now: &Registry) -> bool {
             && revisions(before) == revisions(now)
             && before.history().eq(now.history())
     };
-    before.services().len() == now.services().len()
+    before.rollouts() == now.rollouts()
+        && before.services().len() == now.services().len()
         && before.services().zip(now.services()).all(is_same)
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Rolling {
 
 impl World {
     pub(crate) fn begin_rolling(&mut self) {
-        if self.has_kind(ROLLING) {
+        if self.has_kind(ROLLING) && !self.has_rollouts {
             self.rolling.service = self.chance.index(SERVICES.len());
             self.at(self.now, Event::Roll);
         }

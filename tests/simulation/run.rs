@@ -44,6 +44,7 @@ pub(crate) fn run(seed: u64, planted: Option<Planted>) -> Result<Counts, String>
     for script in &mut world.scripts {
         script.is_over = true;
     }
+    world.finish_rollouts()?;
     let gone_within =
         TTL_MAX_MS * (1_000 + DRIFT_MAX) / 1_000 + world.mass_expiry_hold() + SETTLE_MS;
     let has_lost_views = world.ledger.former.is_some();
@@ -52,6 +53,7 @@ pub(crate) fn run(seed: u64, planted: Option<Planted>) -> Result<Counts, String>
     check_end(&world)?;
     let undecided = check_history(&world, &start)?;
     let mut counts = world.counts.clone();
+    counts.add(&world.ledger.rollouts.counts);
     counts.trace = world.traced();
     counts.undecided = undecided;
     counts.applied = world.ledger.registry().applied().index;

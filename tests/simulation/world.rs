@@ -11,7 +11,7 @@ use trimtab_server::raft::membership::Member;
 use crate::callers::{Caller, CallerAction};
 use crate::chance::Chance;
 use crate::counts::Counts;
-use crate::faults::{LOST_DISKS, MEMBERS, ROLLING};
+use crate::faults::{CRASHES, LOST_DISKS, MEMBERS, ROLLING};
 use crate::fleet::Instance;
 use crate::history::{Model, Routes, Told};
 use crate::host::{Host, Setup};
@@ -40,6 +40,8 @@ const INSTANCES: (u64, u64) = (3, 5);
 const BESIDE_ANOTHER: u64 = 250;
 const SCRIPTS: usize = 3;
 const CALLERS: usize = 3;
+/// One of so many seeds has rollouts.
+const ROLLOUTS_EVERY: u64 = 4;
 
 /// An event at a certain time.
 #[derive(Debug)]
@@ -96,6 +98,10 @@ pub(crate) enum Event {
     Operator,
     /// A step of a rolling update.
     Roll,
+    /// Calls are reported, for the analysis of rollouts.
+    ReportCalls,
+    /// An operator's request about a rollout.
+    RequestRollout,
 }
 
 /// The state of a run.
@@ -123,6 +129,11 @@ pub(crate) struct World {
     pub(crate) flipped: Option<u64>,
     pub(crate) operator: Operator,
     pub(crate) rolling: Rolling,
+    /// Whether rollouts change the routes, instead of scripts and rolling updates. The model of the
+    /// scripts does not know the moves of the leader.
+    pub(crate) has_rollouts: bool,
+    /// Whether all rollouts have reached an answer after the last failure.
+    pub(crate) are_rollouts_over: bool,
     /// Whether the first caller makes many calls.
     pub(crate) is_busy: bool,
     /// Whether the replicas replace a registry that lost its data.
@@ -151,11 +162,14 @@ impl World {
             },
             planted,
         };
+        let has_rollouts =
+            planted.map_or(seed.is_multiple_of(ROLLOUTS_EVERY), Planted::needs_rollouts);
         // Some planted bugs show only with certain failures. All runs that search for them have
         // these failures.
         let always = match planted {
             Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
+            _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };
         // The longest pause of scripts between two requests, in milliseconds.
@@ -185,6 +199,8 @@ impl World {
             flipped: None,
             operator: Operator::default(),
             rolling: Rolling::default(),
+            has_rollouts,
+            are_rollouts_over: false,
             is_busy: chance.per_mille(100),
             replaces_lost: chance.per_mille(250) || planted.is_some_and(Planted::needs_a_loss),
             setup,
@@ -198,7 +214,14 @@ impl World {
         for service in SERVICES {
             for (age, group) in GROUPS.iter().enumerate() {
                 let mut born = 0;
-                for place in 0..self.chance.between(INSTANCES.0, INSTANCES.1) {
+                let count = self.chance.between(INSTANCES.0, INSTANCES.1);
+                // A rollout needs a canary that is as large as its control.
+                let count = if self.has_rollouts {
+                    INSTANCES.0
+                } else {
+                    count
+                };
+                for place in 0..count {
                     let number = self.fleet.len();
                     let beside = place > 0 && self.chance.per_mille(BESIDE_ANOTHER);
                     let instance = if beside {
@@ -207,6 +230,7 @@ impl World {
                         born = match age {
                             _ if self.replaces_lost => self.chance.between(0, 500),
                             0 => self.chance.between(0, 500),
+                            _ if self.has_rollouts => self.chance.between(2_000, 3_000),
                             _ => self.chance.between(2_000, 12_000 * age as u64),
                         };
                         let names = (service, *group);
@@ -235,6 +259,9 @@ impl World {
         if self.setup.planted == Some(Planted::SharedProcessId) {
             instance.process_id = 1;
         }
+        if self.has_rollouts {
+            instance.capacity = 100;
+        }
         self.at(born, Event::Actor(instance.node()));
         self.fleet.push(instance);
     }
@@ -255,6 +282,10 @@ impl World {
     /// Starts the scripts and the callers. Returns the model of the routes at this time.
     pub(crate) fn begin(&mut self) -> Model {
         self.begin_operating();
+        if self.has_rollouts {
+            self.scripts.clear();
+            self.begin_rollouts();
+        }
         for number in 0..self.scripts.len() {
             self.at(self.now, Event::Actor(Node::Script(number)));
         }
@@ -349,6 +380,14 @@ impl World {
             }
             Event::Roll => {
                 self.roll();
+                Ok(())
+            }
+            Event::ReportCalls => {
+                self.report_calls();
+                Ok(())
+            }
+            Event::RequestRollout => {
+                self.request_rollout();
                 Ok(())
             }
         }

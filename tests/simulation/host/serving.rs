@@ -83,6 +83,11 @@ impl Host {
                 let reply = Reply::Observed(self.observe(&services));
                 self.done.out.answer(id, path, reply);
             }
+            Request::Totals(services) => {
+                let reply = Reply::Totals(self.id(), self.totals(&services));
+                self.done.out.answer(id, path, reply);
+            }
+            Request::Move(command) => return Some(self.propose_move(command)),
             // The sender has given up, and this has cancelled the call.
             Request::Change { until, .. } if until < self.now => {}
             Request::Change { change, .. } if here => return Some(self.change(id, path, change)),
@@ -346,7 +351,7 @@ impl Host {
         }
     }
 
-    fn uptime(&self) -> Duration {
+    pub(super) fn uptime(&self) -> Duration {
         Duration::from_millis(self.now - self.started)
     }
 

@@ -1,0 +1,160 @@
+//! Many rollouts bake at once: the CPU time of the leader, against the same load without them.
+
+mod callers;
+
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::sleep;
+use tonic::transport::Channel;
+use trimtab_proto::v1::get_rollout_request::Key;
+use trimtab_proto::v1::rollouts_client::RolloutsClient;
+use trimtab_proto::v1::{
+    GetRolloutRequest, GroupRef, RolloutPlan, RolloutState, StartRolloutRequest,
+};
+
+use super::Trial;
+use super::register::{CONNECTIONS, TTL};
+use crate::backends::{Client, Cluster};
+use crate::counting_channel::Channels;
+use crate::error::{Error, Result};
+use crate::fixtures::{Instance, group_name, service_name};
+
+pub(crate) const ADDED_CPU: &str = "leader CPU of the rollouts, % of a core";
+const REPLICAS: usize = 3;
+const PER_GROUP: usize = 10;
+/// Number of calls in flight while the services are registered.
+const PREPARING_IN_FLIGHT: usize = 16;
+/// How long a rollout may take to judge its first calls.
+const JUDGED_WITHIN: Duration = Duration::from_secs(30);
+
+/// A service, with the instances of its control and those of its canary.
+#[derive(Clone, Debug)]
+struct Service {
+    name: String,
+    groups: [Vec<Instance>; 2],
+}
+
+impl Service {
+    fn new(number: usize) -> Self {
+        let name = service_name("rollouts", number);
+        let groups = [0, 1].map(|group| {
+            let first = (2 * number + group) * PER_GROUP;
+            let instance = |number| Instance::of_service(&name, number).in_group(group);
+            (first..first + PER_GROUP).map(instance).collect()
+        });
+        Self { name, groups }
+    }
+}
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let profile = trial.profile;
+    let cluster = trial.start(REPLICAS).await?;
+    let services: Vec<Service> = (0..profile.rollouts).map(Service::new).collect();
+    register(&*cluster.connect(CONNECTIONS).await?, &services).await?;
+    // One connection to each replica.
+    let channels = Channels::open(&cluster.connection_options(REPLICAS)).await?;
+    let mut callers = callers::start(&channels, &services).await?;
+    let mut client = RolloutsClient::new(channels.get(0));
+
+    // The callers get their first views, and each instance its totals.
+    sleep(profile.rollout_duration / 6).await;
+    let without = leader_cpu(&cluster, profile.rollout_duration / 3).await?;
+    for service in &services {
+        start(&mut client, service, profile.rollout_step).await?;
+    }
+    wait_until_judged(&mut client, &services).await?;
+    let with = leader_cpu(&cluster, profile.rollout_duration).await?;
+    wait_until_judged(&mut client, &services).await?;
+    if let Some(ended) = callers.try_join_next() {
+        ended.map_err(Error::other("a caller"))??;
+    }
+
+    let case = format!("{} rollouts", services.len());
+    trial.record(&case, "leader CPU without them, % of a core", without);
+    trial.record(&case, "leader CPU with them, % of a core", with);
+    trial.record(&case, ADDED_CPU, with - without);
+    Ok(())
+}
+
+async fn register(client: &dyn Client, services: &[Service]) -> Result<()> {
+    let register = |number: usize| async move {
+        // The first group of a service gets all calls.
+        for group in &services[number].groups {
+            client.register_many(number, group, TTL).await?;
+        }
+        Ok(())
+    };
+    let registered = stream::iter(0..services.len()).map(register);
+    let registered = registered.buffer_unordered(PREPARING_IN_FLIGHT);
+    registered.try_collect().await
+}
+
+/// Starts a rollout at its bake. This is the longest step, and the one with the most analysis.
+async fn start(
+    client: &mut RolloutsClient<Channel>,
+    service: &Service,
+    step_time: Duration,
+) -> Result<()> {
+    let request = StartRolloutRequest {
+        canaries: vec![GroupRef {
+            service: service.name.clone(),
+            group: group_name(1),
+        }],
+        plan: Some(RolloutPlan {
+            steps_basis_points: vec![5_000],
+            step_time: step_time.try_into().ok(),
+            ..RolloutPlan::default()
+        }),
+        ..StartRolloutRequest::default()
+    };
+    let started = client.start_rollout(request).await;
+    started.map(drop).map_err(Error::call("starting a rollout"))
+}
+
+/// Waits until each rollout has judged calls. Fails if one is not progressing: it would cost less.
+async fn wait_until_judged(
+    client: &mut RolloutsClient<Channel>,
+    services: &[Service],
+) -> Result<()> {
+    for service in services {
+        let begun = Instant::now();
+        while !is_judged(client, &service.name).await? {
+            if begun.elapsed() > JUDGED_WITHIN {
+                let what = format!("the first interval of {}", service.name);
+                return Err(Error::Timeout(what, JUDGED_WITHIN));
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+    }
+    Ok(())
+}
+
+async fn is_judged(client: &mut RolloutsClient<Channel>, service: &str) -> Result<bool> {
+    let key = Some(Key::Service(service.to_owned()));
+    let response = client.get_rollout(GetRolloutRequest { key }).await;
+    let response = response.map_err(Error::call("getting a rollout"))?;
+    let rollout = response.into_inner().rollout.unwrap_or_default();
+    if rollout.state() != RolloutState::Progressing {
+        let (state, message) = (rollout.state(), &rollout.message);
+        let message = format!("the rollout of {service} is {state:?}: {message}");
+        return Err(Error::Other(message));
+    }
+    let mut analyses = rollout.targets.iter().filter_map(|target| target.analysis);
+    Ok(analyses.any(|analysis| analysis.canary().calls > 0))
+}
+
+/// The CPU time of the leader during `duration`, in percent of a core.
+async fn leader_cpu(cluster: &Cluster<'_>, duration: Duration) -> Result<f64> {
+    let (leader, _) = cluster.leader().await?;
+    let process = &cluster.servers[leader];
+    let (before, begun) = (process.total_cpu()?, Instant::now());
+    sleep(duration).await;
+    let used = process.total_cpu()?.saturating_sub(before);
+    let percent = 100.0 * used.as_secs_f64() / begun.elapsed().as_secs_f64();
+    if cluster.leader().await?.0 != leader {
+        let message = "the leader changed during the measurement";
+        return Err(Error::Other(message.to_owned()));
+    }
+    Ok(percent)
+}

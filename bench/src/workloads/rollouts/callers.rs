@@ -1,0 +1,102 @@
+//! Callers that report calls each second, without making them. Each service has one on each
+//! replica.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc::{self, Sender};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+use trimtab_proto::latency::Latencies;
+use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use trimtab_proto::v1::watch_request::Kind;
+use trimtab_proto::v1::{
+    GroupLoad, Hello, InstanceErrors, LoadReports, Subscribe, WatchRequest, WatchResponse,
+};
+
+use super::{REPLICAS, Service};
+use crate::counting_channel::Channels;
+use crate::error::{Error, Result};
+
+const SERVICES_PER_CALLER: usize = 20;
+/// The calls to a group in each report. They take 1 to 100 ms, and one of them fails.
+const CALLS: u64 = 100;
+
+/// Starts the callers. A task ends only with an error.
+pub(super) async fn start(channels: &Channels, all: &[Service]) -> Result<JoinSet<Result<()>>> {
+    let mut tasks = JoinSet::new();
+    for (number, services) in all.chunks(SERVICES_PER_CALLER).enumerate() {
+        for replica in 0..REPLICAS {
+            let (requests, receiver) = mpsc::channel(1 + SERVICES_PER_CALLER);
+            let hello = Hello {
+                caller_id: format!("caller-{number}-{replica}"),
+                secret: 1,
+                ..Hello::default()
+            };
+            send(&requests, Kind::Hello(hello)).await?;
+            for service in services {
+                let subscribe = Subscribe {
+                    service: service.name.clone(),
+                    takes_deltas: true,
+                    ..Subscribe::default()
+                };
+                send(&requests, Kind::Subscribe(subscribe)).await?;
+            }
+            let mut client = DiscoveryClient::new(channels.get(replica));
+            let responses = client.watch(ReceiverStream::new(receiver)).await;
+            let responses = responses.map_err(Error::call("opening a watch"))?;
+            tasks.spawn(read(responses.into_inner()));
+            tasks.spawn(report(requests, services.to_vec()));
+        }
+    }
+    Ok(tasks)
+}
+
+async fn read(mut responses: Streaming<WatchResponse>) -> Result<()> {
+    loop {
+        let response = responses.message().await;
+        if response.map_err(Error::call("watching"))?.is_none() {
+            return Err(Error::Other("a watch ended".to_owned()));
+        }
+    }
+}
+
+async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Result<()> {
+    let mut ticks = interval(Duration::from_secs(1));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut latencies = Latencies::default();
+    (1..=CALLS).for_each(|millis| latencies.count(Duration::from_millis(millis)));
+    for second in 0.. {
+        ticks.tick().await;
+        let mut reports = LoadReports::default();
+        for group in services.iter().flat_map(|service| &service.groups) {
+            // Each instance fails in turn, so that the replicas have totals for all of them.
+            let failed = &group[second % group.len()];
+            reports.loads.push(GroupLoad {
+                service: failed.service.clone(),
+                group: failed.group.clone(),
+                calls: CALLS,
+                errors: 1,
+                latency_total: Duration::from_millis((1..=CALLS).sum()).try_into().ok(),
+                last_call_age: Some(prost_types::Duration::default()),
+                latency_buckets: latencies.to_counts(),
+                in_flight: 5,
+                ..GroupLoad::default()
+            });
+            reports.instance_errors.push(InstanceErrors {
+                service: failed.service.clone(),
+                instance_id: failed.id.clone(),
+                errors: 1,
+                client_errors: 0,
+            });
+        }
+        send(&requests, Kind::LoadReports(reports)).await?;
+    }
+    Ok(())
+}
+
+async fn send(requests: &Sender<WatchRequest>, kind: Kind) -> Result<()> {
+    let sent = requests.send(WatchRequest { kind: Some(kind) }).await;
+    sent.map_err(Error::other("sending on a watch"))
+}

@@ -1,0 +1,141 @@
+//! Runs the production controller of rollouts while the replica leads, as `controllers::rollouts`
+//! does.
+
+use std::collections::BTreeSet;
+
+use trimtab_proto::internal::v1::LoadResponse;
+use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::state::Registry;
+use trimtab_rollout::{Controller, Decision, Poll, TICK};
+use trimtab_server::load::group_load::Load;
+use trimtab_server::load::reports::Subject;
+use trimtab_server::raft::entry::encode_command;
+use trimtab_server::raft::request::Input;
+
+use super::Host;
+use crate::packet::{Node, Request};
+use crate::planted::Planted;
+
+/// How long a replica has to answer a poll in milliseconds, as in production.
+const POLL_TIMEOUT: u64 = 800;
+
+/// The state of the loop in one process.
+#[derive(Debug, Default)]
+pub(super) struct ControllerLoop {
+    controller: Option<Controller>,
+    next_tick: u64,
+    polling: Option<Polling>,
+    polls: u64,
+}
+
+/// A poll that waits for answers.
+#[derive(Debug)]
+struct Polling {
+    id: u64,
+    until: u64,
+    /// The term and the registry of the tick.
+    term: u64,
+    registry: Registry,
+    waits_for: BTreeSet<u64>,
+    poll: Poll,
+}
+
+impl Host {
+    /// Adds a report of a caller to the totals.
+    pub(crate) fn count_calls(&self, loads: Vec<(Subject, Load)>) {
+        self.reports.report(self.uptime(), None, loads);
+    }
+
+    /// Ends a poll whose time is over, or starts the next tick.
+    pub(super) fn control_rollouts(&mut self) {
+        match &self.rollouts.polling {
+            Some(polling) if polling.until <= self.now => self.judge(),
+            None if self.rollouts.next_tick <= self.now => self.tick_controller(),
+            _ => {}
+        }
+    }
+
+    fn tick_controller(&mut self) {
+        self.rollouts.next_tick = self.now + TICK.as_millis() as u64;
+        let status = self.engine.status();
+        let term = status.leads_up_to_date.then_some(status.term);
+        let registry = self.replica().registry().clone();
+        let controller = &mut self.rollouts.controller;
+        controller.take_if(|controller| Some(controller.term()) != term);
+        let Some(term) = term else {
+            return;
+        };
+        let controller = controller.get_or_insert_with(|| Controller::new(term));
+        let services = controller.tick(&registry);
+        if services.is_empty() {
+            return;
+        }
+        self.last_id += 1;
+        self.rollouts.polls += 1;
+        let (id, own) = (self.last_id, self.id());
+        let others = self.others();
+        for other in &others {
+            let request = Request::Totals(services.clone());
+            self.done.out.call(Node::Replica(own), *other, id, request);
+        }
+        self.rollouts.polling = Some(Polling {
+            id,
+            until: self.now + POLL_TIMEOUT,
+            term,
+            registry,
+            waits_for: others.into_iter().chain([own]).collect(),
+            poll: Poll::default(),
+        });
+        self.polled(id, own, self.totals(&services));
+    }
+
+    /// This replica's answer to a poll.
+    pub(super) fn totals(&self, services: &[ServiceName]) -> LoadResponse {
+        self.reports.totals(self.uptime(), services)
+    }
+
+    /// Handles the answer of a replica to a poll.
+    pub(super) fn polled(&mut self, id: u64, replica: u64, totals: LoadResponse) {
+        let polling = self.rollouts.polling.as_mut();
+        let Some(polling) = polling.filter(|polling| polling.id == id) else {
+            return;
+        };
+        let is_planted = self.setup.planted == Some(Planted::IntervalCountsTwice);
+        if is_planted && self.rollouts.polls.is_multiple_of(4) {
+            polling.poll.add(replica, Some(totals.clone()));
+        }
+        polling.poll.add(replica, Some(totals));
+        polling.waits_for.remove(&replica);
+        if polling.waits_for.is_empty() {
+            self.judge();
+        }
+    }
+
+    fn judge(&mut self) {
+        let rollouts = &mut self.rollouts;
+        let (Some(mut polling), Some(controller)) =
+            (rollouts.polling.take(), &mut rollouts.controller)
+        else {
+            return;
+        };
+        for silent in polling.waits_for {
+            polling.poll.add(silent, None);
+        }
+        for decision in controller.judge(&polling.registry, &polling.poll, self.now) {
+            match decision {
+                Decision::Move(command) => self.done.moves.push((polling.term, command)),
+                Decision::TearDown { .. } => panic!("no plan asks for {decision:?}"),
+            }
+        }
+    }
+
+    /// Proposes a move. The replica may have lost its leadership since the decision.
+    pub(super) fn propose_move(&mut self, mut command: MoveRollout) -> Input {
+        if self.setup.planted == Some(Planted::MoveWithoutTerm) {
+            command.term = self.replica().term();
+        }
+        let bytes = encode_command(&Command::MoveRollout(command));
+        self.proposal(0, Vec::new(), bytes)
+    }
+}

@@ -1,0 +1,127 @@
+//! Runs with rollouts: good and bad releases, the reports about their calls, and the moves of the
+//! leader. `rollouts/` has the operator's requests and the checks.
+
+mod checks;
+mod requests;
+
+use std::time::Duration;
+
+use trimtab_proto::latency::Latencies;
+use trimtab_registry::command::MoveRollout;
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::route::WHOLE;
+use trimtab_server::load::group_load::Load;
+use trimtab_server::load::reports::Subject;
+
+pub(crate) use self::checks::RolloutLedger;
+use crate::packet::{Call, Node, Packet, Request};
+use crate::world::{Event, GROUPS, SERVICES, World};
+
+/// The time between two reports, in milliseconds.
+const REPORT_EVERY: u64 = 200;
+/// The calls to a service in one report. They are enough for the proof of a short bake.
+const CALLS_PER_REPORT: u64 = 500;
+/// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
+const ANSWER_WITHIN: u64 = 90_000;
+
+/// A service and one of its groups.
+type Release = (ServiceName, GroupName);
+
+fn release(service: &str, group: &str) -> Release {
+    let service = ServiceName::parse(service).expect("a name");
+    (service, GroupName::parse(group).expect("a name"))
+}
+
+impl World {
+    /// Decides which releases are bad, and starts the reports and the operator's requests.
+    pub(crate) fn begin_rollouts(&mut self) {
+        for service in SERVICES {
+            for group in &GROUPS[1..] {
+                let percent = [0, 0, 0, 0, 10, 100][self.chance.index(6)];
+                let failing = &mut self.ledger.rollouts.failing_percent;
+                failing.insert(release(service, group), percent);
+            }
+        }
+        self.at(self.now, Event::ReportCalls);
+        self.at(self.now, Event::RequestRollout);
+    }
+
+    /// Reports calls to one replica. They follow the weights that this replica knows.
+    pub(crate) fn report_calls(&mut self) {
+        self.at(self.now + REPORT_EVERY, Event::ReportCalls);
+        let machine = &self.machines[self.chance.index(self.machines.len())];
+        let Some(host) = &machine.host else {
+            return;
+        };
+        let mut loads = Vec::new();
+        for service in host.replica().registry().services() {
+            let routes = service.route().into_iter();
+            for (group, weight) in routes.flat_map(|route| route.weights.iter()) {
+                let calls = CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE);
+                let release = (service.name().clone(), group.clone());
+                let errors = calls * self.ledger.rollouts.failing(&release) / 100;
+                *self.ledger.rollouts.calls.entry(release).or_default() += calls;
+                let subject = Subject {
+                    service: service.name().clone(),
+                    is_by_name: false,
+                    called: Some(group.clone()),
+                    instance: None,
+                };
+                loads.push((subject, load(calls, errors)));
+            }
+        }
+        host.count_calls(loads);
+    }
+
+    /// Lets a replica propose the move that it decided in `term`. A task of its own does that in
+    /// production, so it can be late. Sometimes another replica leads by then.
+    pub(crate) fn move_decided(&mut self, replica: u64, term: u64, command: MoveRollout) {
+        if self.are_rollouts_over {
+            return;
+        }
+        self.ledger.rollouts.decided(term, &command);
+        let mut delay = 1;
+        if !self.healed && self.chance.per_mille(300) {
+            let successor = replica % self.replicas() + 1;
+            self.ask_itself(replica, 0, Request::Transfer(successor));
+            delay = self.chance.between(1, 300);
+        }
+        self.ask_itself(replica, delay, Request::Move(command));
+    }
+
+    fn ask_itself(&mut self, replica: u64, delay: u64, request: Request) {
+        let (from, to) = (Node::Replica(replica), Node::Replica(replica));
+        let packet = without_answer(request);
+        self.at(self.now + delay, Event::Arrive { from, to, packet });
+    }
+
+    /// Runs until each rollout has an answer. Later moves are dropped, so that the log ends.
+    pub(crate) fn finish_rollouts(&mut self) -> Result<(), String> {
+        let deadline = self.now + ANSWER_WITHIN;
+        while let Some(open) = self.ledger.rollouts.unanswered(self.ledger.registry()) {
+            if self.now >= deadline {
+                return Err(format!("a rollout has no answer: {open}"));
+            }
+            self.run_until(self.now + 500)?;
+        }
+        self.are_rollouts_over = true;
+        Ok(())
+    }
+}
+
+fn load(calls: u64, errors: u64) -> Load {
+    let latencies = Latencies::from_counts(&[0, 0, calls as u32]);
+    Load {
+        calls,
+        errors,
+        latencies: latencies.expect("few buckets"),
+        last_call_age: Some(Duration::ZERO),
+        ..Load::default()
+    }
+}
+
+/// The checks see the result of the request in the log, so they need no answer.
+fn without_answer(request: Request) -> Packet {
+    let (id, path) = (0, Vec::new());
+    Packet::Call(Call { id, path, request })
+}

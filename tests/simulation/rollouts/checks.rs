@@ -1,0 +1,292 @@
+//! Checks each log entry against what is true about the releases, their calls and the time.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message as _;
+use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_registry::command::{Command, MoveRollout, Undo};
+use trimtab_registry::name::GroupName;
+use trimtab_registry::revision::{Position, Revision};
+use trimtab_registry::rollout::{Action, Canary, Cause, Move, Rollout, State};
+use trimtab_registry::route::WHOLE;
+use trimtab_registry::state::Registry;
+
+use super::Release;
+use crate::counts::Counts;
+use crate::world::DRIFT_MAX;
+
+/// The reference for the checks of rollouts.
+#[derive(Debug, Default)]
+pub(crate) struct RolloutLedger {
+    /// The share of failed calls of each release. The default is 0.
+    pub(super) failing_percent: BTreeMap<Release, u64>,
+    /// All calls that were reported to any replica.
+    pub(super) calls: BTreeMap<Release, u64>,
+    /// The rollout, the time and the term of each decision.
+    decisions: BTreeSet<(Revision, u64, u64)>,
+    steps: BTreeMap<Revision, CurrentStep>,
+    /// The releases that were rolled back, and not retried since.
+    rolled_back: BTreeSet<Release>,
+    pub(crate) counts: Counts,
+}
+
+/// The step that a rollout is at.
+#[derive(Debug)]
+struct CurrentStep {
+    since: u64,
+    calls_before: BTreeMap<Release, u64>,
+    was_paused: bool,
+}
+
+fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
+    holds.then_some(()).ok_or_else(|| otherwise.to_owned())
+}
+
+fn release(canary: &Canary, group: &GroupName) -> Release {
+    (canary.service.clone(), group.clone())
+}
+
+/// 0 before the first step. It grows by one with each step, and with the end of the last one.
+fn progress(rollout: &Rollout) -> usize {
+    match rollout.state {
+        State::Done => rollout.plan.steps.len() + 1,
+        _ => rollout.step.map_or(0, |step| step as usize + 1),
+    }
+}
+
+impl RolloutLedger {
+    pub(super) fn failing(&self, release: &Release) -> u64 {
+        self.failing_percent.get(release).copied().unwrap_or(0)
+    }
+
+    fn has_healthy_controls(&self, canary: &Canary) -> bool {
+        let mut controls = canary.controls.iter();
+        controls.all(|group| self.failing(&release(canary, group)) == 0)
+    }
+
+    fn canary_failing(&self, canary: &Canary) -> u64 {
+        self.failing(&release(canary, &canary.group))
+    }
+
+    /// Records the term in which a leader decided on a move.
+    pub(super) fn decided(&mut self, term: u64, command: &MoveRollout) {
+        self.decisions.insert((command.id, command.at_ms, term));
+    }
+
+    /// Describes a rollout that has not ended, and has no lasting reason to be held.
+    pub(super) fn unanswered(&self, registry: &Registry) -> Option<String> {
+        let is_answered = |rollout: &Rollout| {
+            let mut canaries = rollout.canaries.iter();
+            let is_comparable = canaries.all(|canary| self.has_healthy_controls(canary));
+            let may_stay = match rollout.finding.cause {
+                Cause::CanaryTooSmall | Cause::ControlTooSmall => {
+                    registry.check_next_step(rollout).is_err()
+                }
+                _ => !is_comparable || registry.check_roll_back(rollout).is_err(),
+            };
+            rollout.state == State::Held && may_stay
+        };
+        let mut open = registry.rollouts().open();
+        let open = open.find(|rollout| !is_answered(rollout))?;
+        Some(format!("{open:?}"))
+    }
+
+    /// Checks a command that was applied at `time`.
+    pub(crate) fn check(
+        &mut self,
+        (before, now): (&Registry, &Registry),
+        (at, time): (Position, u64),
+        command: &Command,
+        is_accepted: bool,
+    ) -> Result<(), String> {
+        if let Command::MoveRollout(asked) = command {
+            let is_in_term = self.decisions.contains(&(asked.id, asked.at_ms, at.term));
+            self.counts.late_moves += u64::from(!is_in_term);
+            if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
+                ensure(is_in_term, "a move was applied in a later term")?;
+                self.check_move(old, asked, time)?;
+            }
+        }
+        if is_accepted {
+            self.note_request((before, now), at, command)?;
+        }
+        for new in now.rollouts().open().chain(now.rollouts().closed()) {
+            let old = before.rollouts().get(new.id);
+            if old != Some(new) {
+                self.check_change(now, (old.map(|old| &**old), new), command, time)?;
+            }
+        }
+        self.check_weights(now)
+    }
+
+    fn check_move(&mut self, old: &Rollout, asked: &MoveRollout, time: u64) -> Result<(), String> {
+        let step = &self.steps[&old.id];
+        let elapsed = (time - step.since) * (1_000 + DRIFT_MAX) / 1_000;
+        self.check_judged(old, asked, elapsed)?;
+        let mut canaries = old.canaries.iter();
+        match asked.to {
+            Move::Advance => {
+                ensure(old.state != State::Paused, "a paused rollout moved on")?;
+                let is_long_enough = elapsed >= 1_000 * planned_seconds(old);
+                ensure(is_long_enough, "a step was shorter than planned")?;
+                let must_pause = old.plan.pause_at.contains(&old.share());
+                ensure(step.was_paused || !must_pause, "a pause was left out")?;
+                let is_bad = canaries.any(|canary| {
+                    self.canary_failing(canary) > 0 && self.has_healthy_controls(canary)
+                });
+                let ships = progress(old) == old.plan.steps.len();
+                self.counts.shipped += u64::from(ships);
+                ensure(!(ships && is_bad), "the leader shipped a bad release")
+            }
+            Move::RollBack if asked.finding.cause != Cause::CanaryGone => {
+                self.counts.refused_releases += 1;
+                let is_bad = canaries.any(|canary| self.canary_failing(canary) > 0);
+                ensure(is_bad, "the leader rolled a healthy release back")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that the leaders have not judged more calls or more time than the step has had.
+    fn check_judged(&self, old: &Rollout, asked: &MoveRollout, elapsed: u64) -> Result<(), String> {
+        let checkpoint = RolloutCheckpoint::decode(asked.checkpoint.clone());
+        let checkpoint = checkpoint.map_err(|error| error.to_string())?;
+        ensure(checkpoint.step == old.step, "a move is about another step")?;
+        let judged_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
+        ensure(judged_time <= elapsed, "time was judged twice")?;
+        let before = &self.steps[&old.id].calls_before;
+        for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
+            let made = |group| {
+                let release = release(canary, group);
+                self.calls.get(&release).unwrap_or(&0) - before.get(&release).unwrap_or(&0)
+            };
+            let made = [made(&canary.group), canary.controls.iter().map(made).sum()];
+            let analysis = service.analysis.unwrap_or_default();
+            let judged = [analysis.canary().calls, analysis.control().calls];
+            if judged[0] > made[0] || judged[1] > made[1] {
+                return Err(format!("{judged:?} calls were judged, {made:?} were made"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Records what an accepted request of the operator has rolled back or retried.
+    fn note_request(
+        &mut self,
+        (before, now): (&Registry, &Registry),
+        at: Position,
+        command: &Command,
+    ) -> Result<(), String> {
+        match command {
+            Command::StartRollout(asked) if asked.change.retry => {
+                let started = now.rollouts().get(at.revision());
+                for canary in started.iter().flat_map(|rollout| &rollout.canaries) {
+                    self.rolled_back.remove(&release(canary, &canary.group));
+                }
+            }
+            Command::SteerRollout(asked) if asked.action == Action::Abort => {
+                let state = now.rollouts().of(&asked.service).next();
+                let state = state.map(|rollout| rollout.state);
+                ensure(state == Some(State::RolledBack), "an abort had no effect")?;
+            }
+            Command::Rollback(asked) => {
+                for target in &asked.targets {
+                    let Some(canary) = before.live_canary(&target.service) else {
+                        continue;
+                    };
+                    let named = [None, Some(canary.group.clone())].map(Undo::Group);
+                    if named.contains(&target.undo) {
+                        let has_ended = now.live_canary(&target.service).is_none();
+                        ensure(has_ended, "a rollout outlived the rollback of its canary")?;
+                        self.rolled_back.insert(release(canary, &canary.group));
+                    }
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn check_change(
+        &mut self,
+        now: &Registry,
+        (old, new): (Option<&Rollout>, &Rollout),
+        command: &Command,
+        time: u64,
+    ) -> Result<(), String> {
+        let has_ended = old.is_some_and(|old| !old.is_live());
+        ensure(!(has_ended && new.is_live()), "a rollout was revived")?;
+        let steps_max = match command {
+            Command::StartRollout(_) if old.is_none() => 1,
+            Command::MoveRollout(asked) if asked.to == Move::Advance => 1,
+            Command::SteerRollout(asked) if asked.action == Action::Promote => 1,
+            Command::SteerRollout(asked) if asked.action == Action::PromoteAll => usize::MAX,
+            _ => 0,
+        };
+        let (from, to) = (old.map_or(0, progress), progress(new));
+        ensure(to >= from || has_ended, "a rollout went a step back")?;
+        ensure(to.saturating_sub(from) <= steps_max, "a step was skipped")?;
+        if old.is_none() || to > from {
+            let step = CurrentStep {
+                since: time,
+                calls_before: self.calls.clone(),
+                was_paused: false,
+            };
+            self.steps.insert(new.id, step);
+        }
+        if let Some(step) = self.steps.get_mut(&new.id) {
+            step.was_paused |= new.state == State::Paused;
+        }
+        self.counts.rollouts += u64::from(old.is_none());
+        if old.is_some_and(|old| old.state == new.state) {
+            return Ok(());
+        }
+        for canary in &new.canaries {
+            let has_all = now.canary_weight(canary) == WHOLE;
+            ensure(
+                has_all || new.state != State::Done,
+                "done without all calls",
+            )?;
+            // One entry can replace a rollout with another one of the same canary.
+            let live = now.live_canary(&canary.service);
+            let is_continued = live.is_some_and(|live| live.group == canary.group);
+            if new.state == State::RolledBack && !is_continued {
+                self.rolled_back.insert(release(canary, &canary.group));
+            }
+        }
+        Ok(())
+    }
+
+    fn check_weights(&self, now: &Registry) -> Result<(), String> {
+        for rollout in now.rollouts().open() {
+            let Some(step) = rollout.step else {
+                continue;
+            };
+            let share = rollout.plan.steps[step as usize];
+            let mut canaries = rollout.canaries.iter();
+            let fits = canaries.all(|canary| now.canary_weight(canary) == share);
+            ensure(fits, "the weights are not those of the step")?;
+        }
+        for (service, group) in &self.rolled_back {
+            let found = now.service(service);
+            if found.is_some_and(|found| found.weight(group) > 0) {
+                return Err(format!("{service} {group} has weight after its rollback"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The minimum time of the current step, as `RolloutPlan` documents it.
+fn planned_seconds(rollout: &Rollout) -> u64 {
+    let plan = &rollout.plan;
+    let bake = plan.steps.iter().rposition(|share| *share <= WHOLE / 2);
+    let seconds = match rollout.step.map(|step| Some(step as usize).cmp(&bake)) {
+        None => 0,
+        Some(Ordering::Less) => plan.step_seconds,
+        Some(Ordering::Equal) => plan.bake_seconds,
+        Some(Ordering::Greater) => 2 * plan.step_seconds,
+    };
+    seconds.into()
+}

@@ -1,0 +1,114 @@
+//! An operator starts, steers, replaces and rolls back rollouts.
+
+use trimtab_registry::command::{
+    Change, Command, NewCanary, Rollback, RollbackTarget, ServiceShift, Shift, StartRollout,
+    SteerRollout, Target, Undo,
+};
+use trimtab_registry::rollout::{Action, Plan, State};
+use trimtab_server::raft::entry::encode_command;
+
+use super::{Release, release, without_answer};
+use crate::packet::{Node, Request};
+use crate::world::{Event, GROUPS, SERVICES, World};
+
+const STEPS: [&[u32]; 4] = [
+    &[5_000],
+    &[500, 5_000],
+    &[2_500, 5_000, 9_000],
+    &[100, 2_500, 7_500],
+];
+
+impl World {
+    /// Sends the next request to any replica.
+    pub(crate) fn request_rollout(&mut self) {
+        if self.are_rollouts_over {
+            return;
+        }
+        let next = self.now + self.chance.between(100, 700);
+        self.at(next, Event::RequestRollout);
+        if let Some(command) = self.choose_request() {
+            let to = Node::Replica(self.chance.between(1, self.replicas()));
+            let request = Request::Propose(encode_command(&command));
+            self.carry_to(Node::Operator, to, without_answer(request));
+        }
+    }
+
+    /// After the last failure, the operator only ends pauses.
+    fn choose_request(&mut self) -> Option<Command> {
+        let service = SERVICES[self.chance.index(SERVICES.len())];
+        let (service, group) = release(service, GROUPS[self.chance.index(GROUPS.len())]);
+        let live = self.ledger.registry().rollouts().live(&service);
+        let state = live.map(|rollout| rollout.state);
+        let change = Change {
+            at_ms: self.now,
+            force: self.chance.per_mille(200),
+            ..Change::default()
+        };
+        let steer = |action| {
+            Command::SteerRollout(SteerRollout {
+                service: service.clone(),
+                action,
+                expected_id: None,
+                checked_step: None,
+                change: change.clone(),
+            })
+        };
+        let roll_back = |group| {
+            let targets = vec![RollbackTarget {
+                service: service.clone(),
+                undo: Undo::Group(group),
+                expected: None,
+            }];
+            let change = change.clone();
+            Command::Rollback(Rollback { targets, change })
+        };
+        Some(match (state, self.chance.between(0, 39)) {
+            (Some(State::Paused), 20..) => steer(Action::Resume),
+            _ if self.healed => return None,
+            (_, 0) => steer(Action::Abort),
+            (_, 1) => roll_back(None),
+            (_, 2) => roll_back(Some(group)),
+            (_, 3) => switch((service, group), change),
+            (None, _) | (_, 4) => self.start((service, group), change),
+            (_, 5 | 6) => steer(Action::Pause),
+            (_, 7 | 8) => steer(Action::Promote),
+            (_, 9) => steer(Action::PromoteAll),
+            _ => return None,
+        })
+    }
+
+    fn start(&mut self, (service, group): Release, mut change: Change) -> Command {
+        let mut releases = vec![(service, group.clone())];
+        if self.chance.per_mille(250) {
+            releases = SERVICES.map(|name| release(name, group.as_str())).into();
+        }
+        let canaries = releases.into_iter();
+        let canaries = canaries.map(|(service, group)| NewCanary { service, group });
+        let steps = STEPS[self.chance.index(STEPS.len())].to_vec();
+        let pause_at = self.chance.per_mille(200).then(|| steps[0]);
+        change.retry = self.chance.per_mille(700);
+        Command::StartRollout(StartRollout {
+            canaries: canaries.collect(),
+            plan: Plan {
+                steps,
+                step_seconds: [1, 1, 1, 2][self.chance.index(4)],
+                bake_seconds: self.chance.between(2, 6) as u32,
+                pause_at: pause_at.into_iter().collect(),
+                ..Plan::default()
+            },
+            replace: self.chance.per_mille(700),
+            change,
+        })
+    }
+}
+
+fn switch((service, group): Release, change: Change) -> Command {
+    let shifts = vec![ServiceShift {
+        service,
+        target: Target::SwitchTo(group),
+        expected: None,
+        min_ready: None,
+        policy: None,
+    }];
+    Command::Shift(Shift { shifts, change })
+}
