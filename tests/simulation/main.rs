@@ -118,7 +118,7 @@ fn replay(seed: u64) -> String {
 
 #[test]
 fn one_seed_is_one_run() {
-    for seed in [1, 2, 3] {
+    for seed in [1, 2, 4] {
         assert_eq!(live(seed, None), live(seed, None), "seed {seed}");
     }
 }
