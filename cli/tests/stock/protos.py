@@ -28,6 +28,10 @@ ROOTS = {
         "envoy.extensions.upstreams.http.v3.http_protocol_options_pb2",
         "HttpProtocolOptions",
     ),
+    "trimtab.xds.v1.HeaderMutationFilter": (
+        "envoy.extensions.filters.http.header_mutation.v3.header_mutation_pb2",
+        "HeaderMutation",
+    ),
     "trimtab.xds.v1.ClusterLoadAssignment": ("envoy.config.endpoint.v3.endpoint_pb2", "ClusterLoadAssignment"),
 }
 SERVICES = {

@@ -43,6 +43,10 @@ pub(crate) const ALL: &[Scenario] = &[
         play: faults::through_envoy,
     },
     Scenario {
+        name: "envoy_reports_client_errors",
+        play: faults::client_errors_through_envoy,
+    },
+    Scenario {
         name: "grpcio_reports_sick_instance_and_hang",
         play: faults::from_grpcio,
     },

@@ -79,6 +79,10 @@ pub struct RouteConfiguration {
     pub name: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub virtual_hosts: ::prost::alloc::vec::Vec<VirtualHost>,
+    #[prost(string, repeated, tag = "5")]
+    pub response_headers_to_remove: ::prost::alloc::vec::Vec<
+        ::prost::alloc::string::String,
+    >,
     #[prost(message, repeated, tag = "6")]
     pub request_headers_to_add: ::prost::alloc::vec::Vec<HeaderValueOption>,
 }
@@ -196,6 +200,10 @@ pub struct Cluster {
     >,
     #[prost(message, optional, tag = "42")]
     pub lrs_server: ::core::option::Option<ConfigSource>,
+    #[prost(string, repeated, tag = "57")]
+    pub lrs_report_endpoint_metrics: ::prost::alloc::vec::Vec<
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransportSocket {
@@ -323,10 +331,37 @@ pub struct Percent {
     #[prost(double, tag = "1")]
     pub value: f64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HttpProtocolOptions {
     #[prost(message, optional, tag = "4")]
     pub use_downstream_protocol_config: ::core::option::Option<UseDownstreamHttpConfig>,
+    #[prost(message, repeated, tag = "6")]
+    pub http_filters: ::prost::alloc::vec::Vec<Filter>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HeaderMutationFilter {
+    #[prost(message, optional, tag = "1")]
+    pub mutations: ::core::option::Option<Mutations>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Mutations {
+    #[prost(message, repeated, tag = "2")]
+    pub response_mutations: ::prost::alloc::vec::Vec<HeaderMutation>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeaderMutation {
+    #[prost(oneof = "header_mutation::Action", tags = "1, 2")]
+    pub action: ::core::option::Option<header_mutation::Action>,
+}
+/// Nested message and enum types in `HeaderMutation`.
+pub mod header_mutation {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(string, tag = "1")]
+        Remove(::prost::alloc::string::String),
+        #[prost(message, tag = "2")]
+        Append(super::HeaderValueOption),
+    }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UseDownstreamHttpConfig {

@@ -1,5 +1,6 @@
 //! Serves xDS to gRPC's own clients and to Envoy, from the same views as all other callers.
 
+mod client_errors;
 mod codec;
 mod error;
 mod given_up;

@@ -1,5 +1,8 @@
-//! The reports of Envoy and grpcio show a sick instance, and a release that hangs.
+//! The reports of Envoy and grpcio show a sick instance, and a release that hangs. Those of Envoy
+//! also show client errors.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::Path;
 
 use trimtab_proto::v1::AlarmKind;
@@ -20,6 +23,50 @@ pub(crate) fn through_envoy(installs: &Installs, directory: &Path) {
 pub(crate) fn from_grpcio(installs: &Installs, directory: &Path) {
     let stage = with_releases(directory);
     play(&stage, installs, &format!("xds:///{SERVICE}"));
+}
+
+pub(crate) fn client_errors_through_envoy(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::new(directory);
+    let instances: [(&str, &str, &[&str]); 3] = [
+        ("v1", "v1-1", &[]),
+        ("v2", "v2-1", &["--not-found", "100%"]),
+        ("v3", "v3-1", &["--fail", "100%"]),
+    ];
+    for (group, id, faults) in instances {
+        stage.instances.start(&stage.console, group, id, faults);
+    }
+    stage.console.weights(&[("v1", 40), ("v2", 40), ("v3", 20)]);
+    let ground = stage.ground(installs);
+    let edge = Edge::start(&ground, "edge");
+    let (http, grpc) = (Calls::default(), Calls::default());
+    let _http = program::python(&ground, "http", &edge.http(), 100, &http);
+    let _grpc = program::python(&ground, "grpc", edge.address(), 100, &grpc);
+    for calls in [&http, &grpc] {
+        wait_until("calls with each protocol", || calls.newest(200, 0.0));
+    }
+    let status = wait_until("client errors of v2, and an alarm about it", || {
+        let status = stage.console.status()?;
+        let group = status.group("v2")?;
+        // Each protocol has about half of the calls.
+        let is_seen = group.calls >= 100 && group.client_errors * 10 >= group.calls * 9;
+        let mut alarms = status.alarms.iter();
+        let has_alarm = alarms.any(|alarm| {
+            alarm.kind() == AlarmKind::ReleaseFails && alarm.to_string().contains("client errors")
+        });
+        (is_seen && has_alarm).then_some(status)
+    });
+    for name in ["v1", "v3"] {
+        let group = status.group(name).expect("a group");
+        assert!(group.calls > 0 && group.client_errors == 0, "{status:?}");
+    }
+
+    let mut connection = TcpStream::connect(edge.address()).expect("connected");
+    let request = b"GET / HTTP/1.1\r\nhost: catalog\r\nconnection: close\r\n\r\n";
+    connection.write_all(request).expect("written");
+    let mut response = String::new();
+    connection.read_to_string(&mut response).expect("read");
+    assert!(response.contains("x-envoy-upstream"), "{response}");
+    assert!(!response.contains("load-metrics"), "{response}");
 }
 
 /// v1 is healthy, v2 has a sick instance, and v3 hangs. v1 and v2 share the calls.

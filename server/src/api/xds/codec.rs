@@ -27,7 +27,8 @@ const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> 
 
 static DISCOVERY_REQUEST: Shape = shape(32, &[(2, &NODE)]);
 static LOAD_STATS_REQUEST: Shape = shape(56, &[(1, &NODE), (2, &CLUSTER_STATS)]);
-static CLUSTER_STATS: Shape = shape(104, &[]);
+static CLUSTER_STATS: Shape = shape(128, &[(2, &LOCALITY_STATS)]);
+static LOCALITY_STATS: Shape = shape(32, &[]);
 static NODE: Shape = shape(32, &[(3, &STRUCT)]);
 
 // The messages of `google.protobuf.Struct`. Each map takes about a kilobyte.

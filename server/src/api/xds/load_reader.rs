@@ -11,7 +11,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use super::given_up::OpenCalls;
-use super::names;
+use super::{client_errors, names};
 use crate::callers::connected::in_flight::CallsByGroup;
 use crate::load::convert::time_in_flight;
 use crate::load::group_load::Load;
@@ -120,6 +120,7 @@ impl LoadReader {
             errors,
             // gRPC clients report each status but OK as an error.
             ambiguous_errors: if self.is_envoy { 0 } else { errors },
+            client_errors: client_errors::count(stats),
             time_in_flight: time_in_flight(stats.total_requests_in_progress),
             last_call_age: (calls > 0).then_some(Duration::ZERO),
             ..Load::default()
@@ -183,7 +184,13 @@ impl Report {
                 instance,
                 ..subject.clone()
             };
-            self.add(subject, failed(load.errors));
+            let faults = Load {
+                calls: load.errors.saturating_add(load.client_errors),
+                errors: load.errors,
+                client_errors: load.client_errors,
+                ..Load::default()
+            };
+            self.add(subject, faults);
         }
         self.add(subject, load);
     }

@@ -24,6 +24,7 @@ use trimtab_proto::xds::v1::{
     WeightedCluster,
 };
 
+use super::client_errors;
 use super::names::{self, DOMAIN, EDGE_ROUTE, Type};
 use super::upstream_tls::{self, CertificateSource};
 
@@ -177,7 +178,7 @@ pub fn route(host: Host<'_>, is_envoy: bool) -> Resource {
         ..RouteConfiguration::default()
     };
     if is_envoy {
-        Resource::new(Type::Route, &with_loop_detection(route))
+        Resource::new(Type::Route, &for_envoy(route))
     } else {
         Resource::new(Type::Route, &route)
     }
@@ -203,7 +204,14 @@ pub fn edge_route(hosts: &[Host<'_>], takes_all_requests: bool) -> Resource {
         virtual_hosts: virtual_hosts.collect(),
         ..RouteConfiguration::default()
     };
-    Resource::new(Type::Route, &with_loop_detection(route))
+    Resource::new(Type::Route, &for_envoy(route))
+}
+
+fn for_envoy(route: RouteConfiguration) -> RouteConfiguration {
+    RouteConfiguration {
+        response_headers_to_remove: vec![client_errors::HEADER.to_owned()],
+        ..with_loop_detection(route)
+    }
 }
 
 fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
@@ -273,15 +281,28 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
 
 /// The cluster with this name. It depends on nothing else of the service, so groups that are gone
 /// can still be served. `certificates`: where this client finds its certificate.
-pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource {
+pub fn cluster(
+    name: &str,
+    certificates: Option<&CertificateSource>,
+    reports_client_errors: bool,
+) -> Resource {
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
+    let (http_filters, lrs_report_endpoint_metrics) = if reports_client_errors {
+        (
+            client_errors::filters(),
+            vec![client_errors::METRIC.to_owned()],
+        )
+    } else {
+        (Vec::new(), Vec::new())
+    };
     // Envoy uses the protocol of the incoming call, HTTP/1.1 or HTTP/2. gRPC clients ignore it.
     let protocols = HttpProtocolOptions {
         use_downstream_protocol_config: Some(UseDownstreamHttpConfig {
             http_protocol_options: Some(Nothing {}),
             http2_protocol_options: Some(Nothing {}),
         }),
+        http_filters,
     };
     let protocols = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),
@@ -320,6 +341,7 @@ pub fn cluster(name: &str, certificates: Option<&CertificateSource>) -> Resource
                 resource_api_version: ApiVersion::V3.into(),
                 config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),
             }),
+            lrs_report_endpoint_metrics,
         },
     )
 }

@@ -12,15 +12,15 @@ use crate::api::xds::subscription::{Content, SentVersion};
 impl Stream {
     pub(super) fn clusters(&self) -> BTreeMap<String, Content> {
         let subscription = self.subscription(Type::Cluster);
-        let certificates = self
-            .client
-            .as_ref()
-            .and_then(|client| client.certificates.as_ref());
+        let client = self.client.as_ref();
+        let certificates = client.and_then(|client| client.certificates.as_ref());
+        let reports_client_errors = client.is_some_and(|client| client.reports_client_errors());
+        let cluster = |name: &str| resources::cluster(name, certificates, reports_client_errors);
         let by_name = subscription
             .names
             .iter()
             .map(|name| match names::group(name) {
-                Some(_) => (name.clone(), known(resources::cluster(name, certificates))),
+                Some(_) => (name.clone(), known(cluster(name))),
                 None => (name.clone(), Content::Unknown),
             });
         let mut contents: BTreeMap<_, _> = by_name.collect();
@@ -31,8 +31,7 @@ impl Stream {
                     .iter()
                     .flat_map(|snapshot| snapshot.clusters.keys());
                 for name in offered.chain(state.retained.keys()) {
-                    let cluster = resources::cluster(name, certificates);
-                    contents.insert(name.clone(), known(cluster));
+                    contents.insert(name.clone(), known(cluster(name)));
                 }
             }
         }
