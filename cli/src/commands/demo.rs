@@ -68,8 +68,7 @@ const PHASE: Duration = Duration::from_secs(5);
 const PHASE_FAST: Duration = Duration::from_secs(1);
 
 /// The number of calls a second for each kind of client.
-const RATE: u32 = 1_000;
-const RATE_FAST: u32 = 600;
+const RATE: u32 = 600;
 const RATE_EDGE: u32 = 300;
 /// Low, because the machine is also used for other work.
 const RATE_STAY: u32 = 200;
@@ -77,7 +76,7 @@ const RATE_STAY: u32 = 200;
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct DemoArgs {
-    /// Take a quarter of the time, with few calls: for tests
+    /// Take a third of the time, with rollouts of one step: for tests
     #[arg(long)]
     fast: bool,
 
@@ -89,7 +88,7 @@ pub(crate) struct DemoArgs {
     #[arg(long, conflicts_with_all = ["fast", "edge"])]
     stay: bool,
 
-    /// Calls per second of all callers [default: 1000, with --fast 600, with --stay 200; with
+    /// Calls per second of all callers [default: 600, with --stay 200; with
     /// --edge 300 for each kind]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(4..=100_000))]
     calls_per_second: Option<u32>,
@@ -170,11 +169,7 @@ impl DemoArgs {
         };
         let screen = Screen::open(clients.clone());
         let phase = if self.fast { PHASE_FAST } else { PHASE };
-        let rate = rate(match (self.edge, self.fast) {
-            (true, _) => RATE_EDGE,
-            (false, true) => RATE_FAST,
-            (false, false) => RATE,
-        });
+        let rate = rate(if self.edge { RATE_EDGE } else { RATE });
         let scenario = Scenario::new(processes, &screen, clients, phase, rate);
         let report = if self.edge {
             edge::run(scenario).await
