@@ -31,8 +31,8 @@ pub(crate) fn style(rollout: &Rollout) -> Style {
 /// the first step.
 pub(crate) fn share(rollout: &Rollout) -> Option<Percent> {
     let steps = &rollout.plan().steps_basis_points;
-    let share = steps.get(rollout.step? as usize)?;
-    Some(Percent::from_basis_points(*share))
+    let share = steps.get(rollout.step? as usize);
+    Some(Percent::from_basis_points(share.copied().unwrap_or(WHOLE)))
 }
 
 /// Describes the state without the canaries: "at 25%, next 50% in 18 s", or "HELD at 50%".

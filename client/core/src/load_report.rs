@@ -8,6 +8,7 @@ use std::time::Instant;
 pub use self::group_load::OpenCall;
 use self::group_load::{Counts, Errors};
 pub(crate) use self::group_load::{GroupLoad, GroupReport};
+use crate::load_report::waits::Usual;
 use crate::metrics::GroupMetrics;
 
 mod group_load;
@@ -79,7 +80,7 @@ impl Loads {
         let mut groups = self.groups();
         groups.retain(|_, load| Arc::strong_count(load) > 1 || load.has_changed());
         let usual = groups.values().filter_map(|load| load.usual());
-        let usual = usual.max_by_key(|usual| usual.answers);
+        let usual = Usual::of_service(&usual.collect::<Vec<_>>());
         let mut reports = Vec::new();
         for (group, load) in groups.iter() {
             load.count_hanging(usual, now);

@@ -1,12 +1,13 @@
 //! Schedules the intervals of all rollouts, and turns the decisions of their judges into commands.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::policy::{Balancing, RoutePolicy};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Canary, Cause, Finding, Move, Rollout, State};
 use trimtab_registry::service::Service;
@@ -201,18 +202,47 @@ fn samples(
     let mut all = Vec::with_capacity(samplers.len());
     for (sampler, canary) in samplers.iter_mut().zip(&rollout.canaries) {
         let samples = sampler.sample(poll, canary);
-        all.push(samples.map(|samples| with_instances(registry, canary, samples)));
+        let both = registry.service(&canary.service).zip(samples);
+        all.push(both.map(|(service, samples)| with_instances(service, canary, samples)));
     }
     all.into_iter().collect()
 }
 
-fn with_instances(registry: &Registry, canary: &Canary, mut samples: [Sample; 2]) -> [Sample; 2] {
-    let tallies = registry.service(&canary.service).map(Service::tally);
-    let tallies = tallies.unwrap_or_default();
-    let ready = |group| tallies.get(group).map_or(0, |tally| tally.ready);
-    samples[1].instances = canary.controls.iter().map(ready).sum();
-    samples[0].instances = ready(&canary.group);
-    samples
+/// Adds what the registry knows about the instances.
+fn with_instances(service: &Service, canary: &Canary, samples: [Sample; 2]) -> [Sample; 2] {
+    let [mut of_canary, mut of_control] = samples;
+    let tallies = service.tally();
+    let tally = tallies.get(&canary.group).copied().unwrap_or_default();
+    of_canary.instances = tally.ready;
+    // A drain is no fault of the release. The step waits, because the canary misses its share.
+    if tally.draining == tally.instances {
+        of_canary.forget_unreachable();
+    }
+    // With uneven load, the usual failures of a control can all come from one instance. To limit
+    // them would make a healthy canary look bad. So the control then counts as one instance.
+    of_control.instances = if has_even_load(service, &canary.controls) {
+        let controls = canary.controls.iter();
+        controls
+            .filter_map(|group| Some(tallies.get(group)?.ready))
+            .sum()
+    } else {
+        1
+    };
+    [of_canary, of_control]
+}
+
+/// Whether the instances of these groups get about the same number of calls.
+fn has_even_load(service: &Service, groups: &[GroupName]) -> bool {
+    let is_even = |policy: RoutePolicy| {
+        let is_hashed = policy.balancing == Balancing::ConsistentHash;
+        !is_hashed && !policy.prefer_zone && policy.subset_size.get() == 0
+    };
+    let instances = service.instances();
+    let instances = instances.filter(|instance| groups.contains(instance.group()));
+    let capacities: BTreeSet<u32> = instances.map(|instance| instance.capacity()).collect();
+    groups.len() == 1
+        && capacities.len() <= 1
+        && service.route().is_some_and(|route| is_even(route.policy))
 }
 
 /// Whether a move must not wait for the next checkpoint.

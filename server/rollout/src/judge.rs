@@ -95,12 +95,14 @@ impl Judge {
     /// Decides on the next move of a live rollout.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
         if self.rejection.is_none() {
-            self.rejection = self.lost_canary(registry).or_else(|| self.bad_canary());
+            self.rejection = self.bad_canary();
         }
-        let progress = match &self.rejection {
+        // Lost instances can return while the rollback is not possible.
+        let rejection = self.rejection.clone();
+        let progress = match rejection.or_else(|| self.lost_canary(registry)) {
             None => self.progress(registry, rollout),
             Some(rejection) => match self.obstacle(registry, rollout) {
-                None => return (Move::RollBack, rejection.clone()),
+                None => return (Move::RollBack, rejection),
                 Some(obstacle) => {
                     let message = format!("{}. {obstacle}", rejection.message);
                     Progress::Held(Finding::new(rejection.cause, message))

@@ -12,6 +12,10 @@ pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 /// The latency limit of larger steps before the bake. It leaves room for a release that warms up.
 const EARLY_LATENCY_LIMIT: f64 = 2.0;
 
+/// The latency limit after the bake. There, instances of the canary have several times the load of
+/// the others, so they may be slower. The limit finds calls that hang.
+const LATE_LATENCY_LIMIT: f64 = 10.0;
+
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {
@@ -34,10 +38,9 @@ impl Step {
     pub fn of(plan: &Plan, index: u32) -> Self {
         let (share, bake) = (plan.share(index), plan.bake_step());
         let limit = 1.0 + f64::from(plan.max_slowdown_percent) / 100.0;
-        // After the bake, instances of the canary have more load. So they may be slower.
         let (seconds, latency_limit) = match index {
             _ if index == bake => (plan.bake_seconds, Some(limit)),
-            _ if index > bake => (2 * plan.step_seconds, None),
+            _ if index > bake => (2 * plan.step_seconds, Some(limit.max(LATE_LATENCY_LIMIT))),
             _ => {
                 let limit = limit.max(EARLY_LATENCY_LIMIT);
                 (

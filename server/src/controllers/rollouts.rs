@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
+use tonic::Status;
 use tracing::{debug, info};
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
 use trimtab_proto::internal::v1::LoadRequest;
-use trimtab_proto::v1::{ChangeOptions, TeardownRequest};
+use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
@@ -116,9 +117,22 @@ async fn tear_down(context: Context, id: Revision, mut request: TeardownRequest)
         ..ChangeOptions::default()
     });
     let admin = Admin::new(context.clone());
-    if let Err(refusal) = admin.teardown(Identity::default(), request).await
+    if let Err(refusal) = tear_down_if_healthy(&admin, request).await
         && let Some(controller) = context.rollouts.lock().as_mut()
     {
         controller.teardown_refused(id, refusal.message());
     }
+}
+
+/// No operator watches this teardown. So it keeps the way back while the service has a problem.
+async fn tear_down_if_healthy(admin: &Admin, request: TeardownRequest) -> Result<(), Status> {
+    let service = request.service.clone();
+    let described = admin.describe(DescribeRequest { service }).await?;
+    let mut alarms = described.alarms.iter();
+    if let Some(alarm) = alarms.find(|alarm| alarm.severity() != Severity::Warning) {
+        let reason = format!("the service has an alarm: {}", alarm.message);
+        return Err(Status::failed_precondition(reason));
+    }
+    admin.teardown(Identity::default(), request).await?;
+    Ok(())
 }

@@ -43,7 +43,8 @@ pub(super) struct StartArgs {
     #[arg(required = true, value_name = "SERVICE GROUP | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// Roll back another live rollout of these services, in the same change
+    /// Roll back a live rollout of these services with other groups or other flags, in the same
+    /// change
     #[arg(long)]
     replace: bool,
 
@@ -106,7 +107,8 @@ struct PlanArgs {
     #[arg(long)]
     ignore_client_errors: bool,
 
-    /// Tear down the old groups this long after the release is shipped [default: they stay]
+    /// Tear down the old groups this long after the release is shipped, once they are idle and the
+    /// service has no alarm [default: they stay]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
     teardown_after: Option<Duration>,
 }

@@ -1,6 +1,7 @@
 //! What operators do during a rollout, and what is refused.
 
 use serde_json::json;
+use trimtab_tests::eventually::wait_until;
 
 use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
 
@@ -143,4 +144,22 @@ fn canary_that_loses_all_instances_is_rolled_back() {
     assert_eq!(releases.instances.remove(1).terminate(), Some(0));
     releases.expect(ROLLED_BACK, "rollout wait catalog");
     assert_eq!(releases.rollout()["cause"], "canary_gone");
+}
+
+#[test]
+fn teardown_after_the_end_waits_while_the_service_has_an_alarm() {
+    let releases = Releases::of(&["catalog"]);
+    releases.expect(0, "rollout start catalog v2 --teardown-after 1s");
+    releases.expect(0, "instance drain catalog v2 --force");
+    releases.expect(0, "rollout promote catalog --all --force");
+    wait_until("the reason to wait", || {
+        let message = releases.rollout()["message"].to_string();
+        message.contains("the service has an alarm").then_some(())
+    });
+    releases.expect(0, "instance undrain catalog v2");
+    wait_until("the teardown", || {
+        releases.rollout()["teardown_in_ms"].is_null().then_some(())
+    });
+    let history = releases.expect(0, "history catalog").stdout;
+    assert_says(&history, &["teardown", "v1"]);
 }

@@ -110,6 +110,20 @@ fn slow_answers_of_a_canary_do_not_become_usual() {
 }
 
 #[test]
+fn calls_that_hang_fail_also_when_their_group_has_most_answers() {
+    let mut caller = Caller::used_to(ms(5));
+    (0..200).for_each(|_| caller.call("v2", ms(5), Outcome::Success));
+    let _hanging = caller.start("v2");
+    let mut failed = 0;
+    for _ in 0..6 {
+        caller.now += ms(1_000);
+        caller.call("v2", ms(5), Outcome::Success);
+        failed += caller.report("v2").1;
+    }
+    assert_eq!(failed, 1);
+}
+
+#[test]
 fn long_polls_do_not_fail() {
     for has_other_calls in [false, true] {
         let mut caller = Caller::new();

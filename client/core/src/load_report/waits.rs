@@ -23,6 +23,9 @@ const SILENCE_MIN: Duration = Duration::from_millis(100);
 /// also the longest usual wait of a service that has not answered yet.
 const LONG_POLL: Duration = Duration::from_secs(30);
 
+/// A group with fewer answers may have had no long poll by chance.
+const ANSWERS_MIN: u64 = 100;
+
 /// Answers are remembered for one to two times this period.
 const PERIOD: Duration = Duration::from_secs(5 * 60);
 
@@ -58,9 +61,23 @@ struct Answers {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Usual {
     /// The number of answers that these times come from.
-    pub(super) answers: u64,
+    answers: u64,
     median: Duration,
     longest: Duration,
+    /// How long its oldest call has waited while other calls were answered.
+    long_poll: Duration,
+}
+
+impl Usual {
+    /// What is usual for a service with these groups. `None` without any.
+    pub(super) fn of_service(groups: &[Usual]) -> Option<Usual> {
+        let main = *groups.iter().max_by_key(|group| group.answers)?;
+        // Late in a rollout the canary has most answers. Its calls that hang look like long polls,
+        // but the other groups have no such calls.
+        let others = groups.iter().filter(|group| group.answers >= ANSWERS_MIN);
+        let long_poll = others.fold(main.long_poll, |least, group| least.min(group.long_poll));
+        Some(Usual { long_poll, ..main })
+    }
 }
 
 impl Waits {
@@ -112,7 +129,8 @@ impl Waits {
         Some(Usual {
             answers: waits.calls(),
             median,
-            longest: answered.max(open.unwrap_or_default().min(LONG_POLL)),
+            longest: answered,
+            long_poll: open.unwrap_or_default().min(LONG_POLL),
         })
     }
 
@@ -120,7 +138,9 @@ impl Waits {
     /// for the service now, if it has recent answers.
     pub(super) fn take_hanging(&mut self, of_service: Option<Usual>, now: Instant) -> Vec<Waiting> {
         self.of_service = of_service.or(self.of_service);
-        let longest = self.of_service.map_or(LONG_POLL, |usual| usual.longest);
+        let longest = self
+            .of_service
+            .map_or(LONG_POLL, |usual| usual.longest.max(usual.long_poll));
         let patience = PATIENCE_MIN.max(longest * FAR);
         let hangs = |call: &mut Waiting| now.saturating_duration_since(call.started) >= patience;
         let calls = self.waiting.iter_mut();

@@ -207,6 +207,10 @@ impl Registry {
 
 impl Rollout {
     fn enter(&mut self, state: State, finding: Finding, change: &Change) {
+        if self.state == State::Done {
+            // Its canaries had all calls.
+            self.step = Some(self.plan.steps.len() as u32);
+        }
         self.state = state;
         self.finding = finding;
         self.changed_at_ms = change.at_ms;

@@ -64,6 +64,9 @@ impl Registry {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 let asked = registry.rollback_target(asked);
                 let plan = rollback::plan(at.revision(), service, current, &asked, change.force)?;
+                if let Some(new) = plan.new.as_ref().filter(|_| !change.force) {
+                    registry.check_rollback_in_rollout(service, &new.route)?;
+                }
                 plans.push(plan);
             }
             let mut done = registry.commit(at, &names, plans, change);

@@ -5,7 +5,7 @@ use crate::model::command::{ServiceShift, Target, Teardown};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::rejection::{RolloutRefusal, percent};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
-use crate::model::route::WHOLE;
+use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
 use crate::model::state::Registry;
 
@@ -25,6 +25,24 @@ impl Registry {
             (None, _) | (_, Target::Keep) => Ok(()),
             (Some(canary), Target::SwitchTo(group)) if *group != canary.group => Ok(()),
             (Some(canary), _) => Err(live(canary)),
+        }
+    }
+
+    /// Refuses a rollback that gives the canary more calls. An operator may name the control as the
+    /// release to return to, and not as the one to take back.
+    pub(crate) fn check_rollback_in_rollout(
+        &self,
+        service: &Service,
+        new: &Route,
+    ) -> Result<(), RolloutRefusal> {
+        match self.live_canary(service.name()) {
+            Some(canary) if new.weights.get(&canary.group) > service.weight(&canary.group) => {
+                Err(RolloutRefusal::RaisesCanary {
+                    service: canary.service.clone(),
+                    canary: canary.group.clone(),
+                })
+            }
+            _ => Ok(()),
         }
     }
 

@@ -86,6 +86,12 @@ impl RouteChange {
         self.restored.unwrap_or(self.revision)
     }
 
+    /// Whether the weights differ from those before. False for the first route of a service.
+    pub(crate) fn changes_weights(&self) -> bool {
+        let before = self.before.as_ref();
+        before.is_some_and(|before| before.weights != self.after.weights)
+    }
+
     /// The groups whose weight the change raised from 0. Empty for the first
     /// route of a service.
     pub(crate) fn raised(&self) -> impl Iterator<Item = &GroupName> {

@@ -40,7 +40,8 @@ pub struct Rollout {
     pub state: State,
     /// Why it has this state.
     pub finding: Finding,
-    /// An index into the steps of the plan. `None` before the first step.
+    /// An index into the steps of the plan. `None` before the first step. The number of steps if it
+    /// was done, and was then undone.
     pub step: Option<u32>,
     /// The cause of the last planned pause that was ended in this step.
     pub resumed_from: Cause,

@@ -101,7 +101,8 @@ fn switch_to_another_group_takes_a_live_rollout_over() {
 fn rollback_of_the_last_step_takes_the_rollout_over() {
     let mut world = World::rolling_out();
     world.moved(Move::Advance);
-    world.step_back().unwrap();
+    let warnings = world.step_back().unwrap().warnings.join("\n");
+    assert!(warnings.contains("is not judged any more"), "{warnings}");
     assert_eq!(world.stage(), "taken over: v1=9900 v2=100");
     world.ask(&steer(Action::Abort)).unwrap();
     assert_eq!(world.stage(), "rolled back: v1=10000");
@@ -200,4 +201,44 @@ fn restore_from_a_backup_pauses_live_rollouts() {
         (rollout.state, rollout.finding.cause),
         (State::Paused, Cause::Restored)
     );
+}
+
+#[test]
+fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
+    let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
+    world.shift(switch("v1")).unwrap();
+    world.ask(&teardown("s", "v0", change())).unwrap();
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    let undo = || Undo::Group(Some(group("v1")));
+    let refusal = world.refused(&rollback("s", undo())).to_string();
+    assert!(refusal.contains("would give v2"), "{refusal}");
+    world.ask(&rollback_all(&["s"], undo(), forced())).unwrap();
+    assert_eq!(world.stage(), "taken over: v2=10000");
+}
+
+#[test]
+fn rollback_of_one_service_after_the_end_names_the_others() {
+    let mut world = two_services();
+    world.ask(&steer(Action::PromoteAll)).unwrap();
+    let warnings = world.rollback().unwrap().warnings.join("\n");
+    assert!(warnings.contains("trimtab rollback t v2"), "{warnings}");
+    world.ask(&steer(Action::Abort)).unwrap();
+    assert_eq!(world.weights("t"), "v1=10000");
+    assert_eq!(world.rollout().share(), 10_000, "the share that it reached");
+}
+
+#[test]
+fn replace_starts_the_same_group_again_only_with_another_plan() {
+    let mut world = World::rolling_out();
+    world.moved(Move::Advance);
+    let mut asked = StartRollout {
+        replace: true,
+        ..asked(&[("s", "v2")])
+    };
+    world.ask(&Command::StartRollout(asked.clone())).unwrap();
+    assert_eq!(world.stage(), "progressing: v1=9500 v2=500");
+    asked.plan.bake_seconds *= 2;
+    world.ask(&Command::StartRollout(asked)).unwrap();
+    world.moved(Move::Advance);
+    assert_eq!(world.stage(), "progressing: v1=9900 v2=100");
 }

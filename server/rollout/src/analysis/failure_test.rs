@@ -145,6 +145,9 @@ impl FailureTest {
             let payoff = |ratio| likelihood_ratio(ratio, canary, control);
             self.conditional.multiply(RATIOS.map(payoff));
             self.proof.add(canary, self.baseline.rate(), weight);
+            // A control that fails most calls would tolerate any canary. Such a canary cannot be
+            // proven bad, but the step must not pass.
+            tolerated = tolerated.min(canary.calls * (1.0 + now) / 2.0);
         }
         if self.last_minute.len() == MINUTE as usize {
             self.last_minute.pop_front();

@@ -7,7 +7,7 @@ use trimtab_proto::v1::JudgedCalls;
 use trimtab_registry::rollout::{Canary, Cause, Finding};
 use trimtab_registry::route::WHOLE;
 
-use crate::analysis::latency::Figure;
+use crate::analysis::latency::{Comparison, Figure};
 use crate::analysis::{Analysis, Wait};
 use crate::judge::sources::Sources;
 use crate::sample::Sample;
@@ -24,6 +24,8 @@ pub(super) struct ServiceJudge {
     client_errors: Sources,
     /// The calls that reached the canary and the control in the last minute of this step.
     last_minute: VecDeque<[u64; 2]>,
+    /// The calls in this step that found the canary unreachable, as far as this leader saw them.
+    unreachable: u64,
 }
 
 impl ServiceJudge {
@@ -34,18 +36,21 @@ impl ServiceJudge {
             errors: Sources::default(),
             client_errors: Sources::default(),
             last_minute: VecDeque::new(),
+            unreachable: 0,
         }
     }
 
     pub(super) fn begin_step(&mut self) {
         self.analysis.begin_step();
         self.last_minute.clear();
+        self.unreachable = 0;
     }
 
     pub(super) fn add(&mut self, [mut canary, control]: [Sample; 2]) {
         self.errors.add(&mut canary.errors, canary.instances);
         (self.client_errors).add(&mut canary.client_errors, canary.instances);
         self.analysis.add(&canary, &control);
+        self.unreachable = self.unreachable.saturating_add(canary.unreachable);
         if self.last_minute.len() == MINUTE as usize {
             self.last_minute.pop_front();
         }
@@ -87,8 +92,8 @@ impl ServiceJudge {
     pub(super) fn no_data(&self) -> Finding {
         let message = format!(
             "no call to {} was reported in this step, so nothing is known about it. Send calls \
-             through the client crate, gRPC or Envoy. For a service without such callers, there is \
-             --if-no-data continue",
+             through the client crate, gRPC or Envoy. For a service without such callers, start it again with \
+             --replace --if-no-data continue",
             self.name()
         );
         Finding::new(Cause::NoData, message)
@@ -109,9 +114,14 @@ impl ServiceJudge {
                 Finding::new(Cause::Slower, message)
             }
             Wait::TooFewCalls => {
+                let need = if step.needs_proof {
+                    "the bake needs about 600 and 300, and more if calls fail"
+                } else {
+                    "the step needs 20, or more time"
+                };
                 let totals = self.analysis.totals();
                 let message = format!(
-                    "{} had {} calls in this step, and {} had {}. That is too few to decide",
+                    "{} had {} calls in this step, and {} had {}. That is too few to decide: {need}",
                     self.name(),
                     totals.canary().calls,
                     self.canary.control_names(),
@@ -125,7 +135,13 @@ impl ServiceJudge {
     pub(super) fn failures(&self) -> Finding {
         let counts = self.counts("failed", |calls| calls.errors);
         let limit = self.limit(self.analysis.totals().tolerated_errors);
-        let sources = self.errors.describe();
+        let mut sources = self.errors.describe();
+        if self.unreachable > 0 {
+            sources += &format!(
+                ". {} of the failed calls could use none of its instances",
+                self.unreachable
+            );
+        }
         Finding::new(Cause::Failures, format!("{counts}. {limit}{sources}"))
     }
 
@@ -152,10 +168,15 @@ impl ServiceJudge {
         if waits.contains(&Wait::TooFewCalls) {
             verdict += ". These calls are too few for a proof";
         }
-        let latency = self.analysis.latency(step.latency_limit);
-        let figure = latency.over_limit().or(latency.figures().first().copied());
+        let comparison = self.analysis.latency(step.latency_limit);
+        let figure = comparison
+            .over_limit()
+            .or(comparison.figures().first().copied());
         match figure {
-            Some((name, figure)) => format!("{verdict}. Its {}", self.latency(name, figure)),
+            Some((name, figure)) => {
+                let latency = self.latency(name, figure);
+                format!("{verdict}. Its {latency}{}", uncertainty(comparison))
+            }
             None => format!("{verdict}. Its latency is unknown"),
         }
     }
@@ -204,5 +225,24 @@ impl ServiceJudge {
 
     pub(super) fn name(&self) -> String {
         format!("{} {}", self.canary.service, self.canary.group)
+    }
+}
+
+/// With an estimate, the limit is wider than the plan says. Returns a sentence about that, after a
+/// period.
+fn uncertainty(comparison: Comparison) -> String {
+    let Comparison::Estimated { mean } = comparison else {
+        return String::new();
+    };
+    let factor = mean
+        .limit
+        .unwrap_or_default()
+        .div_duration_f64(mean.control);
+    if factor.is_finite() {
+        format!(
+            ". Callers report no latencies, so a canary up to {factor:.1} times as slow could have passed"
+        )
+    } else {
+        ". Callers report no latencies, so any canary below this limit could have passed".to_owned()
     }
 }

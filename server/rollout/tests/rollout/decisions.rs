@@ -1,5 +1,6 @@
 //! The answer of a rollout for each kind of release, and the options that change it.
 
+use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rollout::{Action, Cause, IfNoData, IfSlower, Plan};
 
 use crate::world::{HEALTHY, Release, World};
@@ -313,4 +314,91 @@ fn one_bad_service_rolls_back_all_services() {
             .iter()
             .all(|canary| world.log.registry.canary_weight(canary) == 0)
     );
+}
+
+#[test]
+fn calls_that_hang_only_under_full_load_hold_the_rollout() {
+    let mut world = World {
+        reports_latencies: false,
+        ..World::new(Plan::default())
+    };
+    world.run_until(|world| world.stage() == "progressing at 9000");
+    world.canary = taking(15_000.0);
+    assert_eq!(world.answer(), "held at 9000");
+}
+
+#[test]
+fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() {
+    let not_found = |client_errors| Release {
+        client_errors,
+        ..HEALTHY
+    };
+    let mut world = World {
+        control: not_found(0.7),
+        ..with(not_found(1.0), Plan::default())
+    };
+    assert!(world.answer().starts_with("held"), "{}", world.stage());
+    assert_eq!(world.log.rollout().finding.cause, Cause::ClientErrors);
+}
+
+#[test]
+fn usual_failures_of_a_control_count_in_full_if_callers_use_few_of_its_instances() {
+    // A tenth of the calls to both releases fails. Those of the control go to one instance.
+    let control = Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    };
+    let mut world = World {
+        control,
+        ..with(failing(0.1), Plan::default())
+    };
+    world.log.set_policy(RoutePolicy {
+        prefer_zone: true,
+        ..RoutePolicy::default()
+    });
+    assert_eq!(world.answer(), "done at 9000");
+}
+
+#[test]
+fn canary_that_returns_before_the_control_is_not_rolled_back() {
+    let mut world = World::new(Plan::default());
+    world.log.empty("v1");
+    world.log.empty("v2");
+    assert_eq!(world.answer(), "held at 100");
+    world.log.grow("s", "v2");
+    world.run(5);
+    world.log.grow("s", "v1");
+    world.run_to_next_stage();
+    assert_eq!(world.answer(), "done at 9000");
+}
+
+#[test]
+fn unreachable_canary_is_rolled_back_unless_it_is_drained() {
+    let unreachable = || World {
+        reports_unreachable: true,
+        ..with(
+            Release {
+                is_reached: false,
+                ..HEALTHY
+            },
+            Plan::default(),
+        )
+    };
+    let mut world = unreachable();
+    assert_eq!(world.answer(), "rolled back at 100");
+    assert_says(&world, "could use none of its instances");
+    let mut world = unreachable();
+    world.log.drain("v2");
+    assert_eq!(world.answer(), "held at 100");
+}
+
+#[test]
+fn verdict_says_which_slowdown_an_estimate_could_have_missed() {
+    let mut world = World {
+        calls_per_second: 28.0,
+        reports_latencies: false,
+        ..with(taking(30.0), Plan::default())
+    };
+    assert_eq!(world.answer(), "done at 9000");
+    assert_says(&world, "up to 2.0 times as slow could have passed");
 }

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use trimtab_registry::command::{
-    Change, Command, Deregister, NewCanary, Register, StartRollout, SteerRollout,
+    AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, ServiceShift,
+    Shift, StartRollout, SteerRollout, Target,
 };
 use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
+use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
 use trimtab_registry::state::Registry;
@@ -91,6 +93,31 @@ impl Log {
                 identity: Default::default(),
             }));
         }
+    }
+
+    /// Drains all instances of a group of "s".
+    pub(crate) fn drain(&mut self, group: &str) {
+        for number in 0..INSTANCES {
+            self.apply(&Command::AdjustInstance(AdjustInstance {
+                service: "s".parse().unwrap(),
+                instance: format!("{group}-{number}").parse().unwrap(),
+                adjustment: Adjustment::Drain(None),
+                expected: None,
+                change: Change::default(),
+            }));
+        }
+    }
+
+    pub(crate) fn set_policy(&mut self, policy: RoutePolicy) {
+        let shifts = vec![ServiceShift {
+            service: "s".parse().unwrap(),
+            target: Target::Keep,
+            expected: None,
+            min_ready: None,
+            policy: Some(policy),
+        }];
+        let change = Change::default();
+        self.apply(&Command::Shift(Shift { shifts, change }));
     }
 
     pub(crate) fn steer(&mut self, action: Action) {

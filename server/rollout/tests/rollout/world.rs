@@ -47,6 +47,7 @@ struct Totals {
     calls: f64,
     errors: f64,
     client_errors: f64,
+    unreachable: f64,
     in_flight_millis: f64,
     buckets: [f64; BUCKETS],
 }
@@ -58,6 +59,8 @@ pub(crate) struct World {
     pub(crate) replicas: [Replica; 2],
     pub(crate) calls_per_second: f64,
     pub(crate) reports_latencies: bool,
+    /// Whether callers report the calls that did not reach their release.
+    pub(crate) reports_unreachable: bool,
     pub(crate) canary: Release,
     pub(crate) control: Release,
     pub(crate) seconds: u32,
@@ -77,6 +80,7 @@ impl World {
             replicas: Default::default(),
             calls_per_second: 100.0,
             reports_latencies: true,
+            reports_unreachable: false,
             canary: HEALTHY,
             control: HEALTHY,
             seconds: 0,
@@ -154,8 +158,13 @@ impl World {
             ];
             for (group, share, release) in sides {
                 let release = if service == "s" { release } else { HEALTHY };
-                let calls = self.calls_per_second * share * f64::from(u8::from(release.is_reached));
-                self.replicas[1].add(service, group, calls, release, self.reports_latencies);
+                let (calls, replica) = (self.calls_per_second * share, &mut self.replicas[1]);
+                if release.is_reached {
+                    replica.add(service, group, calls, release, self.reports_latencies);
+                } else if self.reports_unreachable {
+                    let totals = replica.totals.entry((service.into(), group, String::new()));
+                    totals.or_default().unreachable += calls;
+                }
             }
         }
     }
@@ -216,6 +225,7 @@ impl Replica {
                     calls: totals.calls as u64,
                     errors: totals.errors as u64,
                     client_errors: totals.client_errors as u64,
+                    unreachable: totals.unreachable as u64,
                     in_flight_millis: totals.in_flight_millis as u64,
                     latency_buckets: totals.buckets.map(|count| count as u64).to_vec(),
                     ..CallTotals::default()

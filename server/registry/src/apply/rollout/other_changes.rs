@@ -1,6 +1,7 @@
 //! What happens to a rollout when another command changes the route of its service.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use crate::apply::rollout::by_operator;
 use crate::model::command::{Change, Rollback, RollbackTarget, Shift, Target, Undo};
@@ -37,6 +38,8 @@ impl Registry {
         let change = &asked.change;
         for target in &asked.targets {
             let Some(mut rollout) = self.rollout_undone_by(target) else {
+                let warnings = self.left_by_rollback(at, target, &done.outcome);
+                done.outcome.warnings.extend(warnings);
                 continue;
             };
             let is_named = |canary: &&Canary| {
@@ -61,6 +64,30 @@ impl Registry {
             let is_complete = self.not_judged(&rollout).is_empty();
             self.end(at, rollout, is_complete, finding, change);
         }
+    }
+
+    /// Warnings about the canaries that keep their calls, if this rollback has changed the weights
+    /// of a live rollout, or has undone a part of one that is done.
+    fn left_by_rollback(
+        &self,
+        at: Position,
+        target: &RollbackTarget,
+        routed: &Routed,
+    ) -> Vec<String> {
+        let newest = self.rollouts.of(&target.service).next();
+        let is_affected = |rollout: &&Arc<Rollout>| {
+            let canary = rollout.canary(&target.service);
+            let is_undone = rollout.state == State::Done
+                && canary.is_some_and(|canary| self.is_rolled_back(canary));
+            (rollout.is_live() || is_undone) && rollout.revision != at.revision()
+        };
+        let mut changes = routed.changes.iter();
+        let has_changed =
+            changes.any(|change| change.service == target.service && change.changes_weights());
+        let rollout = newest.filter(|_| has_changed).filter(is_affected);
+        rollout
+            .map(|rollout| self.not_judged(rollout))
+            .unwrap_or_default()
     }
 
     /// The live rollout whose canary lost its calls by this rollback.
@@ -104,7 +131,7 @@ impl Registry {
 
     fn follow(&mut self, at: Position, change: &RouteChange) {
         let weights = &change.after.weights;
-        if (change.before.as_ref()).is_none_or(|before| before.weights == *weights) {
+        if !change.changes_weights() {
             return;
         }
         let rollouts: Vec<_> = self.rollouts.of(&change.service).cloned().collect();

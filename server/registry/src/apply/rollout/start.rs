@@ -38,7 +38,11 @@ impl Registry {
             })
         };
         self.answer_once(at, &asked.change, &request, repeat, |registry| {
-            if let Some(rollout) = registry.joinable(&asked.canaries) {
+            let is_replaced = |rollout: &Rollout| {
+                asked.replace && rollout.is_live() && rollout.plan != asked.plan
+            };
+            let joinable = registry.joinable(&asked.canaries);
+            if let Some(rollout) = joinable.filter(|rollout| !is_replaced(rollout)) {
                 return Ok(registry.no_change(at).map(|routed| Outcome::Rollout {
                     rollout,
                     joined: true,

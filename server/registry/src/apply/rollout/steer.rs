@@ -113,14 +113,12 @@ impl Registry {
         Ok(done)
     }
 
-    /// Whether a canary of an ended rollout still has calls, and no later rollout has its services.
+    /// Whether a canary of an ended rollout still has calls, and none of its services has a live
+    /// rollout.
     fn is_in_effect(&self, rollout: &Rollout) -> bool {
-        let is_newest = |canary: &Canary| {
-            let newest = self.rollouts.of(&canary.service).next();
-            newest.is_some_and(|newest| newest.id == rollout.id)
-        };
+        let is_free = |canary: &Canary| self.rollouts.live(&canary.service).is_none();
         let has_weight = |canary| self.canary_weight(canary) > 0;
-        rollout.canaries.iter().all(is_newest) && rollout.canaries.iter().any(has_weight)
+        rollout.canaries.iter().all(is_free) && rollout.canaries.iter().any(has_weight)
     }
 }
 

@@ -32,6 +32,17 @@ pub enum RolloutRefusal {
         /// The canary of the live rollout.
         canary: GroupName,
     },
+    /// A rollback would give the canary of a live rollout more calls.
+    #[error(
+        "this would give {canary} of service {service} more calls, and end its rollout. Nothing was \
+         changed. To take {canary} back: `trimtab rollback {service}`. To do it anyway, add --force"
+    )]
+    RaisesCanary {
+        /// The service.
+        service: ServiceName,
+        /// The canary of the live rollout.
+        canary: GroupName,
+    },
     /// The canary has no control.
     #[error(
         "group {group} of service {service} has all calls already, so there is nothing to roll \
@@ -79,6 +90,7 @@ impl RolloutRefusal {
         match self {
             Self::Live { .. }
             | Self::Other { .. }
+            | Self::RaisesCanary { .. }
             | Self::HasAllCalls { .. }
             | Self::WrongState { .. } => RefusalKind::Refused,
             Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,
