@@ -12,28 +12,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::service::Routes;
 use tracing::{info, warn};
-use trimtab_proto::internal::v1::peer_server::PeerServer;
-use trimtab_proto::v1::cluster_server::ClusterServer;
-use trimtab_proto::v1::registration_server::RegistrationServer;
-use trimtab_proto::v1::rollouts_server::RolloutsServer;
-use trimtab_proto::v1::routing_server::RoutingServer;
 use trimtab_registry::revision::Revision;
 
-use crate::admin::Admin;
 use crate::admission::connection::Admission;
-use crate::admission::limits::REQUEST_BYTES_MAX;
 use crate::admission::memory_overload;
 use crate::api::dns::server::DnsServer;
-use crate::api::grpc::cluster::ClusterService;
-use crate::api::grpc::discovery::DiscoveryService;
-use crate::api::grpc::health::HealthService;
-use crate::api::grpc::peer::PeerService;
-use crate::api::grpc::reflection;
-use crate::api::grpc::registration::RegistrationService;
-use crate::api::grpc::rollouts::RolloutsService;
-use crate::api::grpc::routing::RoutingService;
 use crate::api::http::metrics;
 use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
@@ -62,7 +46,6 @@ use crate::load::reports::Reports;
 use crate::net::bind;
 use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
 use crate::net::listener::Acceptor;
-use crate::net::port::Port;
 use crate::raft::config::ReplicaConfig;
 use crate::raft::membership::Member;
 use crate::raft::start::{self, StartError};
@@ -73,12 +56,13 @@ use crate::raft::storage::recovery::has_log;
 use crate::raft::storage::store::Storage;
 use crate::raft::transport::error::PeerError;
 use crate::raft::transport::runtime::RaftRuntime;
-use crate::raft::transport::{LocalReplica, MESSAGE_BYTES_MAX, Peers};
+use crate::raft::transport::{LocalReplica, Peers};
 use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
 use crate::replica::event_dispatch::EventDispatcher;
 use crate::replica::pressure_level::MemoryPressure;
 use crate::views::store::Views;
 
+mod main_port;
 mod tasks;
 
 use self::tasks::{
@@ -378,7 +362,12 @@ impl Node {
             ));
         }
         tasks.close();
-        let server = tokio::spawn(serve(listener, acceptor, context.clone(), closing.clone()));
+        let server = tokio::spawn(main_port::serve(
+            listener,
+            acceptor,
+            context.clone(),
+            closing.clone(),
+        ));
         Ok(Node {
             address,
             context,
@@ -480,35 +469,4 @@ fn own(storage: &Storage, address: &str, dialer: Dialer) -> LocalReplica {
         },
         dialer,
     }
-}
-
-async fn serve(
-    listener: TcpListener,
-    acceptor: Acceptor,
-    context: Context,
-    closing: CancellationToken,
-) {
-    let discovery = DiscoveryService::new(context.clone());
-    let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
-    let admin = Admin::new(context.clone());
-    let routing = RoutingServer::new(RoutingService::new(admin.clone()));
-    let rollouts = RolloutsServer::new(RolloutsService::new(admin.clone()));
-    let cluster = ClusterServer::new(ClusterService::new(admin));
-    let health = HealthService::Member(Box::new(context.clone())).into_server();
-    let raft_runtime = context.peers.raft_runtime().clone();
-    let peer = PeerServer::new(PeerService::new(
-        context,
-        closing.clone(),
-        Arc::clone(&acceptor.limit),
-    ));
-    let routes = reflection::add_to(Routes::new(discovery))
-        .add_service(health)
-        .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(rollouts.max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
-        .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
-    acceptor
-        .serve(listener, Port::Main, routes, raft_runtime, closing)
-        .await;
 }

@@ -1,0 +1,58 @@
+//! Serves the gRPC services of a member on the main port.
+
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+use trimtab_proto::internal::v1::peer_server::PeerServer;
+use trimtab_proto::v1::cluster_server::ClusterServer;
+use trimtab_proto::v1::registration_server::RegistrationServer;
+use trimtab_proto::v1::rollouts_server::RolloutsServer;
+use trimtab_proto::v1::routing_server::RoutingServer;
+
+use crate::admin::Admin;
+use crate::admission::limits::REQUEST_BYTES_MAX;
+use crate::api::grpc::cluster::ClusterService;
+use crate::api::grpc::discovery::DiscoveryService;
+use crate::api::grpc::health::HealthService;
+use crate::api::grpc::peer::PeerService;
+use crate::api::grpc::reflection;
+use crate::api::grpc::registration::RegistrationService;
+use crate::api::grpc::rollouts::RolloutsService;
+use crate::api::grpc::routing::RoutingService;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
+use crate::raft::transport::MESSAGE_BYTES_MAX;
+use crate::replica::context::Context;
+
+pub(super) async fn serve(
+    listener: TcpListener,
+    acceptor: Acceptor,
+    context: Context,
+    closing: CancellationToken,
+) {
+    let discovery = DiscoveryService::new(context.clone());
+    let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
+    let admin = Admin::new(context.clone());
+    let routing = RoutingServer::new(RoutingService::new(admin.clone()));
+    let rollouts = RolloutsServer::new(RolloutsService::new(admin.clone()));
+    let cluster = ClusterServer::new(ClusterService::new(admin));
+    let health = HealthService::Member(Box::new(context.clone())).into_server();
+    let raft_runtime = context.peers.raft_runtime().clone();
+    let peer = PeerServer::new(PeerService::new(
+        context,
+        closing.clone(),
+        Arc::clone(&acceptor.limit),
+    ));
+    let routes = reflection::add_to(Routes::new(discovery))
+        .add_service(health)
+        .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(rollouts.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
+    acceptor
+        .serve(listener, Port::Main, routes, raft_runtime, closing)
+        .await;
+}
