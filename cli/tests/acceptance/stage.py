@@ -209,4 +209,5 @@ class Stage:
 
 def share_of(rollout):
     """The share of the last step that it reached, in percent."""
-    return 0 if rollout["step"] is None else rollout["plan"]["steps_basis_points"][rollout["step"]] / 100
+    shares = [*rollout["plan"]["steps_basis_points"], 10_000]
+    return 0 if rollout["step"] is None else shares[rollout["step"]] / 100
