@@ -5,6 +5,7 @@ pub(crate) mod canary;
 pub(crate) mod cert;
 pub(crate) mod cluster;
 pub(crate) mod completions;
+pub(crate) mod console;
 pub(crate) mod demo;
 pub(crate) mod forget;
 pub(crate) mod history;

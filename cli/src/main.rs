@@ -29,9 +29,9 @@ use crate::args::GlobalArgs;
 use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
-    auth, canary, cert, cluster, completions, demo, forget, history, instance, policy, register,
-    reroute, resolve, rollback, rollout, serve, services, shift, snapshot, status, switch,
-    teardown, watch, xds,
+    auth, canary, cert, cluster, completions, console, demo, forget, history, instance, policy,
+    register, reroute, resolve, rollback, rollout, serve, services, shift, snapshot, status,
+    switch, teardown, watch, xds,
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
@@ -61,6 +61,9 @@ enum Command {
     /// Show alarms, and the intended and real share of calls of each group
     #[command(after_help = status::EXAMPLES)]
     Status(status::StatusArgs),
+    /// Open the web console in a browser
+    #[command(after_help = console::EXAMPLES)]
+    Console(console::ConsoleArgs),
     /// List the services
     #[command(after_help = services::EXAMPLES)]
     Services,
@@ -200,6 +203,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
     match &cli.command {
         Command::Serve(command) => serve::run(command, &cli.global, output).await,
         Command::Status(args) => status::run(args, &context()?).await,
+        Command::Console(args) => console::run(args, &cli.global, output).await,
         Command::Services => services::run(&context()?).await,
         Command::Resolve(args) => resolve::run(args, &context()?).await,
         Command::Watch(args) => watch::run(args, &context()?).await,

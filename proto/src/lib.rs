@@ -71,6 +71,12 @@ pub mod demo {
 /// Maximum number of services in one response of `ListServices` or `DescribeAll`.
 pub const SERVICES_PER_PAGE_MAX: u32 = 1_000;
 
+/// Lists leave out groups and services that had no instance for this time.
+pub const HIDDEN_AFTER: std::time::Duration = std::time::Duration::from_secs(24 * 3_600);
+
+/// Header of HTTP responses from a replica without a leader. Another replica may have newer data.
+pub const STALE_HEADER: &str = "trimtab-possibly-stale";
+
 /// Trailer with a machine-readable reason, for errors whose status code is not precise enough.
 pub const REASON: &str = "trimtab-reason";
 

@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use tokio::sync::{Mutex, Semaphore};
 
+use crate::admin::monitor::Monitor;
 use crate::replica::context::Context;
 
 mod acks;
 pub(crate) mod alarms;
+mod caller_list;
 mod callers_behind;
 mod certificates;
 mod changes;
@@ -23,6 +25,8 @@ mod error_rate_guard;
 mod health;
 mod history;
 pub(crate) mod members;
+pub(crate) mod monitor;
+pub(crate) mod overview;
 pub(crate) mod revocation;
 pub(crate) mod rollouts;
 pub(crate) mod save_snapshot;
@@ -41,6 +45,7 @@ pub(crate) struct Admin {
     describing: Arc<Mutex<()>>,
     /// One permit for each snapshot that is being sent.
     saves: Arc<Semaphore>,
+    monitor: Arc<Monitor>,
     /// Random. Copies of one data directory differ only in this.
     process_id: u64,
 }
@@ -51,6 +56,7 @@ impl Admin {
             context,
             describing: Arc::default(),
             saves: Arc::new(Semaphore::new(save_snapshot::SAVES_MAX)),
+            monitor: Arc::default(),
             process_id: rand::random(),
         }
     }

@@ -11,12 +11,14 @@
 pub(crate) mod connection;
 pub mod decoded_size;
 mod filter;
+pub(crate) mod http_error;
 pub(crate) mod limits;
 pub(crate) mod memory_overload;
 mod methods;
 pub(crate) mod quota;
 pub(crate) mod refusal;
 mod request_body;
+pub(crate) mod request_metrics;
 pub(crate) mod respond;
 pub(crate) mod response_body;
 pub(crate) mod stack;

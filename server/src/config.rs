@@ -55,8 +55,8 @@ pub enum InitialCluster {
 #[derive(Args, Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServeArgs {
-    /// A TOML file with the same settings (id, listen, xds, dns, metrics, advertise, peers, join,
-    /// data_dir, snapshot_every, memory_limit, mass_expiry_hold, mass_expiry_share,
+    /// A TOML file with the same settings (id, listen, xds, dns, http, http_hosts, advertise,
+    /// peers, join, data_dir, snapshot_every, memory_limit, mass_expiry_hold, mass_expiry_share,
     /// mass_expiry_min, tls, role_mapping, expired_grace, revoked, audit, allow_anonymous,
     /// allow_plain_text, insecure)
     #[arg(long, env = "TRIMTAB_CONFIG", value_name = "FILE")]
@@ -75,9 +75,18 @@ pub struct ServeArgs {
     /// [default: off]
     #[arg(long, env = "TRIMTAB_DNS", value_name = "IP:PORT")]
     pub dns: Option<SocketAddr>,
-    /// Serve Prometheus metrics on this address, at /metrics [default: off]
-    #[arg(long, env = "TRIMTAB_METRICS", value_name = "IP:PORT")]
-    pub metrics: Option<SocketAddr>,
+    /// Serve the console, the HTTP API, /metrics, /livez and /readyz on this address [default: off]
+    #[arg(long, env = "TRIMTAB_HTTP", value_name = "IP:PORT")]
+    pub http: Option<SocketAddr>,
+    /// Host names that clients use for --http. IP addresses, localhost and the host of --advertise
+    /// are always accepted
+    #[arg(
+        long,
+        env = "TRIMTAB_HTTP_HOSTS",
+        value_name = "HOST,...",
+        value_delimiter = ','
+    )]
+    pub http_hosts: Option<Vec<String>>,
     /// The address at which other replicas and clients reach this replica [default: its entry in
     /// --peers, else --listen]
     #[arg(long, env = "TRIMTAB_ADVERTISE", value_name = "HOST:PORT")]
@@ -150,7 +159,7 @@ pub struct ServeArgs {
     /// [default: off]
     #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
     pub audit: Option<PathBuf>,
-    /// Let clients without a certificate read everything over --xds, --metrics and --dns
+    /// Let clients without a certificate read everything over --xds, --http and --dns
     #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
     pub allow_anonymous: bool,
     /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do
@@ -168,7 +177,7 @@ pub struct ServeArgs {
 pub struct Listeners {
     pub xds: Option<SocketAddr>,
     pub dns: Option<SocketAddr>,
-    pub metrics: Option<SocketAddr>,
+    pub http: Option<SocketAddr>,
 }
 
 /// Valid settings of a replica.
@@ -177,6 +186,8 @@ pub struct Config {
     pub id: u64,
     pub listen: SocketAddr,
     pub listeners: Listeners,
+    /// Further names that the HTTP port accepts in the header `Host`.
+    pub http_hosts: Vec<String>,
     /// Founders of the cluster and their addresses, this replica included. After the cluster was
     /// created, the log defines the members, and this map only gives their current addresses.
     pub members: BTreeMap<u64, String>,
@@ -220,7 +231,8 @@ impl ServeArgs {
             listen: self.listen.or(file.listen),
             xds: self.xds.or(file.xds),
             dns: self.dns.or(file.dns),
-            metrics: self.metrics.or(file.metrics),
+            http: self.http.or(file.http),
+            http_hosts: self.http_hosts.or(file.http_hosts),
             advertise: self.advertise.or(file.advertise),
             peers: self.peers.or(file.peers),
             join: self.join.or(file.join),
@@ -292,11 +304,18 @@ impl ServeArgs {
             let rule = "must be 64 to 1048576; the unit is MiB";
             return Err(invalid("--memory-limit", mib.to_string(), rule));
         }
+        let http_hosts = self.http_hosts.unwrap_or_default();
+        let is_of_name = |letter: char| letter.is_ascii_alphanumeric() || "-._".contains(letter);
+        if let Some(host) = http_hosts.iter().find(|host| !host.chars().all(is_of_name)) {
+            let rule = "must be a host name, without scheme, port or wildcard";
+            return Err(invalid("--http-hosts", host.clone(), rule));
+        }
         let default_dir = || PathBuf::from(format!("trimtab-{id}.data"));
         Ok(Config {
             id,
             listen,
             listeners,
+            http_hosts,
             members,
             join,
             data_dir: self.data_dir.unwrap_or_else(default_dir),
@@ -317,7 +336,7 @@ impl ServeArgs {
             ("--listen", Some(listen)),
             ("--xds", self.xds),
             ("--dns", self.dns),
-            ("--metrics", self.metrics),
+            ("--http", self.http),
         ];
         let mut taken: Vec<(&str, SocketAddr)> = Vec::new();
         for (setting, address) in named {
@@ -344,7 +363,7 @@ impl ServeArgs {
         Ok(Listeners {
             xds: self.xds,
             dns: self.dns,
-            metrics: self.metrics,
+            http: self.http,
         })
     }
 
@@ -459,6 +478,7 @@ impl Config {
             id: 1,
             listen,
             listeners: Listeners::default(),
+            http_hosts: Vec::new(),
             members: BTreeMap::from([(1, listen.to_string())]),
             join: Vec::new(),
             data_dir,

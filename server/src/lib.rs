@@ -20,6 +20,7 @@ pub mod callers;
 pub mod config;
 mod controllers;
 pub mod convert;
+mod latency_histogram;
 pub mod lease;
 pub mod load;
 mod long_work;

@@ -4,6 +4,7 @@ pub mod cluster_load;
 pub(crate) mod convert;
 pub mod disruptions;
 pub mod group_load;
+pub(crate) mod history;
 pub mod release_comparison;
 pub mod report_limit;
 pub mod reports;

@@ -15,10 +15,13 @@ use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 use trimtab_registry::revision::Revision;
 
+use crate::admin::Admin;
 use crate::admission::connection::Admission;
 use crate::admission::memory_overload;
 use crate::api::dns::server::DnsServer;
-use crate::api::http::metrics;
+use crate::api::http::metrics::Metrics;
+use crate::api::http::routes;
+use crate::api::http::server::HttpServer;
 use crate::api::xds::server::XdsServer;
 use crate::audit::Audit;
 use crate::auth::open_connections::OpenConnections;
@@ -60,6 +63,7 @@ use crate::raft::transport::{LocalReplica, Peers};
 use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
 use crate::replica::event_dispatch::EventDispatcher;
 use crate::replica::pressure_level::MemoryPressure;
+use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
 
 mod main_port;
@@ -179,6 +183,15 @@ impl Node {
             connections: connections.clone(),
             audit: audit.clone(),
         };
+        let stop = CancellationToken::new();
+        // Before the cluster exists, because a supervisor stops a process that does not answer its
+        // probe.
+        let http = listeners.http.map(|address| {
+            let started = HttpServer::start(address, acceptor.clone(), stop.clone());
+            started.map_err(|source| NodeError::Listen { address, source })
+        });
+        let http = http.transpose()?;
+        listeners.http = http.as_ref().map(HttpServer::address);
         let dialer = Dialer(config.tls.clone());
         let new_replica = own(&storage, &advertised, dialer.clone());
         let Bootstrapped {
@@ -200,21 +213,11 @@ impl Node {
             None => None,
         };
         listeners.dns = dns.as_ref().map(DnsServer::address);
-        let metrics = match listeners.metrics {
-            Some(address) => Some(open_metrics(address).await?),
-            None => None,
-        };
-        listeners.metrics = metrics.as_ref().map(|(_, address)| *address);
         let accepts_plain_text = match &config.tls {
             Some(tls) => tls.allow_plain_text,
-            None => [
-                Some(address),
-                listeners.xds,
-                listeners.dns,
-                listeners.metrics,
-            ]
-            .into_iter()
-            .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
+            None => [Some(address), listeners.xds, listeners.dns, listeners.http]
+                .into_iter()
+                .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
         };
         let own = own(&storage, &advertised, dialer);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
@@ -222,6 +225,7 @@ impl Node {
         let views = Views::new();
         let reports = Arc::new(Reports::default());
         let disruptions = Arc::new(Disruptions::default());
+        let timeline = Arc::new(Timeline::default());
         let lessor = Arc::new(LessorTask::new(config.leases));
         let (sender, forwarder) = forward::forwarder();
         let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
@@ -240,6 +244,7 @@ impl Node {
             views: Arc::clone(&views),
             reports: Arc::clone(&reports),
             disruptions: Arc::clone(&disruptions),
+            timeline: Arc::clone(&timeline),
             keepalives: Arc::clone(&keepalives),
             lessor: Arc::clone(&lessor),
             tls: config.tls.clone(),
@@ -288,6 +293,7 @@ impl Node {
             lessor,
             reports,
             disruptions,
+            timeline,
             rollouts: Arc::default(),
             poller,
             ack_collector: Arc::new(ack_collector),
@@ -302,8 +308,9 @@ impl Node {
             connections_max: acceptor.limit.max(),
             memory_pressure,
             accepts_plain_text,
-            stop: CancellationToken::new(),
+            stop,
         };
+        let admin = Admin::new(context.clone());
 
         let closing = CancellationToken::new();
         let stepped_back = CancellationToken::new();
@@ -312,7 +319,7 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 16] = [
+        let background: [BoxFuture<'static, ()>; 18] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
@@ -320,6 +327,8 @@ impl Node {
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
             Box::pin(rollouts::run(context.clone())),
+            Box::pin(admin.clone().monitor_services()),
+            Box::pin(admin.clone().record_load()),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),
             Box::pin(reserve_for_replicas(
                 peers.clone(),
@@ -351,21 +360,25 @@ impl Node {
         if let Some(dns) = dns {
             tasks.spawn(dns.serve(context.clone(), acceptor.admission.refusals.clone()));
         }
-        if let Some((listener, address)) = metrics {
-            let dropped = config.dropped_log_lines;
-            tasks.spawn(metrics::serve(
-                listener,
-                address,
-                acceptor.clone(),
-                context.clone(),
-                dropped,
-            ));
+        let api = routes::api(context.clone(), admin.clone());
+        if let Some(http) = http {
+            let metrics = Metrics {
+                context: context.clone(),
+                admin: admin.clone(),
+                admission: Arc::clone(&acceptor.admission),
+                dropped_log_lines: config.dropped_log_lines,
+            };
+            let mut hosts = config.http_hosts;
+            hosts.extend(advertised.rsplit_once(':').map(|(host, _)| host.to_owned()));
+            tasks.spawn(http.serve(routes::http_port(api.clone(), metrics, hosts)));
         }
         tasks.close();
         let server = tokio::spawn(main_port::serve(
             listener,
             acceptor,
             context.clone(),
+            admin,
+            api,
             closing.clone(),
         ));
         Ok(Node {
@@ -384,7 +397,7 @@ impl Node {
         self.address
     }
 
-    /// The addresses for xDS, DNS and metrics, with the ports that the system chose.
+    /// The addresses for xDS, DNS and HTTP, with the ports that the system chose.
     pub fn listeners(&self) -> Listeners {
         self.context.listeners
     }
@@ -445,16 +458,6 @@ impl Node {
 
 async fn open_dns(address: SocketAddr) -> Result<DnsServer, NodeError> {
     let bound = DnsServer::bind(address).await;
-    bound.map_err(|source| NodeError::Listen { address, source })
-}
-
-async fn open_metrics(address: SocketAddr) -> Result<(TcpListener, SocketAddr), NodeError> {
-    let bind = async || {
-        let listener = TcpListener::bind(address).await?;
-        let bound = listener.local_addr()?;
-        Ok((listener, bound))
-    };
-    let bound = bind().await;
     bound.map_err(|source| NodeError::Listen { address, source })
 }
 

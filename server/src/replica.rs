@@ -6,3 +6,4 @@ pub mod event_dispatch;
 pub mod pressure_level;
 pub mod server_state;
 pub mod size_quota;
+pub mod timeline;

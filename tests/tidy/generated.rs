@@ -10,6 +10,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 
 mod json;
+mod openapi;
 
 /// The `.proto` files of Trimtab's own protocols, and of the supported part of xDS.
 const PROTO: &[&str] = &[
@@ -18,6 +19,7 @@ const PROTO: &[&str] = &[
     "trimtab/v1/routing_service.proto",
     "trimtab/v1/rollout_service.proto",
     "trimtab/v1/cluster_service.proto",
+    "trimtab/v1/monitoring.proto",
     "trimtab/internal/v1/peer_service.proto",
     "trimtab/internal/v1/snapshot_file.proto",
     "trimtab/demo/v1/catalog_service.proto",

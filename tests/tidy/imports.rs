@@ -27,7 +27,7 @@ const SERVER: &[&[&str]] = &[
     &["auth"],
     &["audit"],
     &["convert"],
-    &["long_work", "sparse_map", "wall_clock"],
+    &["latency_histogram", "long_work", "sparse_map", "wall_clock"],
 ];
 
 /// The modules of the state machine, in the same order.

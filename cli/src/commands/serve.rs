@@ -26,7 +26,7 @@ Examples:
   trimtab serve
   trimtab serve --config /etc/trimtab.toml
   trimtab serve --id 1 --peers 1=127.0.0.1:7071,2=127.0.0.1:7072,3=127.0.0.1:7073
-  trimtab serve --xds 127.0.0.1:7080 --dns 127.0.0.1:7053 --metrics 127.0.0.1:7090
+  trimtab serve --xds 127.0.0.1:7080 --dns 127.0.0.1:7053 --http 127.0.0.1:7090
   trimtab serve --id 4 --listen 127.0.0.1:7074 --join 127.0.0.1:7071,127.0.0.1:7072
   trimtab serve --listen 10.0.0.1:7070 --tls certs/replica-1    for other machines: trimtab cert";
 
@@ -65,7 +65,7 @@ struct Ready {
     #[serde(skip_serializing_if = "Option::is_none")]
     dns: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    metrics: Option<SocketAddr>,
+    http: Option<SocketAddr>,
 }
 
 pub(crate) async fn run(
@@ -115,7 +115,7 @@ async fn run_replica(
         data_dir,
         xds: doors.xds,
         dns: doors.dns,
-        metrics: doors.metrics,
+        http: doors.http,
     };
     let ended = tokio::select! {
         failed = serve(&node, &ready, output) => failed.map(|()| false),
@@ -131,11 +131,7 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
     let fatal = |reason: String| CliError::new(ExitCode::Failed, reason);
     node.ready().await.map_err(fatal)?;
     output.line(ready, |ready| {
-        let named = [
-            ("xDS", ready.xds),
-            ("DNS", ready.dns),
-            ("metrics", ready.metrics),
-        ];
+        let named = [("xDS", ready.xds), ("DNS", ready.dns), ("HTTP", ready.http)];
         let doors = named.map(|(name, address)| match address {
             Some(address) => format!(", {name} on {address}"),
             None => String::new(),

@@ -1,12 +1,11 @@
 //! `trimtab status`: shows the intended and the observed shares of a service's groups, and its
 //! alarms.
 
-use std::time::Duration;
-
 use clap::Args;
 use serde::Serialize;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
+use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::v1::{Alarm, DescribeResponse, Rollout, Severity};
 
 use crate::context::Context;
@@ -20,9 +19,6 @@ use self::overview::Listing;
 
 mod overview;
 mod service;
-
-/// Groups and services without instances are hidden after this time.
-const HIDDEN_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
 /// From this error rate on, the cell is shown as bad.
 const ERROR_RATE_BAD: f64 = 0.01;

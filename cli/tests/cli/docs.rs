@@ -51,8 +51,11 @@ fn variables_in_deployment_files_exist() {
     let help = run(&["serve", "--help"]).stdout + &run(&["run", "--help"]).stdout;
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let mut checked = BTreeSet::new();
-    for file in fs::read_dir(directory).unwrap() {
-        let text = fs::read_to_string(file.unwrap().path()).unwrap();
+    let paths = fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    for file in paths.filter(|path| path.is_file()) {
+        let text = fs::read_to_string(file).unwrap();
         for rest in text.split("TRIMTAB_").skip(1) {
             let is_of_name = |letter: &char| letter.is_ascii_uppercase() || *letter == '_';
             checked.insert(rest.chars().take_while(is_of_name).collect::<String>());

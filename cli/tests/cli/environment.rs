@@ -29,7 +29,7 @@ impl Replica {
         let [endpoint, metrics] = [(); 2].map(|()| unused_address().to_string());
         let mut command = bare("sh", &["-c", r#"exec "$0" "$@" >&2"#, TRIMTAB, "serve"]);
         command.args(["--until-stdin-closes", "--listen", &endpoint]);
-        command.args(["--metrics", &metrics, "--data-dir"]);
+        command.args(["--http", &metrics, "--data-dir"]);
         command.arg(directory.path());
         command.env("TRIMTAB_LOG", "info").stderr(output);
         let process = Process::start_with_lines("replica", command);
@@ -47,7 +47,7 @@ impl Replica {
 
     fn dropped_log_lines(&self) -> Option<u64> {
         let mut stream = TcpStream::connect(&self.metrics).unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\n\r\n";
+        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();

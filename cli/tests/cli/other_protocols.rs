@@ -25,7 +25,7 @@ const DOORS: &[&str] = &[
     "127.0.0.1:0",
     "--dns",
     "127.0.0.1:0",
-    "--metrics",
+    "--http",
     "127.0.0.1:0",
 ];
 
@@ -143,9 +143,7 @@ fn connection_above_the_limit_replaces_the_oldest_one() {
     ask(&mut open[0]).unwrap_err();
     ask(&mut open[1]).unwrap();
 
-    let _silent: Vec<TcpStream> = (0..40)
-        .map(|_| connect(registry.ready("metrics")))
-        .collect();
+    let _silent: Vec<TcpStream> = (0..40).map(|_| connect(registry.ready("http"))).collect();
     assert!(metrics(&registry).contains("trimtab_leads 1"));
 }
 
@@ -185,7 +183,7 @@ fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
 const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
 
 fn metrics(registry: &Registry) -> String {
-    let mut stream = TcpStream::connect(registry.ready("metrics")).unwrap();
+    let mut stream = TcpStream::connect(registry.ready("http")).unwrap();
     stream.write_all(METRICS.as_bytes()).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -290,7 +288,7 @@ fn random_bytes_close_no_port() {
         for (door, bytes) in [
             ("dns", damaged(&over_tcp)),
             ("xds", damaged(&subscription)),
-            ("metrics", damaged(METRICS.as_bytes())),
+            ("http", damaged(METRICS.as_bytes())),
         ] {
             let mut stream = TcpStream::connect(registry.ready(door)).unwrap();
             // The server may have closed the connection after the first bytes.
@@ -323,8 +321,8 @@ fn idle_connection_is_closed_on_every_port() {
         ("address", b"PRI * HTTP/2.0"),
         ("xds", b"PRI * HTTP/2.0"),
         ("dns", &[0, 30, 1]),
-        ("metrics", b"GET /metrics HTTP/1.1\r\n"),
-        ("metrics", b"GET /other HTTP/1.1\r\nhost: replica\r\n\r\n"),
+        ("http", b"GET /metrics HTTP/1.1\r\n"),
+        ("http", b"GET /other HTTP/1.0\r\n\r\n"),
     ];
     let mut hanging = Vec::new();
     for (port, beginning) in begun {

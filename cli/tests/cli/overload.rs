@@ -44,7 +44,7 @@ impl Replica {
     fn start(memory_mib: usize) -> Replica {
         let (data, certificates) = (tempfile::tempdir().unwrap(), Certificates::default());
         let mut command = trimtab(&["serve", "--allow-plain-text", "--output", "json"]);
-        for port in ["--listen", "--xds", "--metrics"] {
+        for port in ["--listen", "--xds", "--http"] {
             command.args([port, "127.0.0.1:0"]);
         }
         command.arg("--memory-limit").arg(memory_mib.to_string());
@@ -105,8 +105,8 @@ impl Replica {
     }
 
     fn metrics(&self) -> String {
-        let mut stream = std::net::TcpStream::connect(self.address("metrics")).unwrap();
-        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\n\r\n";
+        let mut stream = std::net::TcpStream::connect(self.address("http")).unwrap();
+        let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
         let mut metrics = String::new();
         stream.read_to_string(&mut metrics).unwrap();

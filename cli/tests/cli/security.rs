@@ -37,7 +37,7 @@ impl SecureCluster {
         for id in replicas.ids() {
             let tls = certs.join(format!("replica-{id}"));
             let flags = ["--tls", tls.to_str().unwrap()];
-            let others = ["--xds", "127.0.0.1:0", "--metrics", "127.0.0.1:0"];
+            let others = ["--xds", "127.0.0.1:0", "--http", "127.0.0.1:0"];
             let flags = [&flags[..], &others, more, &["--output", "json"]].concat();
             replicas.start(id, trimtab(&[]), &flags);
         }
@@ -203,15 +203,16 @@ fn every_port_refuses_clients_without_a_valid_certificate() {
     let foreign = (file(&foreign, "tls.crt"), file(&foreign, "tls.key"));
     let cart = cluster.directory.path().join("certs/cart");
     let revoked = (file(&cart, "tls.crt"), file(&cart, "tls.key"));
-    for port in ["address", "xds", "metrics"] {
+    for port in ["address", "xds", "http"] {
         let address = cluster.ready[0][port].as_str().unwrap();
         let old = openssl(address, &["-tls1_2"]);
         assert!(old.contains("alert protocol version"), "{port}: {old}");
-        let anonymous = openssl(address, &["-tls1_3"]);
-        assert!(
-            anonymous.contains("SSL alert number 116"),
-            "{port}: {anonymous}"
-        );
+        // Probes have no certificate. cli/tests/web checks that they can do nothing else.
+        if port != "http" {
+            let anonymous = openssl(address, &["-tls1_3"]);
+            let is_refused = anonymous.contains("SSL alert number 116");
+            assert!(is_refused, "{port}: {anonymous}");
+        }
         for ((certificate, key), alert) in [(&foreign, 48), (&revoked, 44)] {
             let refused = openssl(address, &["-tls1_3", "-cert", certificate, "-key", key]);
             let alert = format!("SSL alert number {alert}");

@@ -196,10 +196,13 @@ impl Drop for Network {
 
 // === support by this machine ===
 
-/// The reason why this process cannot create network namespaces. `None` if it can. Also deletes the
-/// namespaces of earlier runs.
+/// The reason why this process cannot create network namespaces, or run curl in them. `None` if it
+/// can. Also deletes the namespaces of earlier runs.
 pub(crate) fn forbidden() -> Option<String> {
     sweep();
+    if let Err(error) = Command::new("curl").arg("--version").output() {
+        return Some(format!("curl: {error}"));
+    }
     let probe = Network::new(&["a", "b"]).map(drop);
     probe.err().map(|error| error.to_string())
 }

@@ -19,6 +19,9 @@ const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 /// The port of every replica. The replicas can use the same port because each has its own host.
 const PORT: u16 = 7070;
 
+/// The HTTP port of every replica, on the loopback interface of its host.
+const HTTP: &str = "127.0.0.1:7090";
+
 /// The number of log entries between two snapshots. It is small, so that a replica receives a
 /// snapshot after an outage.
 const SNAPSHOT_EVERY: &str = "50";
@@ -114,7 +117,7 @@ impl Replicas {
         command.stderr(log_file(&log_name(id), &self.directory));
         let hold = format!("{}ms", self.mass_expiry_hold.as_millis());
         let flags = ["--snapshot-every", SNAPSHOT_EVERY, "--mass-expiry-hold"];
-        let flags = [&flags[..], &[&hold]].concat();
+        let flags = [&flags[..], &[&hold, "--http", HTTP]].concat();
         self.processes.start(id, command, &flags);
     }
 
@@ -135,6 +138,27 @@ impl Replicas {
         let inside = self.processes.data_dir(id);
         let root = format!("/proc/{}/root", self.processes.process(id).id());
         Path::new(&root).join(inside.strip_prefix("/").expect("an absolute path"))
+    }
+
+    /// The HTTP status with which a replica responds to a probe on its host.
+    pub(crate) fn probe(&self, network: &Network, id: u64, path: &str) -> String {
+        let mut curl = network.command(&host(id), "curl");
+        curl.args([
+            "--silent",
+            "--noproxy",
+            "*",
+            "--max-time",
+            "20",
+            "--output",
+            "/dev/null",
+        ]);
+        curl.args([
+            "--write-out",
+            "%{http_code}",
+            &format!("http://{HTTP}{path}"),
+        ]);
+        let output = curl.output().expect("curl is installed");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// The number of lines with `words` in the log of a replica.

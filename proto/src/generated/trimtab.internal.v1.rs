@@ -202,6 +202,8 @@ pub struct LoadRequest {
     pub cluster_id: u64,
     #[prost(string, repeated, tag = "2")]
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "3")]
+    pub all_groups: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadResponse {
@@ -320,6 +322,8 @@ pub struct CallerAck {
     pub replica: u64,
     #[prost(fixed64, tag = "8")]
     pub secret: u64,
+    #[prost(string, tag = "9")]
+    pub zone: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdentifyRequest {

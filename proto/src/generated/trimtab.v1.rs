@@ -5051,6 +5051,8 @@ pub struct ReplicaStatus {
     pub xds_address: ::prost::alloc::string::String,
     #[prost(string, tag = "27")]
     pub dns_address: ::prost::alloc::string::String,
+    #[prost(string, tag = "38")]
+    pub http_address: ::prost::alloc::string::String,
     #[prost(uint64, tag = "28")]
     pub connections: u64,
     #[prost(uint64, tag = "29")]
@@ -6179,5 +6181,203 @@ pub mod cluster_server {
     pub const SERVICE_NAME: &str = "trimtab.v1.Cluster";
     impl<T> tonic::server::NamedService for ClusterServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Overview {
+    #[prost(message, repeated, tag = "1")]
+    pub services: ::prost::alloc::vec::Vec<DescribeResponse>,
+    #[prost(bool, tag = "2")]
+    pub more: bool,
+    #[prost(bool, tag = "3")]
+    pub possibly_stale: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub alarms: ::prost::alloc::vec::Vec<Alarm>,
+    #[prost(uint32, tag = "5")]
+    pub hidden: u32,
+    #[prost(uint32, tag = "6")]
+    pub total: u32,
+    #[prost(uint32, tag = "7")]
+    pub matching: u32,
+    #[prost(uint32, tag = "8")]
+    pub unhealthy: u32,
+    #[prost(message, repeated, tag = "9")]
+    pub rollouts: ::prost::alloc::vec::Vec<Rollout>,
+    #[prost(message, optional, tag = "10")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InstanceList {
+    #[prost(message, repeated, tag = "1")]
+    pub instances: ::prost::alloc::vec::Vec<InstanceDetail>,
+    #[prost(message, repeated, tag = "2")]
+    pub drained: ::prost::alloc::vec::Vec<DrainedInstance>,
+    #[prost(bool, tag = "3")]
+    pub possibly_stale: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CallerList {
+    #[prost(message, repeated, tag = "1")]
+    pub callers: ::prost::alloc::vec::Vec<CallerDetail>,
+    #[prost(uint32, tag = "2")]
+    pub total: u32,
+    #[prost(uint32, tag = "3")]
+    pub confirmed: u32,
+    #[prost(uint64, tag = "4")]
+    pub route_revision: u64,
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallerDetail {
+    #[prost(string, tag = "1")]
+    pub caller_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub replica_id: u64,
+    #[prost(uint64, tag = "6")]
+    pub revision: u64,
+    #[prost(bool, tag = "7")]
+    pub confirmed: bool,
+    #[prost(message, optional, tag = "8")]
+    #[serde(rename = "behind_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub behind_for: ::core::option::Option<::prost_types::Duration>,
+    #[prost(string, tag = "9")]
+    pub refusal: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadHistory {
+    #[prost(message, repeated, tag = "1")]
+    pub periods: ::prost::alloc::vec::Vec<LoadPeriod>,
+    #[prost(message, optional, tag = "2")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub since: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(message, optional, tag = "3")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub until: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadPeriod {
+    #[prost(message, optional, tag = "1")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(message, optional, tag = "2")]
+    #[serde(rename = "length_ms", serialize_with = "crate::json::milliseconds")]
+    pub length: ::core::option::Option<::prost_types::Duration>,
+    #[prost(bool, tag = "3")]
+    pub partial: bool,
+    #[prost(message, repeated, tag = "4")]
+    pub groups: ::prost::alloc::vec::Vec<GroupCalls>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupCalls {
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub calls: u32,
+    #[prost(uint32, tag = "3")]
+    pub errors: u32,
+    #[prost(message, optional, tag = "4")]
+    #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_p50: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "5")]
+    #[serde(rename = "latency_p99_ms", serialize_with = "crate::json::milliseconds")]
+    pub latency_p99: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Timeline {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<TimelineEntry>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TimelineEntry {
+    #[prost(message, optional, tag = "1")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(enumeration = "TimelineKind", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::TimelineKind, _, _>")]
+    pub kind: i32,
+    #[prost(string, tag = "3")]
+    pub subject: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Session {
+    #[prost(string, tag = "1")]
+    #[serde(serialize_with = "crate::json::null_if_empty")]
+    pub identity: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub may_change: bool,
+    #[prost(uint64, tag = "3")]
+    pub replica_id: u64,
+    #[prost(string, tag = "4")]
+    pub version: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "5")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TimelineKind {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Joined = 1,
+    Suspect = 2,
+    Revived = 3,
+    Draining = 4,
+    Undrained = 5,
+    Removed = 6,
+    AlarmBegan = 7,
+    AlarmEnded = 8,
+}
+impl TimelineKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TIMELINE_KIND_UNSPECIFIED",
+            Self::Joined => "TIMELINE_KIND_JOINED",
+            Self::Suspect => "TIMELINE_KIND_SUSPECT",
+            Self::Revived => "TIMELINE_KIND_REVIVED",
+            Self::Draining => "TIMELINE_KIND_DRAINING",
+            Self::Undrained => "TIMELINE_KIND_UNDRAINED",
+            Self::Removed => "TIMELINE_KIND_REMOVED",
+            Self::AlarmBegan => "TIMELINE_KIND_ALARM_BEGAN",
+            Self::AlarmEnded => "TIMELINE_KIND_ALARM_ENDED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TIMELINE_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "TIMELINE_KIND_JOINED" => Some(Self::Joined),
+            "TIMELINE_KIND_SUSPECT" => Some(Self::Suspect),
+            "TIMELINE_KIND_REVIVED" => Some(Self::Revived),
+            "TIMELINE_KIND_DRAINING" => Some(Self::Draining),
+            "TIMELINE_KIND_UNDRAINED" => Some(Self::Undrained),
+            "TIMELINE_KIND_REMOVED" => Some(Self::Removed),
+            "TIMELINE_KIND_ALARM_BEGAN" => Some(Self::AlarmBegan),
+            "TIMELINE_KIND_ALARM_ENDED" => Some(Self::AlarmEnded),
+            _ => None,
+        }
     }
 }

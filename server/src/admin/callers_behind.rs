@@ -18,17 +18,19 @@ pub(crate) type Behind<'a> = (&'a CallerAck, Option<Duration>);
 /// Callers that use an older route, the latest first. `changes` has the route revisions and their
 /// age.
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behind<'a>> {
-    let behind_for = |caller: &CallerAck| {
-        let missed = changes.iter().filter(|(at, _)| *at > caller.revision);
-        let first = missed.min_by_key(|(at, _)| *at);
-        first.filter(|_| caller.revision > 0).map(|(_, age)| *age)
-    };
     let laggards = acks.laggards.iter();
     let mut behind: Vec<Behind<'_>> = laggards
-        .map(|caller| (caller, behind_for(caller)))
+        .map(|caller| (caller, behind_for(caller, changes)))
         .collect();
     behind.sort_by_key(|(caller, behind_for)| (caller.caller_id.is_empty(), Reverse(*behind_for)));
     behind
+}
+
+/// The age of the first of `changes` that the caller has not confirmed.
+pub(super) fn behind_for(caller: &CallerAck, changes: &[(u64, Duration)]) -> Option<Duration> {
+    let missed = changes.iter().filter(|(at, _)| *at > caller.revision);
+    let first = missed.min_by_key(|(at, _)| *at);
+    first.filter(|_| caller.revision > 0).map(|(_, age)| *age)
 }
 
 pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {

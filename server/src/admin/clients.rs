@@ -77,7 +77,7 @@ fn message(client: &ClientConnection) -> ConnectedClient {
         address: client.address.ip().to_string(),
         role: match &client.subject {
             Subject::Role(role) => role.to_string(),
-            Subject::Stranger | Subject::Anonymous | Subject::PlainText => String::new(),
+            _ => String::new(),
         },
         uses: client.uses(),
         certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),

@@ -99,9 +99,10 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
     let advertised = |listener: Option<SocketAddr>| {
         listener.map(|listener| advertised_address(listener, &address))
     };
-    let (xds_address, dns_address) = (
+    let (xds_address, dns_address, http_address) = (
         advertised(context.listeners.xds),
         advertised(context.listeners.dns),
+        advertised(context.listeners.http),
     );
     ReplicaStatus {
         id: status.id,
@@ -133,6 +134,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         is_learner: status.members.is_learner(status.id),
         xds_address: xds_address.unwrap_or_default(),
         dns_address: dns_address.unwrap_or_default(),
+        http_address: http_address.unwrap_or_default(),
         connections: context.connections.count() as u64,
         connections_max: context.connections_max as u64,
         unanswered_by: context.poller.silent_members(),

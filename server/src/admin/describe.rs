@@ -80,7 +80,7 @@ impl Admin {
     }
 
     /// The parts of a service's state that are not in its view.
-    async fn stored(&self, service: &ServiceName) -> StoredState {
+    pub(super) async fn stored(&self, service: &ServiceName) -> StoredState {
         let (name, now_ms) = (service.clone(), self.context.now_ms());
         let read = move |registry: &Registry| StoredState::of(registry, &name, now_ms);
         self.context.handle.read(read).await.unwrap_or_default()
@@ -350,7 +350,7 @@ mod tests {
             revision,
             refusal: refusal.to_owned(),
             service: Catalog::name().to_string(),
-            secret: 0,
+            ..CallerAck::default()
         }
     }
 

@@ -50,6 +50,8 @@ impl Admin {
         context.require_caught_up()?;
         let possibly_stale = context.possibly_stale();
         let now_ms = context.now_ms();
+        // The check of certificates takes time with many clients, so only the first page has it.
+        let is_first = request.after.is_empty();
         let read = move |registry: &Registry| rows(registry, &request, now_ms);
         let (rows, more) = context.handle.read(read).await?;
 
@@ -58,7 +60,7 @@ impl Admin {
         let (cluster, load, facts) = tokio::join!(
             context.ack_collector.count(&names, revisions),
             self.load(&names, ASK_TIMEOUT),
-            other_replicas::collect(context, &names, true),
+            other_replicas::collect(context, &names, is_first),
         );
         let mut mass_expiries: HashMap<String, Vec<MassExpiry>> = HashMap::new();
         for mass_expiry in facts.mass_expiries {

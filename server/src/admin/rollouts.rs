@@ -130,8 +130,7 @@ impl Admin {
         let (registry, possibly_stale) = self.current_registry().await?;
         let rollouts = registry.rollouts();
         let mut listed: Vec<&Arc<Rollout>> = if request.service.is_empty() {
-            let ended = rollouts.closed().take(ENDED_ROLLOUTS_MAX);
-            rollouts.open().chain(ended).collect()
+            open_and_recent(&registry)
         } else {
             let service = self.known_service(&registry, &request.service)?;
             rollouts.of(&service).collect()
@@ -141,6 +140,15 @@ impl Admin {
             rollouts: self.describe_rollouts(&registry, &listed, None).await,
             possibly_stale,
         })
+    }
+
+    /// At most `limit` of the live and the recent rollouts that this replica knows, newest first.
+    pub(super) async fn recent_rollouts(&self, limit: usize) -> Vec<v1::Rollout> {
+        let registry = self.context.handle.registry();
+        let mut listed = open_and_recent(&registry);
+        listed.sort_by_key(|rollout| std::cmp::Reverse(rollout.id));
+        listed.truncate(limit);
+        self.describe_rollouts(&registry, &listed, None).await
     }
 
     /// The rollout in the description of a service, with the leader's newest figures.
@@ -278,4 +286,10 @@ pub(crate) fn own_checkpoints(context: &Context, ids: &[u64]) -> Checkpoints {
     let controller = context.rollouts.lock();
     let checkpoint = |id: &u64| Some((*id, controller.as_ref()?.checkpoint(Revision(*id))?));
     ids.iter().filter_map(checkpoint).collect()
+}
+
+fn open_and_recent(registry: &Registry) -> Vec<&Arc<Rollout>> {
+    let rollouts = registry.rollouts();
+    let ended = rollouts.closed().take(ENDED_ROLLOUTS_MAX);
+    rollouts.open().chain(ended).collect()
 }

@@ -9,6 +9,7 @@ use crate::admission::limits::subscriptions_max;
 use crate::admission::methods::Method;
 use crate::admission::quota::{Quota, Quotas};
 use crate::admission::refusal::Refusals;
+use crate::admission::request_metrics::RequestMetrics;
 use crate::admission::unsent::Unsent;
 use crate::auth::access::Subject;
 use crate::auth::client_connection::ClientConnection;
@@ -20,6 +21,7 @@ use crate::replica::pressure_level::MemoryPressure;
 pub(crate) struct Admission {
     pub(crate) pressure: watch::Receiver<MemoryPressure>,
     pub(crate) refusals: Refusals,
+    pub(crate) requests: RequestMetrics,
     quotas: Quotas,
     callers: Arc<Callers>,
 }
@@ -52,6 +54,7 @@ impl Admission {
         Admission {
             pressure,
             refusals: Refusals::default(),
+            requests: RequestMetrics::default(),
             quotas: Quotas::new(subscriptions_max(memory_limit)),
             callers,
         }

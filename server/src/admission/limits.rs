@@ -6,8 +6,8 @@ use trimtab_registry::limits::INSTANCES_MAX;
 
 // === Connections of a replica ===
 
-/// File descriptors for the replica itself: data files, other replicas, DNS and metrics.
-const OWN_FILES: u64 = 256;
+/// File descriptors for the replica itself: data files, other replicas and DNS.
+const OWN_FILES: u64 = 224;
 
 /// Length of the accept queue. All callers of a lost replica connect at once.
 pub(crate) const BACKLOG: u32 = 1_024;
@@ -22,7 +22,9 @@ pub(crate) const CONNECTIONS_PER_REPLICA_HOST: usize = 8;
 /// Maximum number of hosts with reserved connections: twice the size of a cluster.
 pub(crate) const REPLICA_HOSTS_MAX: usize = 64;
 
-pub(crate) const METRICS_CONNECTIONS_MAX: usize = 32;
+/// Bounds of the connections of the HTTP port. Each open console keeps one or two.
+const HTTP_CONNECTIONS_MIN: usize = 32;
+const HTTP_CONNECTIONS_MAX: usize = 512;
 pub(crate) const DNS_CONNECTIONS_MAX: usize = 64;
 
 /// Maximum memory of an unfinished TLS handshake. `trimtab_tls` reads at most 40 KiB for it.
@@ -39,9 +41,18 @@ pub(crate) const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connections of a process that may open this number of files.
 pub(crate) fn connections_max(files: u64) -> usize {
-    let connections = files - OWN_FILES.min(files / 2);
+    let own_files = OWN_FILES + http_connections_max(files, None) as u64;
+    let connections = files - own_files.min(files / 2);
     // Semaphores have a maximum, and the number of files may have none.
     connections.min(1 << 28) as usize
+}
+
+/// The HTTP port has permits of its own, so that probes and metrics work when the others are used
+/// up.
+pub(crate) fn http_connections_max(files: u64, memory_limit: Option<usize>) -> usize {
+    let fitting = usize::try_from(files / 32).unwrap_or(usize::MAX);
+    let fitting = fitting.min(handshakes_max(memory_limit));
+    fitting.clamp(HTTP_CONNECTIONS_MIN, HTTP_CONNECTIONS_MAX)
 }
 
 pub(crate) fn tenant_connections_max(connections_max: usize) -> usize {
@@ -60,6 +71,10 @@ pub(crate) fn handshakes_max(memory_limit: Option<usize>) -> usize {
 /// Time for the HTTP/2 preface, or for the head of an HTTP/1.1 request.
 pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Time between two HTTP/1.1 requests. Longer than the usual interval of Prometheus.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+/// Maximum size of the head of an HTTP/1.1 request.
+pub(crate) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// Time for the first HTTP/2 request. Some clients connect before they have a call to make.
 pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -103,6 +118,8 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a unary request that only reads. The largest has 64 names.
 pub(crate) const READ_REQUEST_BYTES_MAX: usize = 64 << 10;
 
+/// Maximum size of the body of an HTTP request. The largest has 64 services with their groups.
+pub(crate) const JSON_REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Maximum memory of the fields of a decoded message, without their texts.
 pub(crate) const DECODED_BYTES_MAX: usize = 8 << 20;
 
@@ -136,7 +153,8 @@ pub(crate) const SUBSCRIPTION_BYTES: usize = 1 << 10;
 /// The subscriptions that a stream counts as, for its own memory.
 pub(crate) const STREAM_SUBSCRIPTIONS: usize = 8;
 
-/// The subscriptions that a stream of acks counts as. Each round of it asks all replicas.
+/// The subscriptions that a stream of acks or of events counts as. Each round of it asks all
+/// replicas.
 pub(crate) const ACKS_SUBSCRIPTIONS: usize = 64;
 
 /// Streams that collect acks at once. A collection has a list of all callers in memory.

@@ -106,7 +106,7 @@ pub(crate) fn system_limit(root: &Path) -> Option<usize> {
 }
 
 /// The bytes of a line such as `MemTotal: 2048 kB`.
-fn size_in(file: &Path, key: &str) -> Option<usize> {
+pub(crate) fn size_in(file: &Path, key: &str) -> Option<usize> {
     let text = read_to_string(file).ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(key))?;
     let kib: usize = value.split_whitespace().next()?.parse().ok()?;

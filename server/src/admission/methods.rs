@@ -1,19 +1,29 @@
 //! The table of all requests that a replica serves. A request without a row is refused.
 
-use self::Kind::{
-    Change, Keepalive, LongRead, Lookup, Page, Peer, Stream, Subscription, WaitForAcks,
-};
-use crate::auth::access::Access::{self, Operate, Read, Register, Replicate, Report};
+use self::Api::{Get, Grpc, Post};
+use self::Kind::{Change, Follow, Keepalive, LongRead, Lookup, Peer, Stream, Subscription};
+use crate::admission::refusal::Refusal;
+use crate::auth::access::Access::{self, Operate, Probe, Read, Register, Replicate, Report};
 use crate::callers::connected::Protocol::{self, Watch, Xds};
 
 /// A gRPC method or an HTTP route.
 #[derive(Debug)]
 pub(super) struct Method {
+    pub(super) api: Api,
+    /// In an HTTP route, `{name}` stands for one segment, and `{*name}` for the rest.
     pub(super) path: &'static str,
     pub(super) access: Access,
     pub(super) kind: Kind,
     /// What a user does to send it, for error messages.
     pub(super) action: &'static str,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Api {
+    Grpc,
+    /// HTTP GET or HEAD. It changes nothing.
+    Get,
+    Post,
 }
 
 /// Decides the maximum size of a request, and what it takes of a quota.
@@ -25,8 +35,8 @@ pub(super) enum Kind {
     LongRead,
     /// A unary request that goes through Raft.
     Change,
-    /// A small request with a stream of responses.
-    WaitForAcks,
+    /// A small request that asks other replicas again and again until it ends.
+    Follow,
     /// The stream on which a caller follows routes. Refused under memory pressure.
     Subscription(Protocol),
     /// A stream that renews leases. Always admitted.
@@ -35,8 +45,6 @@ pub(super) enum Kind {
     Stream,
     /// A request between replicas. Raft messages are larger than those of clients.
     Peer,
-    /// An HTTP request without a body.
-    Page,
 }
 
 const READS: &str = "read access";
@@ -45,7 +53,7 @@ const REPLICATES: &str = "message between replicas";
 
 /// The most frequent requests are first.
 #[rustfmt::skip]
-static METHODS: &[Method] = &[
+static GRPC: &[Method] = &[
     row("/trimtab.v1.Discovery/Resolve", Read, Lookup, READS),
     row("/trimtab.v1.Discovery/Watch", Read, Subscription(Watch), READS),
     row("/trimtab.v1.Discovery/ListServices", Read, LongRead, READS),
@@ -61,7 +69,7 @@ static METHODS: &[Method] = &[
     row("/trimtab.v1.Routing/History", Read, LongRead, READS),
     row("/trimtab.v1.Routing/Describe", Read, LongRead, READS),
     row("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READS),
-    row("/trimtab.v1.Routing/Acks", Read, WaitForAcks, READS),
+    row("/trimtab.v1.Routing/Acks", Read, Follow, READS),
     row("/trimtab.v1.Routing/Shift", Operate, Change, "trimtab switch, canary, shift or policy"),
     row("/trimtab.v1.Routing/Rollback", Operate, Change, "trimtab rollback"),
     row("/trimtab.v1.Routing/Teardown", Operate, Change, "trimtab teardown"),
@@ -107,12 +115,57 @@ static METHODS: &[Method] = &[
     row("/grpc.health.v1.Health/Watch", Read, Stream, READS),
     row("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
     row("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Read, Stream, READS),
+];
 
-    row("/metrics", Read, Page, READS),
+const STEERS: &str = "trimtab rollout pause, resume, promote or abort";
+
+#[rustfmt::skip]
+static HTTP: &[Method] = &[
+    get("/livez", Probe, Lookup),
+    get("/readyz", Probe, Lookup),
+    get("/metrics", Read, LongRead),
+    get("/openapi.json", Read, Lookup),
+
+    get("/", Read, Lookup),
+    get("/services/{service}", Read, Lookup),
+    get("/cluster", Read, Lookup),
+    get("/assets/{*file}", Read, Lookup),
+
+    get("/api/v1/session", Read, Lookup),
+    get("/api/v1/cluster", Read, LongRead),
+    get("/api/v1/events", Read, Follow),
+    get("/api/v1/prometheus", Read, LongRead),
+    get("/api/v1/rollouts", Read, LongRead),
+    get("/api/v1/services", Read, LongRead),
+    get("/api/v1/services/{service}", Read, LongRead),
+    get("/api/v1/services/{service}/acks", Read, Follow),
+    get("/api/v1/services/{service}/callers", Read, LongRead),
+    get("/api/v1/services/{service}/history", Read, LongRead),
+    get("/api/v1/services/{service}/instances", Read, LongRead),
+    get("/api/v1/services/{service}/load", Read, LongRead),
+    get("/api/v1/services/{service}/rollout", Read, LongRead),
+    get("/api/v1/services/{service}/timeline", Read, Lookup),
+
+    post("/api/v1/services/{service}/canary", "trimtab canary"),
+    post("/api/v1/services/{service}/shift", "trimtab shift"),
+    post("/api/v1/services/{service}/switch", "trimtab switch"),
+    post("/api/v1/services/{service}/policy", "trimtab policy"),
+    post("/api/v1/services/{service}/rollback", "trimtab rollback"),
+    post("/api/v1/services/{service}/teardown", "trimtab teardown"),
+    post("/api/v1/services/{service}/forget", "trimtab forget"),
+    post("/api/v1/services/{service}/rollout", "trimtab rollout start"),
+    post("/api/v1/services/{service}/rollout/pause", STEERS),
+    post("/api/v1/services/{service}/rollout/resume", STEERS),
+    post("/api/v1/services/{service}/rollout/promote", STEERS),
+    post("/api/v1/services/{service}/rollout/abort", STEERS),
+    post("/api/v1/services/{service}/instances/{instance}/drain", "trimtab instance drain"),
+    post("/api/v1/services/{service}/instances/{instance}/undrain", "trimtab instance undrain"),
+    post("/api/v1/services/{service}/instances/{instance}/capacity", "trimtab instance capacity"),
 ];
 
 const fn row(path: &'static str, access: Access, kind: Kind, action: &'static str) -> Method {
     Method {
+        api: Grpc,
         path,
         access,
         kind,
@@ -120,19 +173,70 @@ const fn row(path: &'static str, access: Access, kind: Kind, action: &'static st
     }
 }
 
+const fn get(path: &'static str, access: Access, kind: Kind) -> Method {
+    Method {
+        api: Get,
+        ..row(path, access, kind, READS)
+    }
+}
+
+const fn post(path: &'static str, action: &'static str) -> Method {
+    Method {
+        api: Post,
+        ..row(path, Operate, Change, action)
+    }
+}
+
 impl Method {
-    pub(super) fn find(path: &str) -> Option<&'static Method> {
-        METHODS.iter().find(|method| method.path == path)
+    pub(super) fn find_grpc(path: &str) -> Result<&'static Method, Refusal> {
+        let found = GRPC.iter().find(|method| method.path == path);
+        found.ok_or(Refusal::UnknownMethod)
     }
 
-    /// The last part of the path.
+    pub(super) fn find_http(verb: &http::Method, path: &str) -> Result<&'static Method, Refusal> {
+        let api = match *verb {
+            http::Method::GET | http::Method::HEAD => Some(Get),
+            http::Method::POST => Some(Post),
+            _ => None,
+        };
+        let routes = || HTTP.iter().filter(|method| matches(method.path, path));
+        if let Some(method) = routes().find(|method| Some(method.api) == api) {
+            return Ok(method);
+        }
+        let has = |api| routes().any(|method| method.api == api);
+        Err(match (has(Get), has(Post)) {
+            (true, true) => Refusal::WrongHttpMethod("GET, HEAD, POST"),
+            (true, false) => Refusal::WrongHttpMethod("GET, HEAD"),
+            (false, true) => Refusal::WrongHttpMethod("POST"),
+            (false, false) => Refusal::UnknownMethod,
+        })
+    }
+
+    /// The name of a gRPC method, or the path of an HTTP route.
     pub(super) fn name(&self) -> &'static str {
-        self.path.rsplit('/').next().unwrap_or_default()
+        match self.api {
+            Grpc => self.path.rsplit('/').next().unwrap_or_default(),
+            Get | Post => self.path,
+        }
     }
 
     /// Whether memory pressure never delays it. Without TLS, only the method tells that a client is
     /// an operator or a replica.
     pub(super) fn is_essential(&self) -> bool {
-        matches!(self.access, Operate | Replicate) || self.kind == Keepalive
+        matches!(self.access, Operate | Probe | Replicate) || self.kind == Keepalive
     }
+}
+
+fn matches(route: &str, path: &str) -> bool {
+    let mut segments = path.split('/');
+    for expected in route.split('/') {
+        match segments.next() {
+            Some(segment) if segment == expected => {}
+            Some("") | None => return false,
+            Some(_) if expected.starts_with("{*") => return true,
+            Some(_) if expected.starts_with('{') => {}
+            Some(_) => return false,
+        }
+    }
+    segments.next().is_none()
 }

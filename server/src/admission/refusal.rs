@@ -18,6 +18,9 @@ pub enum Refusal {
     // Without the path: a client can repeat a long one with a few bytes.
     #[error("there is no such request")]
     UnknownMethod,
+    /// Has the value of the header `Allow`.
+    #[error("this path takes only {0}")]
+    WrongHttpMethod(&'static str),
     #[error("the request has more than {HEADERS_MAX} headers")]
     TooManyHeaders,
     #[error("the request has more than {0} bytes")]
@@ -64,6 +67,12 @@ impl From<Refusal> for Status {
         let exhausted = Status::resource_exhausted;
         let (reason, mut status) = match refusal {
             Refusal::UnknownMethod => ("unknown_method", Status::unimplemented(message)),
+            Refusal::WrongHttpMethod(allowed) => {
+                let mut status = Status::unimplemented(message);
+                let allowed = MetadataValue::from_static(allowed);
+                status.metadata_mut().insert("allow", allowed);
+                ("unknown_method", status)
+            }
             Refusal::TooManyHeaders | Refusal::TooManyFields => ("too_large", exhausted(message)),
             Refusal::TooLarge(_) => ("too_large", Status::out_of_range(message)),
             Refusal::Incomplete => ("incomplete", Status::unavailable(message)),

@@ -18,8 +18,10 @@ use tower::{BoxError, Service};
 
 use crate::admission::connection::Call;
 use crate::admission::decoded_size::{self, Shape};
-use crate::admission::limits::{READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT};
-use crate::admission::methods::Kind;
+use crate::admission::limits::{
+    JSON_REQUEST_BYTES_MAX, READ_REQUEST_BYTES_MAX, REQUEST_BYTES_MAX, REQUEST_TIMEOUT,
+};
+use crate::admission::methods::{Api, Kind, Method};
 use crate::admission::refusal::Refusal;
 use crate::convert::FRAME_HEAD_BYTES;
 
@@ -52,7 +54,7 @@ where
         let (connection, method) = (call.connection, call.method);
         let (head, body) = call.request.into_parts();
         Box::pin(async move {
-            let request = Request::from_parts(head, limit(body, method.kind).await?);
+            let request = Request::from_parts(head, limit(body, method).await?);
             let call = Call {
                 connection,
                 method,
@@ -63,45 +65,62 @@ where
     }
 }
 
-async fn limit<B>(body: B, kind: Kind) -> Result<Body, Status>
+async fn limit<B>(body: B, method: &Method) -> Result<Body, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
-    let bytes_max = match kind {
-        Kind::Lookup | Kind::LongRead | Kind::WaitForAcks => READ_REQUEST_BYTES_MAX,
-        Kind::Change => REQUEST_BYTES_MAX,
-        Kind::Page => return Ok(Body::empty()),
+    let received = match (method.api, method.kind) {
+        (Api::Get, _) => return Ok(Body::empty()),
+        (Api::Post, _) => read_all(body, JSON_REQUEST_BYTES_MAX, 0, |_| Ok(())).await?,
+        (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
+            read(body, READ_REQUEST_BYTES_MAX).await?
+        }
+        (Api::Grpc, Kind::Change) => read(body, REQUEST_BYTES_MAX).await?,
         // The decoder of the stream limits each message.
-        Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer => {
+        (Api::Grpc, Kind::Subscription(_) | Kind::Keepalive | Kind::Stream | Kind::Peer) => {
             return Ok(Body::new(body));
         }
     };
-    Ok(Body::new(Full::new(read(body, bytes_max).await?)))
+    Ok(Body::new(Full::new(received)))
 }
 
 /// Returns the message of a request, in its gRPC frame.
-async fn read<B>(mut body: B, bytes_max: usize) -> Result<Bytes, Status>
+async fn read<B>(body: B, bytes_max: usize) -> Result<Bytes, Status>
 where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
 {
-    let mut received = Vec::new();
-    let read_all = async {
-        while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
-            received.extend_from_slice(&frame.into_data().unwrap_or_default());
-            if received.len() > FRAME_HEAD_BYTES + bytes_max {
-                return Err(Status::from(Refusal::TooLarge(bytes_max)));
-            }
-            check_one_message(&received)?;
-        }
-        Ok(())
-    };
-    let in_time = timeout(REQUEST_TIMEOUT, read_all).await;
-    in_time.map_err(|_| Refusal::Incomplete)??;
+    let received = read_all(body, bytes_max, FRAME_HEAD_BYTES, check_one_message).await?;
     // The first byte marks a compressed message, which tonic refuses.
     if let Some(([0, ..], message)) = received.split_first_chunk::<FRAME_HEAD_BYTES>() {
         decoded_size::check(message, &REQUEST)?;
     }
+    Ok(received)
+}
+
+/// Reads a body of at most `head_bytes + bytes_max`. `check` gets all bytes so far after each part.
+async fn read_all<B>(
+    mut body: B,
+    bytes_max: usize,
+    head_bytes: usize,
+    check: fn(&[u8]) -> Result<(), Status>,
+) -> Result<Bytes, Status>
+where
+    B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Unpin,
+{
+    let mut received = Vec::new();
+    let reading = async {
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Status::from_error(error.into()))?;
+            received.extend_from_slice(&frame.into_data().unwrap_or_default());
+            if received.len() > head_bytes + bytes_max {
+                return Err(Status::from(Refusal::TooLarge(bytes_max)));
+            }
+            check(&received)?;
+        }
+        Ok(())
+    };
+    let in_time = timeout(REQUEST_TIMEOUT, reading).await;
+    in_time.map_err(|_| Refusal::Incomplete)??;
     Ok(received.into())
 }
 

@@ -5,9 +5,12 @@ use std::future::{Ready, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{self, Context, Poll};
+use std::time::Instant;
 
+use axum::response::IntoResponse as _;
 use futures_util::future::Either;
-use http::{Request, Response, StatusCode};
+use http::header::CONTENT_TYPE;
+use http::{Request, Response};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
@@ -15,38 +18,42 @@ use tracing::instrument::Instrumented;
 use tracing::{Instrument as _, debug, debug_span};
 
 use crate::admission::connection::{Call, Connection};
+use crate::admission::http_error::HttpError;
 use crate::admission::limits::HEADERS_MAX;
 use crate::admission::methods::Method;
 use crate::admission::refusal::Refusal;
 use crate::admission::response_body::ResponseBody;
 
-/// How a client is told that its request is refused.
+/// The requests that a port serves.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum ErrorFormat {
+pub(crate) enum Protocols {
     Grpc,
     Http,
+    /// The content type of a request decides.
+    Both,
 }
 
 #[derive(Clone)]
 pub(super) struct Respond<S> {
     inner: S,
     connection: Arc<Connection>,
-    format: ErrorFormat,
+    protocols: Protocols,
 }
 
 pub(super) struct ResponseFuture<F> {
     result: Either<F, Ready<Result<Response<Body>, Status>>>,
     connection: Arc<Connection>,
-    format: ErrorFormat,
-    is_essential: bool,
+    method: Option<&'static Method>,
+    is_grpc: bool,
+    started: Instant,
 }
 
 impl<S> Respond<S> {
-    pub(super) fn new(inner: S, connection: Arc<Connection>, format: ErrorFormat) -> Self {
+    pub(super) fn new(inner: S, connection: Arc<Connection>, protocols: Protocols) -> Self {
         Respond {
             inner,
             connection,
-            format,
+            protocols,
         }
     }
 }
@@ -66,7 +73,13 @@ where
 
     fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let client = &self.connection.client;
-        let method = classify(&request);
+        let is_grpc = match self.protocols {
+            Protocols::Grpc => true,
+            Protocols::Http => false,
+            Protocols::Both => (request.headers().get(CONTENT_TYPE))
+                .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
+        };
+        let method = classify(&request, is_grpc);
         // The fields are evaluated only if the span is enabled.
         let span = debug_span!(
             "request",
@@ -85,8 +98,9 @@ where
         let response = ResponseFuture {
             result,
             connection: Arc::clone(&self.connection),
-            format: self.format,
-            is_essential: method.is_ok_and(Method::is_essential) || client.is_privileged(),
+            method: method.ok(),
+            is_grpc,
+            started: Instant::now(),
         };
         response.instrument(span)
     }
@@ -97,43 +111,42 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = task::ready!(Pin::new(&mut self.result).poll(context));
-        let refusals = &self.connection.admission.refusals;
-        let response = match (result, self.format) {
-            (Ok(response), _) => response,
-            (Err(status), ErrorFormat::Grpc) => status.into_http(),
-            (Err(status), ErrorFormat::Http) => {
-                refusals.count_status(status.code(), status.metadata().as_ref());
-                http_error(&status)
-            }
+        let response = match result {
+            Ok(response) => response,
+            Err(status) if self.is_grpc => status.into_http(),
+            Err(status) => HttpError::from(status).into_response().map(Body::new),
         };
-        refusals.count_grpc(response.headers());
-        debug!(
-            error = response.extensions().get().map(Status::message),
-            "responding"
-        );
+        // An error of either protocol has its status as an extension.
+        let error = response.extensions().get::<Status>();
+        let Connection {
+            admission, client, ..
+        } = &*self.connection;
+        if let Some(error) = error {
+            let metadata = error.metadata().as_ref();
+            admission.refusals.count_status(error.code(), metadata);
+        }
+        if let Some(method) = self.method {
+            let code = error.map_or(Code::Ok, Status::code);
+            admission
+                .requests
+                .count(method, code, self.started.elapsed());
+        }
+        debug!(error = error.map(Status::message), "responding");
+        let is_essential = self.method.is_some_and(Method::is_essential) || client.is_privileged();
         let connection = Arc::clone(&self.connection);
-        let response = response.map(|body| ResponseBody::new(body, connection, self.is_essential));
+        let response = response.map(|body| ResponseBody::new(body, connection, is_essential));
         Poll::Ready(Ok(response))
     }
 }
 
-fn classify<B>(request: &Request<B>) -> Result<&'static Method, Refusal> {
+fn classify<B>(request: &Request<B>, is_grpc: bool) -> Result<&'static Method, Refusal> {
     if request.headers().len() > HEADERS_MAX {
-        return Err(Refusal::TooManyHeaders);
+        Err(Refusal::TooManyHeaders)
+    } else if is_grpc {
+        Method::find_grpc(request.uri().path())
+    } else {
+        Method::find_http(request.method(), request.uri().path())
     }
-    Method::find(request.uri().path()).ok_or(Refusal::UnknownMethod)
-}
-
-fn http_error(status: &Status) -> Response<Body> {
-    let mut response = Response::new(Body::new(format!("{}\n", status.message())));
-    *response.status_mut() = match status.code() {
-        Code::Unimplemented => StatusCode::NOT_FOUND,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        _ => StatusCode::BAD_REQUEST,
-    };
-    response
 }
 
 #[cfg(test)]
@@ -146,7 +159,7 @@ mod tests {
             let request = (0..headers).fold(Request::get(path), |request, number| {
                 request.header(format!("x-{number}"), "1")
             });
-            classify(&request.body(()).expect("a request")).err()
+            classify(&request.body(()).expect("a request"), false).err()
         };
         assert_eq!(refusal("/metrics", HEADERS_MAX), None);
         let too_many = refusal("/metrics", HEADERS_MAX + 1);

@@ -14,14 +14,14 @@ use crate::admission::filter::Filter;
 use crate::admission::memory_overload::refuse_new_callers;
 use crate::admission::methods::Method;
 use crate::admission::request_body::LimitBody;
-use crate::admission::respond::{ErrorFormat, Respond};
+use crate::admission::respond::{Protocols, Respond};
 use crate::admission::response_body::ResponseBody;
 use crate::admission::throttle_identity::ThrottleIdentity;
 
 /// The service for the requests of one connection.
 pub(crate) fn stack(
     connection: Arc<Connection>,
-    format: ErrorFormat,
+    protocols: Protocols,
     routes: Routes,
 ) -> impl Service<
     Request<Incoming>,
@@ -33,8 +33,8 @@ pub(crate) fn stack(
 + Sync
 + 'static {
     ServiceBuilder::new()
-        // Finds the method and opens the span. Turns errors into responses, and counts refusals.
-        .layer_fn(|inner| Respond::new(inner, Arc::clone(&connection), format))
+        // Finds the method and opens the span. Turns errors into responses, and counts requests.
+        .layer_fn(|inner| Respond::new(inner, Arc::clone(&connection), protocols))
         // Nothing is read for a client that may not send the request.
         .layer_fn(|inner| Filter::new(inner, authorize))
         .layer_fn(|inner| Filter::new(inner, refuse_new_callers))

@@ -20,6 +20,7 @@ use crate::admission::limits::{
 };
 use crate::admission::methods::Kind;
 use crate::admission::quota::{Permit, Quota, Resource};
+use crate::auth::access::Access;
 
 #[derive(Clone)]
 pub(super) struct ThrottleIdentity<S>(pub(super) S);
@@ -41,7 +42,9 @@ where
     }
 
     fn call(&mut self, call: Call<Body>) -> Self::Future {
-        let Some(quota) = call.connection.quota.clone() else {
+        // Other clients on the host of a probe must not make it fail.
+        let is_charged = |_: &Arc<Quota>| call.method.access != Access::Probe;
+        let Some(quota) = call.connection.quota.clone().filter(is_charged) else {
             return Either::Left(self.0.call(call.request).map_err(never as fn(_) -> _));
         };
         // Only this instance of the service is known to be ready.
@@ -62,7 +65,7 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     let subscriptions = match kind {
-        Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Page | Kind::Peer => {
+        Kind::Lookup | Kind::LongRead | Kind::Change | Kind::Peer => {
             let bytes = request.body().size_hint().lower() as usize;
             let weight = (1 + bytes / BYTES_PER_WEIGHT).min(WEIGHT_MAX);
             let _in_progress = Permit::acquire(&quota, Resource::Requests, weight)?;
@@ -74,7 +77,7 @@ where
             return inner.call(request).await.map_err(never);
         }
         Kind::Subscription(_) | Kind::Stream => STREAM_SUBSCRIPTIONS,
-        Kind::WaitForAcks => ACKS_SUBSCRIPTIONS,
+        Kind::Follow => ACKS_SUBSCRIPTIONS,
         Kind::Keepalive => 0,
     };
     let permit = Permit::acquire(&quota, Resource::Subscriptions, subscriptions)?;

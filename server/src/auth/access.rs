@@ -5,6 +5,8 @@ use trimtab_tls::Role;
 /// What a request does.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Access {
+    /// Asks whether the replica runs and is ready. Probes have no certificate.
+    Probe,
     /// Reads services, instances, routes and the state of the cluster.
     Read,
     /// Reports the load of instances. It influences warnings, and checks that refuse a change.
@@ -24,8 +26,10 @@ pub enum Subject {
     Role(Role),
     /// A certificate that gives none.
     Stranger,
-    /// TLS without a certificate. Only some listeners accept it.
+    /// TLS without a certificate, and the settings let such clients read.
     Anonymous,
+    /// TLS without a certificate otherwise. Only the HTTP port accepts it, for probes.
+    Unauthenticated,
     /// The connection has no TLS, and the settings of the replica allow that.
     PlainText,
 }
@@ -45,13 +49,14 @@ pub fn issue_command(role: &Role) -> String {
 pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     let reads = matches!(access, Access::Read | Access::Report);
     match subject {
+        _ if access == Access::Probe => true,
         Subject::PlainText | Subject::Role(Role::Replica(_)) => true,
         Subject::Role(Role::Operator(_)) if is_expired => reads,
         Subject::Role(Role::Operator(_)) => access != Access::Replicate,
         Subject::Role(Role::Service(_)) => reads || access == Access::Register,
         Subject::Role(Role::Reader(_)) => reads,
         Subject::Anonymous => access == Access::Read,
-        Subject::Stranger => false,
+        Subject::Stranger | Subject::Unauthenticated => false,
     }
 }
 
@@ -59,7 +64,7 @@ impl Access {
     /// The role that an error names.
     pub fn needed_role(self) -> &'static str {
         match self {
-            Access::Read | Access::Report => "reader",
+            Access::Probe | Access::Read | Access::Report => "reader",
             Access::Register => "service/NAME",
             Access::Operate => "operator/NAME",
             Access::Replicate => "replica/ID",

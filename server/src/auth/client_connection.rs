@@ -88,7 +88,8 @@ impl ClientConnection {
         audit: Audit,
     ) -> ClientConnection {
         let subject = match &certificate {
-            None => Subject::Anonymous,
+            None if tls.allow_anonymous => Subject::Anonymous,
+            None => Subject::Unauthenticated,
             Some(certificate) => match tls.roles.role(&certificate.identity) {
                 Some(role) => Subject::Role(role),
                 None => Subject::Stranger,
@@ -261,9 +262,9 @@ impl ClientConnection {
                 (Subject::Stranger, _) => format!(
                     "{request} ({action}) is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
                 ),
-                (Subject::Anonymous | Subject::PlainText, _) => {
-                    format!("{request} ({action}) is refused: it needs a client certificate")
-                }
+                (Subject::Anonymous | Subject::Unauthenticated | Subject::PlainText, _) => format!(
+                    "{request} ({action}) is refused: it needs a client certificate. For a browser: trimtab console"
+                ),
             },
         ))
     }

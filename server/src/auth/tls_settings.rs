@@ -22,7 +22,7 @@ pub struct TlsSettings {
     /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to
     /// TLS.
     pub allow_plain_text: bool,
-    /// Whether clients without a certificate may read over xDS, and get metrics.
+    /// Whether clients without a certificate may read over xDS and HTTP.
     pub allow_anonymous: bool,
 }
 

@@ -148,6 +148,7 @@ struct Caller {
     secret: u64,
     name: String,
     kind: String,
+    zone: Box<str>,
     origin: Origin,
     confirmed: HashMap<ServiceName, u64>,
     refusals: HashMap<ServiceName, String>,
@@ -158,6 +159,7 @@ impl Caller {
     fn new(id: String, secret: u64, name: String, kind: String) -> Caller {
         Caller {
             origin: Origin::default(),
+            zone: Box::default(),
             id,
             secret,
             name,
@@ -213,6 +215,13 @@ impl Callers {
     pub fn connect_client(&self, caller_id: String, secret: u64, name: String) -> ConnectionId {
         // 0 is for DNS and xDS callers.
         self.open(Caller::new(caller_id, secret.max(1), name, String::new()))
+    }
+
+    /// Sets the zone that a caller has named. It is only shown.
+    pub fn set_zone(&self, connection: ConnectionId, zone: &str) {
+        if let Some(caller) = self.lock().callers.get_mut(&connection) {
+            caller.zone = zone.into();
+        }
     }
 
     fn open(&self, caller: Caller) -> ConnectionId {
@@ -385,6 +394,7 @@ impl Callers {
                     caller_id: caller.id.clone(),
                     secret: caller.secret,
                     name: caller.name.clone(),
+                    zone: caller.zone.to_string(),
                     refusal: caller.refusals.get(service).cloned().unwrap_or_default(),
                     ..ack
                 }

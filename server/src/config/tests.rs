@@ -145,11 +145,11 @@ fn flags_win_over_the_file_and_unknown_keys_are_refused() {
 
 #[test]
 fn public_or_duplicate_listen_address_is_refused() {
-    let listeners = |dns: &str, metrics: &str, insecure| {
+    let listeners = |dns: &str, http: &str, insecure| {
         let args = ServeArgs {
             xds: "127.0.0.1:7080".parse().ok(),
             dns: dns.parse().ok(),
-            metrics: metrics.parse().ok(),
+            http: http.parse().ok(),
             insecure,
             ..args()
         };

@@ -87,6 +87,7 @@ async fn poll(context: &Context, services: &[ServiceName]) -> Poll {
         let request = LoadRequest {
             cluster_id: context.handle.cluster_id(),
             services: page.iter().map(ToString::to_string).collect(),
+            all_groups: false,
         };
         let call = |mut client: Client| {
             let request = request.clone();

@@ -59,6 +59,7 @@ impl ClusterLoad {
         let request = LoadRequest {
             cluster_id: peers.own().cluster_id,
             services: services.iter().map(ToString::to_string).collect(),
+            all_groups: false,
         };
         let call = |mut client: Client| {
             let request = request.clone();

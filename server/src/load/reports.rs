@@ -146,6 +146,27 @@ impl Reports {
         }
         response
     }
+
+    /// The totals of the calls that followed the weights, of each group with a recent call.
+    pub fn active_groups(&self, now: Duration) -> LoadResponse {
+        let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
+        let mut totals = Vec::new();
+        for name in names {
+            let services = self.services.lock();
+            let groups = services.get(&name).map(|service| &service.by_weight.groups);
+            let groups = groups.into_iter().flatten();
+            let active = groups.filter(|(_, series)| series.is_active(now));
+            totals.extend(active.map(|(called, series)| LoadTotals {
+                service: name.to_string(),
+                ..group_message(now, called, series)
+            }));
+        }
+        LoadResponse {
+            process_id: self.process_id,
+            totals,
+            by_name: Vec::new(),
+        }
+    }
 }
 
 // === impl Totals ===
@@ -190,13 +211,8 @@ impl Totals {
     }
 
     fn messages(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
-        let of_group = move |(called, series): (&Called, &Series)| LoadTotals {
-            group: called
-                .as_ref()
-                .map(GroupName::to_string)
-                .unwrap_or_default(),
-            ..series.message(now)
-        };
+        let of_group =
+            move |(called, series): (&Called, &Series)| group_message(now, called, series);
         let instances = self
             .instances
             .iter()
@@ -212,6 +228,14 @@ impl Totals {
         });
         let groups = self.groups.iter().map(of_group);
         groups.chain(instances).chain(identities)
+    }
+}
+
+fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals {
+    let group = called.as_ref().map(GroupName::to_string);
+    LoadTotals {
+        group: group.unwrap_or_default(),
+        ..series.message(now)
     }
 }
 

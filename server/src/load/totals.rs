@@ -69,6 +69,11 @@ impl Series {
         first.map_or(&self.totals, |(_, totals)| totals)
     }
 
+    /// Whether it had a call within [`MARK_INTERVAL`].
+    pub(super) fn is_active(&self, now: Duration) -> bool {
+        (self.last_call).is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
+    }
+
     /// The failed calls of the last [`LOAD_WINDOW`].
     pub(super) fn recent_errors(&self, now: Duration) -> u64 {
         let before = self.before_window(now);

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use crate::admission::limits::{
-    self, CONNECTIONS_PER_REPLICA_HOST, HANDSHAKES_MIN, METRICS_CONNECTIONS_MAX, REPLICA_HOSTS_MAX,
+    self, CONNECTIONS_PER_REPLICA_HOST, HANDSHAKES_MIN, REPLICA_HOSTS_MAX,
 };
 use crate::auth::client_connection::ClientConnection;
 use crate::net::eviction_pool::{EvictionPool, Owner, Permit, wait_for_evicted};
@@ -35,7 +35,7 @@ pub(crate) struct ConnectionLimit {
     /// Smaller than `sockets`. The rest is for operators, replicas and handshakes.
     tenants: EvictionPool,
     /// Also bounds the handshakes of that port.
-    metrics: EvictionPool,
+    http: EvictionPool,
     warned_at: Mutex<Option<Instant>>,
 }
 
@@ -49,7 +49,7 @@ impl ConnectionLimit {
             reserved: Mutex::default(),
             handshakes: EvictionPool::new(limits::handshakes_max(memory_limit)),
             tenants: EvictionPool::new(limits::tenant_connections_max(max)),
-            metrics: EvictionPool::new(METRICS_CONNECTIONS_MAX),
+            http: EvictionPool::new(limits::http_connections_max(files, memory_limit)),
             warned_at: Mutex::default(),
         }
     }
@@ -115,8 +115,8 @@ impl ConnectionLimit {
         permit
     }
 
-    pub(super) async fn acquire_metrics(&self, host: IpAddr) -> Option<Permit> {
-        self.metrics.acquire(Owner::Host(host)).await
+    pub(super) async fn acquire_http(&self, host: IpAddr) -> Option<Permit> {
+        self.http.acquire(Owner::Host(host)).await
     }
 
     fn acquire_reserved(&self, host: IpAddr) -> Option<OwnedSemaphorePermit> {

@@ -25,9 +25,13 @@ pub(super) async fn handshake(
     let options = AcceptOptions {
         protocol: match port {
             Port::Main | Port::Xds => "h2",
-            Port::Metrics => "http/1.1",
+            Port::Http => "http/1.1",
         },
-        allow_anonymous: tls.allow_anonymous && port != Port::Main,
+        allow_anonymous: match port {
+            Port::Main => false,
+            Port::Xds => tls.allow_anonymous,
+            Port::Http => true,
+        },
         allow_plain_text: tls.allow_plain_text,
     };
     let accepted = timeout(HANDSHAKE_TIMEOUT, accept(socket, &tls.credentials, options));

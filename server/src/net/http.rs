@@ -16,11 +16,11 @@ use trimtab_tls::accept::ServerStream;
 
 use crate::admission::connection::Connection;
 use crate::admission::limits::{
-    PING_INTERVAL, RECEIVE_WINDOW_BYTES, SEND_BUFFER_BYTES, STREAMS_MAX, UNRESPONSIVE_TIMEOUT,
-    XDS_STREAMS_MAX,
+    HEAD_BYTES_MAX, IDLE_TIMEOUT, PING_INTERVAL, RECEIVE_WINDOW_BYTES, SEND_BUFFER_BYTES,
+    STREAMS_MAX, UNRESPONSIVE_TIMEOUT, XDS_STREAMS_MAX,
 };
 use crate::admission::quota::Quota;
-use crate::admission::respond::ErrorFormat;
+use crate::admission::respond::Protocols;
 use crate::admission::stack::stack;
 use crate::net::port::Port;
 use crate::net::raft_runtime;
@@ -50,12 +50,12 @@ impl Http {
             routes = raft_runtime::answer_elsewhere(routes, self.main_runtime.clone());
         }
         let socket = TokioIo::new(Socket::new(socket, connection.admission.refusals.clone()));
-        let (format, streams_max) = match self.port {
-            Port::Main => (ErrorFormat::Grpc, Some(STREAMS_MAX)),
-            Port::Xds => (ErrorFormat::Grpc, Some(XDS_STREAMS_MAX)),
-            Port::Metrics => (ErrorFormat::Http, None),
+        let (protocols, streams_max) = match self.port {
+            Port::Main => (Protocols::Both, Some(STREAMS_MAX)),
+            Port::Xds => (Protocols::Grpc, Some(XDS_STREAMS_MAX)),
+            Port::Http => (Protocols::Http, None),
         };
-        let stack = stack(Arc::clone(connection), format, routes);
+        let stack = stack(Arc::clone(connection), protocols, routes);
         let service = service_fn(move |request| stack.clone().oneshot(request));
         let served = match streams_max {
             Some(streams_max) => Either::Left(
@@ -68,10 +68,11 @@ impl Http {
                     .max_concurrent_streams(streams_max)
                     .serve_connection(socket, service),
             ),
-            // Idle connections would use up the few permits of the port.
             None => Either::Right(
                 http1::Builder::new()
-                    .keep_alive(false)
+                    .timer(TokioTimer::new())
+                    .header_read_timeout(IDLE_TIMEOUT)
+                    .max_buf_size(HEAD_BYTES_MAX)
                     .serve_connection(socket, service),
             ),
         };

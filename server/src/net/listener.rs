@@ -117,8 +117,8 @@ impl Listener {
     async fn acquire(&self, from: SocketAddr) -> Option<Permits> {
         let (limit, host) = (&self.acceptor.limit, from.ip().to_canonical());
         let mut permits = Permits::default();
-        if self.http.port == Port::Metrics {
-            permits.evictable = Some(limit.acquire_metrics(host).await?);
+        if self.http.port == Port::Http {
+            permits.evictable = Some(limit.acquire_http(host).await?);
             return Some(permits);
         }
         permits._socket = Some(limit.acquire_socket(host).await?);
@@ -163,8 +163,8 @@ impl Listener {
                 (socket, entry)
             }
         };
-        if port == Port::Metrics {
-            entry.client.add_use(|| "metrics".to_owned());
+        if port == Port::Http {
+            entry.client.add_use(|| "HTTP".to_owned());
         } else if entry.client.is_tenant() {
             let permit = acceptor.limit.acquire_tenant(&entry.client).await;
             permits.evictable = Some(permit.ok_or(Close::Limit)?);

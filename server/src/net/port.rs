@@ -2,10 +2,10 @@
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Port {
-    /// gRPC for clients and other replicas.
+    /// gRPC for clients and other replicas, and the HTTP API over HTTP/2 for `trimtab console`.
     Main,
     /// Clients of xDS. They may have no certificate, if the settings allow it.
     Xds,
-    /// Prometheus, over HTTP/1.1. It may have no certificate either.
-    Metrics,
+    /// Probes, metrics, the HTTP API and the console, over HTTP/1.1. Probes have no certificate.
+    Http,
 }

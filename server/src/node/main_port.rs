@@ -1,7 +1,8 @@
-//! Serves the gRPC services of a member on the main port.
+//! Serves the gRPC services and the HTTP API of a member on the main port.
 
 use std::sync::Arc;
 
+use axum::Router;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -30,11 +31,12 @@ pub(super) async fn serve(
     listener: TcpListener,
     acceptor: Acceptor,
     context: Context,
+    admin: Admin,
+    http_api: Router,
     closing: CancellationToken,
 ) {
     let discovery = DiscoveryService::new(context.clone());
     let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
-    let admin = Admin::new(context.clone());
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
     let rollouts = RolloutsServer::new(RolloutsService::new(admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
@@ -52,6 +54,8 @@ pub(super) async fn serve(
         .add_service(rollouts.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
+    // So `trimtab console` needs no other address or port than the other commands.
+    let routes = Routes::from(routes.into_axum_router().merge(http_api));
     acceptor
         .serve(listener, Port::Main, routes, raft_runtime, closing)
         .await;

@@ -7,6 +7,7 @@ use std::sync::mpsc::{SyncSender, TrySendError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use prometheus_client::metrics::histogram::Histogram;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -70,6 +71,8 @@ pub(super) struct Inner {
     pub(super) shared: Arc<Shared>,
     pub(super) stopped: CancellationToken,
     pub(super) quorum_status: QuorumStatus,
+    pub(super) sync_seconds: Histogram,
+    pub(super) commit_seconds: Histogram,
 }
 
 impl Drop for Inner {
@@ -103,6 +106,16 @@ impl Handle {
     /// The status of this replica after its last round.
     pub fn status(&self) -> watch::Receiver<ConsensusStatus> {
         self.inner.status.clone()
+    }
+
+    /// The time to write and sync each record of the log.
+    pub(crate) fn sync_seconds(&self) -> Histogram {
+        self.inner.sync_seconds.clone()
+    }
+
+    /// The time from each proposal of this replica until it is applied here.
+    pub(crate) fn commit_seconds(&self) -> Histogram {
+        self.inner.commit_seconds.clone()
     }
 
     /// Whether the registry of this replica may be outdated: no leader is known, or the process was
@@ -140,7 +153,8 @@ impl Handle {
             .map(|command| self.encode(command))
             .collect();
         let commands = commands?;
-        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let began = Instant::now();
+        let deadline = began + LEADER_TIMEOUT;
         let refused = |_| Err(ProposeError::NotLeader { leader: None });
         let mut results: Vec<_> = commands.iter().map(refused).collect();
         let mut left: Vec<usize> = (0..commands.len()).collect();
@@ -155,6 +169,8 @@ impl Handle {
                     // one.
                     left.retain(|at| matches!(results[*at], Err(ProposeError::NotLeader { .. })));
                     if left.is_empty() {
+                        let seconds = began.elapsed().as_secs_f64();
+                        self.inner.commit_seconds.observe(seconds);
                         return Ok(results);
                     }
                     if Instant::now() < deadline {

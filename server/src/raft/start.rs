@@ -21,6 +21,7 @@ use super::message::{self, MessageError};
 use super::snapshot_thread;
 use super::status::Role;
 use super::ticker::Ticker;
+use crate::latency_histogram;
 use crate::raft::apply_listener::ApplyListener;
 use crate::raft::initial_state::{founding, joining};
 use crate::raft::quorum_status::QuorumStatus;
@@ -82,6 +83,7 @@ pub fn start<O: ApplyListener + Send + 'static>(
         let queued = reports.try_send(Input::Report(report));
         !matches!(queued, Err(TrySendError::Full(_)))
     });
+    let sync_seconds = storage.sync_seconds();
     let parts = Parts {
         store: storage,
         listener,
@@ -120,6 +122,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
         peers,
         shared,
         stopped,
+        sync_seconds,
+        commit_seconds: latency_histogram::new(),
         quorum_status: QuorumStatus::default(),
     }))
 }

@@ -34,6 +34,7 @@ use crate::replica::errors::from_rejection;
 use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::server_state::ServerState;
 use crate::replica::size_quota::Quota;
+use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
 use crate::wall_clock;
 
@@ -67,6 +68,7 @@ pub struct Context {
     /// The calls that they reported.
     pub reports: Arc<Reports>,
     pub disruptions: Arc<Disruptions>,
+    pub timeline: Arc<Timeline>,
     pub keepalives: Arc<KeepaliveStreams>,
     /// Expires leases while this replica leads.
     pub lessor: Arc<LessorTask>,

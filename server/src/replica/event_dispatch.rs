@@ -22,7 +22,9 @@ use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::raft::apply_listener::ApplyListener;
 use crate::raft::status::ConsensusStatus;
+use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
+use crate::wall_clock;
 
 /// Receives the events of the log in order.
 #[derive(Debug)]
@@ -31,6 +33,7 @@ pub struct EventDispatcher {
     pub views: Arc<Views>,
     pub reports: Arc<Reports>,
     pub disruptions: Arc<Disruptions>,
+    pub timeline: Arc<Timeline>,
     pub keepalives: Arc<KeepaliveStreams>,
     pub lessor: Arc<LessorTask>,
     /// `None`: connections have no TLS.
@@ -142,6 +145,7 @@ impl ApplyListener for EventDispatcher {
             self.update_reports(registry, service, before);
         }
         self.record_losses(registry, events);
+        self.timeline.applied(wall_clock::now_ms(), events);
     }
 
     fn restored(&mut self, registry: &Registry) {

@@ -47,7 +47,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 ];
 
 /// Enums whose values are written with hyphens, as the flags of the command line take them.
-const KEBAB_CASE: &[&str] = &["Balancing"];
+pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
 
 /// Makes all types of the package derive `Serialize`.
 pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
@@ -112,10 +112,7 @@ impl Attributes {
                 }
                 None => format!("{name}.{}", field.name()),
             };
-            let attribute = match EXCEPTIONS.iter().find(|(field, _)| *field == path) {
-                Some((_, attribute)) => (*attribute).to_owned(),
-                None => by_rule(field),
-            };
+            let attribute = attribute(&path, field);
             self.fields.push((path, attribute));
         }
         let scope = format!("{name}.");
@@ -137,6 +134,14 @@ impl Attributes {
         );
         let unknown = r#"rename = "unknown""#.to_owned();
         self.fields.push((format!("{name}.{first}"), unknown));
+    }
+}
+
+/// The content of the `#[serde()]` of a field, whose `path` is `Message.field`. May be empty.
+pub(super) fn attribute(path: &str, field: &FieldDescriptorProto) -> String {
+    match EXCEPTIONS.iter().find(|(field, _)| *field == path) {
+        Some((_, attribute)) => (*attribute).to_owned(),
+        None => by_rule(field),
     }
 }
 

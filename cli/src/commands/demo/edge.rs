@@ -32,7 +32,10 @@ pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> 
     scenario
         .screen
         .headline("three replicas, v1 with all calls, and three kinds of clients");
-    scenario.processes.start_replicas().await?;
+    let console = scenario.processes.start_replicas().await?;
+    scenario
+        .screen
+        .say(&format!("watch it in a browser: {console}"));
     for release in [OLD, NEW] {
         scenario.processes.start_servers(release, INSTANCES).await?;
     }

@@ -16,6 +16,8 @@ use crate::output::Output;
 #[derive(Debug, Serialize)]
 struct Playground {
     service: &'static str,
+    /// The address of the console, with its token.
+    console: String,
     endpoints: String,
     /// The directory with the certificate of an operator. `None`: without TLS.
     tls: Option<PathBuf>,
@@ -32,7 +34,7 @@ pub(super) async fn stay(
     let calls = ClientCalls::new("");
     let screen = Screen::open(Vec::new());
     screen.headline("starting three replicas, three releases and callers");
-    processes.start_replicas().await?;
+    let console = processes.start_replicas().await?;
     for release in [OLD, NEW, BROKEN] {
         processes.start_servers(release, INSTANCES).await?;
     }
@@ -42,6 +44,7 @@ pub(super) async fn stay(
     let directory = program.parent().unwrap_or(&program);
     let playground = Playground {
         service: SERVICE,
+        console,
         endpoints: processes.endpoints(),
         tls: processes.certificate(&Role::Operator("demo".into()))?,
         program_directory: directory.to_string_lossy().into_owned(),
@@ -57,7 +60,10 @@ impl Playground {
         let tls = self.tls.as_ref();
         let tls = tls.map(|directory| format!("\n  export TRIMTAB_TLS={}", directory.display()));
         format!(
-            "\nIn another terminal:
+            "\nIn a browser:
+  {}
+
+In another terminal:
   export PATH=\"{}:$PATH\"
   export TRIMTAB_ENDPOINTS={}{}
   trimtab status {SERVICE}              {OLD} has all calls, {NEW} and {BROKEN} have none
@@ -68,6 +74,7 @@ impl Playground {
 
 Ctrl-C here ends everything and removes its files.
 ",
+            self.console,
             self.program_directory,
             self.endpoints,
             tls.unwrap_or_default()

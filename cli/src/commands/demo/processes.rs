@@ -18,7 +18,7 @@ use trimtab_tls::{Credentials, Role, TlsError};
 
 use super::calls::{ClientCalls, InOrder};
 use super::{BROKEN, SERVICE};
-use crate::commands::cert;
+use crate::commands::{cert, console};
 use crate::error::{CliError, ExitCode};
 
 const REPLICAS: usize = 3;
@@ -232,15 +232,21 @@ impl Processes {
         self.callers.len() as u32
     }
 
-    /// Starts three replicas, and waits until all of them serve.
-    pub(super) async fn start_replicas(&mut self) -> Result<(), CliError> {
-        for attempt in 1..PORT_ATTEMPTS {
-            if self.try_replicas(attempt).await.is_ok() {
-                return Ok(());
+    /// Starts three replicas, and waits until all of them serve. Returns the address of the
+    /// console.
+    pub(super) async fn start_replicas(&mut self) -> Result<String, CliError> {
+        for attempt in 1..=PORT_ATTEMPTS {
+            match self.try_replicas(attempt).await {
+                Ok(()) => break,
+                Err(error) if attempt == PORT_ATTEMPTS => return Err(error),
+                Err(_) => self.replicas.clear(),
             }
-            self.replicas.clear();
         }
-        self.try_replicas(PORT_ATTEMPTS).await
+        let (url, serving) =
+            console::start(self.registry()?, (Ipv4Addr::LOCALHOST, 0).into()).await?;
+        // It ends with this process.
+        tokio::spawn(serving);
+        Ok(url.replacen("/?", &format!("/services/{SERVICE}?"), 1))
     }
 
     async fn try_replicas(&mut self, attempt: usize) -> Result<(), CliError> {

@@ -18,7 +18,10 @@ pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> 
     scenario
         .screen
         .headline("three replicas, and v1 with all calls");
-    scenario.processes.start_replicas().await?;
+    let console = scenario.processes.start_replicas().await?;
+    scenario
+        .screen
+        .say(&format!("watch it in a browser: {console}"));
     scenario.processes.start_servers(OLD, INSTANCES).await?;
     let calls = scenario.clients[0].clone();
     scenario

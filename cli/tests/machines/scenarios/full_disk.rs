@@ -31,6 +31,9 @@ pub(super) fn play(directory: &Path) -> Ended {
     });
     let why = halted(&stage, leader).unwrap_or_default();
     let why = why.split(';').next().unwrap_or_default();
+    let probe = |stage: &Stage, path| stage.replicas.probe(&stage.network, leader, path);
+    assert_eq!(probe(&stage, "/readyz"), "503");
+    assert_eq!(probe(&stage, "/livez"), "200");
     let outage = stage.changes_go_on();
     stage.replicas.leader(&stage.network, &others);
     assert!(
@@ -42,6 +45,7 @@ pub(super) fn play(directory: &Path) -> Ended {
     wait_until("the replica to continue", || {
         halted(&stage, leader).filter(String::is_empty)
     });
+    assert_eq!(probe(&stage, "/readyz"), "200");
     // The replica must not continue while the disk is full.
     let returns = stage
         .replicas

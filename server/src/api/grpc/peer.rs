@@ -198,7 +198,12 @@ impl Peer for PeerService {
         self.check_cluster(request.cluster_id)?;
         let services = service_names(&request.services)?;
         let now = self.context.started.elapsed();
-        Ok(Response::new(self.context.reports.totals(now, &services)))
+        let reports = &self.context.reports;
+        Ok(Response::new(if request.all_groups {
+            reports.active_groups(now)
+        } else {
+            reports.totals(now, &services)
+        }))
     }
 
     async fn rollout_checkpoints(

@@ -224,7 +224,9 @@ impl WatchStream {
         self.connection = Some(if hello.observer {
             callers.connect_observer()
         } else {
-            callers.connect_client(caller_id, hello.secret, name)
+            let connection = callers.connect_client(caller_id, hello.secret, name);
+            callers.set_zone(connection, &chosen_name(&hello.zone));
+            connection
         });
         Ok(watch_response::Kind::Welcome(Welcome {
             replica_id: self.replica.replica,

@@ -29,6 +29,8 @@ pub struct ClientInfo {
     pub name: String,
     /// Program and version, such as `envoy 1.40.0`.
     pub kind: String,
+    /// The zone of its locality. May be empty.
+    pub zone: String,
     /// Settings for an Envoy at the edge.
     pub edge: EdgeConfig,
     /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
@@ -78,6 +80,7 @@ impl ClientInfo {
         Ok(ClientInfo {
             name: chosen_name(&node.id),
             kind,
+            zone: chosen_name(&node.locality.unwrap_or_default().zone),
             edge: EdgeConfig::of(&fields)?,
             certificates: fields.get("certificates").map(certificates).transpose()?,
         })

@@ -196,7 +196,9 @@ impl Session {
             let name = self.client.own_id(&client.name);
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
-            self.connection = Some(callers.connect_stock(id, name, kind, host));
+            let connection = callers.connect_stock(id, name, kind, host);
+            callers.set_zone(connection, &client.zone);
+            self.connection = Some(connection);
         }
         if self.service_list.is_none() && self.stream.wants_registered() {
             self.service_list = Some(WatchStream::new(self.shared.views.service_list()));

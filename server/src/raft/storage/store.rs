@@ -3,6 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
+
+use prometheus_client::metrics::histogram::Histogram;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -16,6 +19,7 @@ use super::files::{
 use super::recovery::{self, Log, Saved, Segment, check_unused};
 use super::snapshot_files::SnapshotFiles;
 use super::torn_records::{self, SECTOR_BYTES, UNUSED};
+use crate::latency_histogram;
 use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
 
@@ -51,6 +55,7 @@ pub struct Storage {
     newest: Option<Newest>,
     /// The length of the last record that was passed to a write.
     record_bytes: usize,
+    sync_seconds: Histogram,
 }
 
 #[derive(Debug)]
@@ -112,6 +117,7 @@ impl Storage {
             segments: Vec::new(),
             newest: None,
             record_bytes: 0,
+            sync_seconds: latency_histogram::new(),
         }
     }
 
@@ -165,6 +171,11 @@ impl Storage {
     pub fn load(&self) -> Result<Option<Saved>, StorageError> {
         let found = recovery::load(&self.path, &self.files)?;
         Ok(found.and_then(|(_, saved)| saved))
+    }
+
+    /// The time to write and sync each record of the log. Clones share the counts.
+    pub(crate) fn sync_seconds(&self) -> Histogram {
+        self.sync_seconds.clone()
     }
 
     /// Opens the directory again after its disk has failed. Data that was not synced is read from
@@ -323,8 +334,10 @@ impl Storage {
     fn append(&mut self, record: Vec<u8>) -> Result<(), StorageError> {
         let mut newest = self.newest.take().ok_or_else(|| self.failed_before())?;
         let record = torn_records::seal(newest.number, newest.end, record);
+        let began = Instant::now();
         let written = newest.file.write_at(newest.end, &record);
         let written = written.and_then(|()| newest.file.sync());
+        self.sync_seconds.observe(began.elapsed().as_secs_f64());
         let path = || self.path.join(segment_name(newest.number));
         written.map_err(|error| StorageError::io("write", &path())(error))?;
         newest.end += record.len();

@@ -1,0 +1,177 @@
+//! Checks the token of a browser's request, and sends the request to the main port of a replica.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Redirect, Response};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, COOKIE, FROM, SET_COOKIE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use http_body_util::Full;
+use serde_json::Value;
+use subtle::ConstantTimeEq as _;
+use tonic::Status;
+use tower::ServiceExt as _;
+use trimtab_client::registry::{DEFAULT_DEADLINE, ReplicaChannel, Replicas, Retry};
+use trimtab_proto::STALE_HEADER;
+use trimtab_server::api::http::same_origin::{check_host, check_origin};
+
+use crate::actor::default_actor;
+use crate::error::{CliError, ExitCode};
+
+/// More than a replica accepts, and than any of its errors has.
+const BODY_BYTES_MAX: usize = 1 << 20;
+
+/// Longer than a replica takes to respond to a change, also without a quorum.
+const CHANGE_DEADLINE: Duration = Duration::from_secs(15);
+
+pub(super) struct Proxy {
+    replicas: Replicas,
+    token: String,
+    /// Has the port, because a browser keeps one set of cookies for all ports of a host.
+    cookie_name: String,
+}
+
+impl Proxy {
+    pub(super) fn new(replicas: Replicas, port: u16) -> Proxy {
+        Proxy {
+            replicas,
+            token: format!("{:032x}", rand::random::<u128>()),
+            cookie_name: format!("trimtab-token-{port}"),
+        }
+    }
+
+    pub(super) fn token(&self) -> &str {
+        &self.token
+    }
+
+    pub(super) fn into_router(self) -> Router {
+        Router::new().fallback(handle).with_state(Arc::new(self))
+    }
+
+    fn is_token(&self, text: &str) -> bool {
+        text.as_bytes().ct_eq(self.token.as_bytes()).into()
+    }
+
+    fn has_token(&self, headers: &HeaderMap) -> bool {
+        let texts = |name| headers.get_all(name).iter().flat_map(HeaderValue::to_str);
+        let bearer = texts(AUTHORIZATION).filter_map(|value| value.strip_prefix("Bearer "));
+        let cookies = texts(COOKIE).flat_map(|cookies| cookies.split(';'));
+        let cookies = cookies.filter_map(|cookie| cookie.trim().split_once('='));
+        let own = cookies.filter_map(|(name, value)| (name == self.cookie_name).then_some(value));
+        bearer.chain(own).any(|token| self.is_token(token))
+    }
+
+    /// Moves the token from the address to a cookie. Then the address can be shared.
+    fn log_in(&self, uri: &Uri) -> Option<Response> {
+        let pairs = uri.query()?.split('&');
+        let (tokens, others): (Vec<&str>, Vec<&str>) =
+            pairs.partition(|pair| pair.starts_with("token="));
+        let token = tokens.first()?.strip_prefix("token=")?;
+        if !self.is_token(token) {
+            return None;
+        }
+        // With two slashes, the path would name another host.
+        let mut location = format!("/{}", uri.path().trim_start_matches(['/', '\\']));
+        if !others.is_empty() {
+            location = format!("{location}?{}", others.join("&"));
+        }
+        let cookie = format!(
+            "{}={token}; Path=/; HttpOnly; SameSite=Lax",
+            self.cookie_name
+        );
+        Some(([(SET_COOKIE, cookie)], Redirect::to(&location)).into_response())
+    }
+
+    async fn forward(&self, request: Request) -> Result<Response, CliError> {
+        let (head, body) = request.into_parts();
+        let body = to_bytes(body, BODY_BYTES_MAX).await.map_err(|error| {
+            CliError::new(
+                ExitCode::InvalidArgument,
+                format!("cannot read the body: {error}"),
+            )
+        })?;
+        let (retry, deadline) = if head.method == Method::POST {
+            (Retry::OnlyIfNotSent, CHANGE_DEADLINE)
+        } else {
+            (Retry::ReadOnly, DEFAULT_DEADLINE)
+        };
+        let attempt = |channel| send(channel, &head, body.clone());
+        let sent = self.replicas.open("the request", retry, deadline, attempt);
+        let (response, connection) = sent.await?;
+        if response.headers().contains_key(STALE_HEADER) {
+            self.replicas.fail_over(connection);
+        }
+        Ok(response)
+    }
+}
+
+async fn handle(State(proxy): State<Arc<Proxy>>, request: Request) -> Response {
+    if let Err(reason) = check_host(&request, &[]).and_then(|()| check_origin(&request)) {
+        return error_response(&CliError::new(ExitCode::PermissionDenied, reason));
+    }
+    if let Some(response) = proxy.log_in(request.uri()) {
+        return response;
+    }
+    if !proxy.has_token(request.headers()) {
+        let error = CliError::new(ExitCode::Unauthenticated, "the token is missing or wrong");
+        return error_response(&error.hint("open the address that `trimtab console` has printed"));
+    }
+    let forwarded = proxy.forward(request).await;
+    forwarded.unwrap_or_else(|error| error_response(&error))
+}
+
+/// One attempt. UNAVAILABLE means that the replica has not processed the request.
+async fn send(
+    channel: ReplicaChannel,
+    head: &Parts,
+    body: Bytes,
+) -> Result<tonic::Response<Response>, Status> {
+    let mut request = http::Request::new(tonic::body::Body::new(Full::new(body)));
+    *request.method_mut() = head.method.clone();
+    *request.uri_mut() = head.uri.clone();
+    // With another content type, the replica could take it for gRPC.
+    let content_type = head.headers.get(CONTENT_TYPE);
+    if let Some(json) = content_type.filter(|name| name.as_bytes().starts_with(b"application/json"))
+    {
+        request.headers_mut().insert(CONTENT_TYPE, json.clone());
+    }
+    if let Ok(actor) = HeaderValue::try_from(default_actor()) {
+        request.headers_mut().insert(FROM, actor);
+    }
+    let response = channel.oneshot(request).await;
+    let response = response.map_err(|error| Status::from_error(error.into()))?;
+    let response = response.map(Body::new);
+    if response.headers().contains_key(Status::GRPC_STATUS) {
+        return Err(Status::unavailable(
+            "the replica is no member of a cluster yet",
+        ));
+    }
+    if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+        let body = to_bytes(response.into_body(), BODY_BYTES_MAX).await;
+        let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+        let message = body["error"]["message"].as_str();
+        return Err(Status::unavailable(message.unwrap_or_default()));
+    }
+    Ok(tonic::Response::new(response))
+}
+
+fn error_response(error: &CliError) -> Response {
+    let status = match error.exit() {
+        ExitCode::InvalidArgument => StatusCode::BAD_REQUEST,
+        ExitCode::Unauthenticated => StatusCode::UNAUTHORIZED,
+        ExitCode::PermissionDenied => StatusCode::FORBIDDEN,
+        ExitCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        ExitCode::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::BAD_GATEWAY,
+    };
+    (
+        status,
+        [(CONTENT_TYPE, "application/json")],
+        error.to_json(),
+    )
+        .into_response()
+}

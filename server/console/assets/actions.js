@@ -1,0 +1,126 @@
+// The changes that the console can make. Each has its request, its command line, and its texts.
+
+/** @import { Alarm, Rollout } from 'trimtab-api' */
+import { share } from './format.js';
+
+/**
+ * @typedef {object} Action
+ * @property {string} service
+ * @property {string} label The text of its buttons.
+ * @property {string} title
+ * @property {string} effect What it does.
+ * @property {string} path Below the path of the service.
+ * @property {object} body
+ * @property {string[]} words The same change as arguments of `trimtab`.
+ * @property {boolean} [isUrgent] It takes calls away from a release or an instance.
+ * @property {'revision' | 'dry_run'} [guard] How to ensure that the result is that of the preview: by the expected
+ *   revision, or by a second dry run if the request has no such field. Unset: the result does not depend on the route.
+ * @property {{basisPoints: number, change: (basisPoints: number) => Action}} [share] The user can choose a share.
+ */
+
+/** @type {(service: string, group: string) => Action} */
+export const rollBack = (service, group) => ({
+  service,
+  label: `Roll back ${group}`,
+  title: `Roll back ${group} of ${service}`,
+  effect: `${group} gets no more calls. Its instances keep running.`,
+  path: 'rollback',
+  body: { group },
+  words: ['rollback', service, group],
+  isUrgent: true,
+  guard: 'revision',
+});
+
+/** @type {(service: string, group: string) => Action} */
+const switchTo = (service, group) => ({
+  service,
+  label: `Switch to ${group}`,
+  title: `Switch ${service} to ${group}`,
+  effect: `${group} gets all calls.`,
+  path: 'switch',
+  body: { group },
+  words: ['switch', service, group],
+  guard: 'revision',
+});
+
+/** @type {(service: string, group: string, basisPoints: number) => Action} */
+export const setShare = (service, group, basisPoints) => ({
+  service,
+  label: 'Set share',
+  title: `Set the share of ${group} in ${service}`,
+  effect: 'The other groups keep their proportions in the rest. Nothing is rolled back automatically.',
+  path: 'canary',
+  body: { group, basis_points: basisPoints },
+  words: ['canary', service, group, '--share', share(basisPoints)],
+  guard: 'revision',
+  share: { basisPoints, change: (chosen) => setShare(service, group, chosen) },
+});
+
+/** @type {(service: string, id: string) => Action} */
+export const drain = (service, id) => ({
+  service,
+  label: 'Drain',
+  title: `Drain ${id} of ${service}`,
+  effect: `${id} completes its calls and gets no new ones, until you undrain it.`,
+  path: `instances/${encodeURIComponent(id)}/drain`,
+  body: {},
+  words: ['instance', 'drain', service, id],
+  isUrgent: true,
+});
+
+/** @type {(service: string, id: string) => Action} */
+export const undrain = (service, id) => ({
+  service,
+  label: 'Undrain',
+  title: `Undrain ${id} of ${service}`,
+  effect: `${id} gets calls again when it is ready.`,
+  path: `instances/${encodeURIComponent(id)}/undrain`,
+  body: {},
+  words: ['instance', 'undrain', service, id],
+});
+
+/**
+ * The ways to steer a rollout. Each applies to all of its services.
+ * @param {Rollout} rollout
+ */
+export function steering({ id, targets: [{ service, canary }] }) {
+  /** @type {(verb: string, label: string, effect: string) => Action} */
+  const steer = (verb, label, effect) => ({
+    service,
+    label,
+    title: `${label} the rollout of ${canary} in ${service}`,
+    effect,
+    path: `rollout/${verb}`,
+    body: { expected_id: id },
+    words: ['rollout', verb, service],
+  });
+  const { label, title } = rollBack(service, canary);
+  const promote = steer('promote', 'Promote', 'The rollout makes its next step now, whatever the evidence says.');
+  const abort = steer('abort', label, `This aborts the rollout. ${canary} gets no more calls.`);
+  return {
+    pause: steer('pause', 'Pause', 'The rollout stays at this step. Failures still roll it back.'),
+    resume: steer('resume', 'Resume', 'The rollout continues when this step has passed.'),
+    promote: /** @type {Action} */ ({ ...promote, guard: 'dry_run' }),
+    abort: { ...abort, title, isUrgent: true },
+  };
+}
+
+/**
+ * The change that an alarm proposes.
+ * @param {Alarm} alarm
+ * @returns {Action | undefined}
+ */
+export function proposal({ action }) {
+  if (action?.rollback) return rollBack(action.rollback.service, action.rollback.group);
+  if (action?.switch) return switchTo(action.switch.service, action.switch.group);
+  const instance = action?.drain ?? action?.undrain;
+  if (!instance) return undefined;
+  const change = (action?.drain ? drain : undrain)(instance.service, instance.instance_id);
+  return { ...change, label: `${change.label} ${instance.instance_id}` };
+}
+
+/** @param {string[]} words Arguments of `trimtab`. They are quoted for a POSIX shell. */
+export function commandLine(words) {
+  const quoted = words.map((word) => (/^[\w%+,./:=@-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`));
+  return ['trimtab', ...quoted].join(' ');
+}

@@ -1,0 +1,90 @@
+// Formats numbers, times and sentences.
+
+/** @import { Route } from 'trimtab-api' */
+
+/** Stands for a value that is not known. */
+export const NOTHING = '–';
+/** All calls, in basis points. */
+export const WHOLE = 10_000;
+
+const INTEGER = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
+const TWO_DIGITS = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 2 });
+const TIME = new Intl.DateTimeFormat('en-GB', { timeStyle: 'medium' });
+const DATE = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium' });
+
+/** @param {number} number */
+export const count = (number) => INTEGER.format(number);
+
+/** @type {(number: number, noun: string) => string} */
+export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`;
+
+/** @param {number} basisPoints */
+export const share = (basisPoints) => `${basisPoints / 100}%`;
+
+/** @param {number} number */
+const decimal = (number) => (number >= 10 ? count(number) : TWO_DIGITS.format(number));
+
+/**
+ * A small part is never rounded to 0%.
+ * @param {number | null} fraction
+ */
+export function percent(fraction) {
+  if (fraction === null) return NOTHING;
+  if (fraction > 0 && fraction < 0.0001) return '<0.01%';
+  return `${Number((fraction * 100).toFixed(fraction < 0.1 ? 2 : 1))}%`;
+}
+
+/** @type {(part: number, whole: number) => number | null} */
+export const ratio = (part, whole) => (whole > 0 ? part / whole : null);
+
+/** @param {number} calls */
+export const perSecond = (calls) => `${decimal(calls)}/s`;
+
+/** @type {(calls: number, windowMs: number | null) => string} */
+export const rate = (calls, windowMs) => (calls && windowMs ? perSecond((calls * 1000) / windowMs) : NOTHING);
+
+/** @param {number | null} ms */
+export function latency(ms) {
+  if (ms === null) return NOTHING;
+  return ms < 1000 ? `${decimal(ms)} ms` : `${decimal(ms / 1000)} s`;
+}
+
+/** @param {number} ms */
+export function duration(ms) {
+  const seconds = Math.max(0, Math.round(ms / 1000));
+  if (seconds < 120) return `${seconds} s`;
+  if (seconds < 2 * 3600) return `${Math.floor(seconds / 60)} min`;
+  if (seconds < 2 * 86_400) return `${Math.floor(seconds / 3600)} h`;
+  return `${count(Math.floor(seconds / 86_400))} days`;
+}
+
+/** @param {number} ms Since 1970. The result is in the time zone of the browser. */
+export const timeOfDay = (ms) => TIME.format(ms);
+
+/** @param {number} ms Since 1970. */
+export const date = (ms) => DATE.format(ms);
+
+/** @param {number} size */
+export function bytes(size) {
+  const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
+  const power = Math.min(units.length - 1, Math.floor(Math.log2(Math.max(size, 1)) / 10));
+  return `${decimal(size / 1024 ** power)} ${units[power]}`;
+}
+
+/** @param {Route} route */
+export function weights(route) {
+  const parts = Object.entries(route.weights).map(([group, weight]) => `${group} ${share(weight)}`);
+  return parts.join(', ');
+}
+
+/** @param {string} name A value of an enum, such as `rolled_back`. */
+export const label = (name) => name.charAt(0).toUpperCase() + name.slice(1).replace(/[_-]/g, ' ');
+
+/** @param {string} text A message of the server. Its first letter stays, because it can be part of a name. */
+export const sentence = (text) => (text === '' || /[.?!]$/.test(text) ? text : `${text}.`);
+
+/** @param {{actor: string, identity: string | null}} change */
+export function author({ actor, identity }) {
+  const proven = identity?.replace('spiffe://trimtab/', '');
+  return proven && actor ? `${proven} (${actor})` : proven || actor;
+}

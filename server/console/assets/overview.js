@@ -1,0 +1,162 @@
+// The first page: services with alarms, rollouts, and then all other services.
+
+/** @import { Page } from './frame.js' */
+/** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
+import { steering } from './actions.js';
+import { parameter, setParameters } from './address.js';
+import { alarmList } from './alarms.js';
+import { servicePath } from './api.js';
+import { actionButton } from './dialog.js';
+import { h } from './dom.js';
+import { count, percent, plural, rate, ratio, sentence } from './format.js';
+import { weightBar } from './groups.js';
+import { ago, card, command, empty, facts, healthBadge, pager, searchField, table } from './parts.js';
+import { isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { now } from './session.js';
+import { Stream } from './stream.js';
+
+const PAGE_SIZE = 50;
+const TYPING_MS = 150;
+/** Further rollouts are folded, so that they do not push the services off the screen. */
+const ROLLOUTS_SHOWN = 4;
+const ENDED_ROLLOUT_SHOWN_MS = 3_600_000;
+
+const search = () => parameter('search').trim().toLowerCase();
+const offset = () => Math.max(0, parseInt(parameter('offset')) || 0);
+const query = () => ({ search: search(), limit: String(PAGE_SIZE), offset: String(offset()) });
+
+/** @returns {Page} */
+export function overviewPage() {
+  /** @type {Stream<Overview>} */
+  const stream = new Stream(query());
+  let typing = 0;
+  const find = (/** @type {string} */ text) => {
+    setParameters({ search: text, offset: '' });
+    clearTimeout(typing);
+    typing = setTimeout(() => stream.follow(query()), TYPING_MS);
+  };
+  const turnPage = (/** @type {number} */ to) => {
+    setParameters({ offset: to ? String(to) : '' });
+    stream.follow(query());
+    scrollTo(0, 0);
+  };
+  const view = () => [
+    h('div.page-head', {}, headline(stream.value), searchField('Search services', parameter('search'), find)),
+    stream.value && [
+      sections(stream.value),
+      pager({ offset: offset(), size: PAGE_SIZE, total: stream.value.matching }, turnPage),
+    ],
+  ];
+  return { title: 'Services', section: '/', stream, view };
+}
+
+/** @param {Overview | undefined} overview */
+function headline(overview) {
+  if (!overview?.total) return h('div', {}, h('h1', {}, 'Services'));
+  const { total, unhealthy, hidden, rollouts } = overview;
+  const title = unhealthy
+    ? `${count(unhealthy)} of ${plural(total, 'service')} ${unhealthy === 1 ? 'needs' : 'need'} attention`
+    : `${plural(total, 'service')}, no alarms`;
+  const live = rollouts.filter(isLive).length;
+  const details = [
+    live ? `${plural(live, 'rollout')} in progress` : 'No rollout in progress',
+    search() && `${plural(overview.matching, 'service')} found`,
+    hidden && `${count(hidden)} more had no instance for a day`,
+  ];
+  return h('div', {}, h('h1', {}, title), h('p.muted', {}, details.filter(Boolean).join(' · ')));
+}
+
+/** @param {DescribeResponse} service */
+const isSick = ({ health }) => health === 'down' || health === 'degraded';
+
+/** @param {string} service */
+const serviceLink = (service) => h('a.name', { href: servicePath(service) }, service);
+
+/** @param {Overview} overview */
+function sections(overview) {
+  const sick = overview.services.filter(isSick);
+  const others = overview.services.filter((service) => !isSick(service));
+  return [
+    overview.alarms.length > 0 && card('The registry', null, alarmList(overview.alarms)),
+    sick.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, sick.map(problem)),
+    offset() === 0 && rolloutList(overview.rollouts),
+    others.length > 0 && card(sick.length ? 'Other services' : 'Services', null, serviceTable(others)),
+    overview.services.length === 0 && h('div.card', {}, noServices(overview)),
+  ];
+}
+
+/** @param {Overview} overview */
+function noServices({ total, matching }) {
+  if (matching > 0) return empty('No services on this page');
+  if (total > 0) return empty('No service has such a name', h('p', {}, 'The search looks for a part of the name.'));
+  return empty('No services yet', h('p', {}, 'A service appears when its first instance registers. To try it:'),
+    command('trimtab demo server catalog v41 web --instances 3'));
+}
+
+/**
+ * @param {DescribeResponse} service
+ * @returns {[string, string][]}
+ */
+function figures({ totals, window_ms, callers }) {
+  const { ready = 0, instances = 0, calls = 0, errors = 0 } = totals ?? {};
+  return [
+    ['Ready', `${count(ready)}/${count(instances)}`],
+    ['Callers', count(callers)],
+    ['Calls', rate(calls, window_ms)],
+    ['Failed', percent(ratio(errors, calls))],
+  ];
+}
+
+/** @param {DescribeResponse} service */
+function problem(service) {
+  const name = service.service;
+  return h('article.card.problem', { key: name, 'aria-label': name },
+    h('header', {},
+      h('div.titled', {}, h('h2', {}, serviceLink(name)), healthBadge(service.health)),
+      weightBar(name, service.route),
+      facts('figures', figures(service))),
+    alarmList(service.alarms));
+}
+
+/** @param {DescribeResponse[]} services */
+function serviceTable(services) {
+  const rows = services.map((service) => ({
+    key: service.service,
+    cells: [
+      serviceLink(service.service),
+      healthBadge(service.health),
+      weightBar(service.service, service.route),
+      ...figures(service).map(([, value]) => value),
+    ],
+  }));
+  return table('Services', ['Service', 'Health', 'Weights', '>Ready', '>Callers', '>Calls', '>Failed'], rows);
+}
+
+/** @param {Rollout[]} all */
+function rolloutList(all) {
+  const isRecent = (/** @type {Rollout} */ { changed_at }) =>
+    now() - Date.parse(changed_at ?? '') < ENDED_ROLLOUT_SHOWN_MS;
+  const rank = (/** @type {Rollout} */ rollout) => (rollout.state === 'held' ? 0 : isLive(rollout) ? 1 : 2);
+  const items = all
+    .filter((rollout) => isLive(rollout) || isRecent(rollout))
+    .filter((rollout) => rollout.targets.some((target) => target.service.includes(search())))
+    .sort((a, b) => rank(a) - rank(b))
+    .map(rolloutItem);
+  const folded = items.splice(ROLLOUTS_SHOWN);
+  return items.length > 0 && card('Rollouts', null, h('ul.rollouts', {}, items),
+    folded.length > 0 && h('details', {}, h('summary', {}, `${folded.length} more`), h('ul.rollouts', {}, folded)));
+}
+
+/** @param {Rollout} rollout */
+function rolloutItem(rollout) {
+  const isFailing = isLive(rollout) && ['failures', 'client_errors'].includes(rollout.cause);
+  return h('li', { key: rollout.id },
+    h('div.rollout-text', {},
+      h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout)),
+      h('p', {}, rolloutState(rollout)),
+      rollout.message && h('p', { class: isFailing ? 'over' : 'muted' }, sentence(rollout.message))),
+    steps(rollout),
+    h('div.actions', {}, isLive(rollout)
+      ? actionButton(steering(rollout).abort, isFailing ? 'danger' : '')
+      : h('span.muted', {}, ago(rollout.changed_at))));
+}

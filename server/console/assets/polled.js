@@ -1,0 +1,54 @@
+// Data that no event stream has. It is requested again only while the page shows it.
+
+import { ApiError } from './api.js';
+import { redraw } from './redraw.js';
+
+const RETRY_MS = 2000;
+
+/** @template T */
+export class Polled {
+  /** @type {T | undefined} The last result. */
+  value;
+  /** @type {ApiError | undefined} Set if the last request failed. */
+  error;
+  #load;
+  #intervalMs;
+  #dueAt = 0;
+  #isLoading = false;
+  /** @type {unknown} */
+  #version;
+
+  /**
+   * @param {number} intervalMs
+   * @param {(last: T | undefined) => Promise<T>} load
+   */
+  constructor(intervalMs, load) {
+    this.#intervalMs = intervalMs;
+    this.#load = load;
+  }
+
+  /**
+   * Returns the last result, and starts a request if one is due. Each drawing of the page calls it.
+   * @param {unknown} [version] A request is due at once when this changes.
+   */
+  poll(version) {
+    if (!this.#isLoading && (performance.now() >= this.#dueAt || version !== this.#version)) {
+      this.#version = version;
+      this.#request();
+    }
+    return this.value;
+  }
+
+  async #request() {
+    this.#isLoading = true;
+    try {
+      this.value = await this.#load(this.value);
+      this.error = undefined;
+    } catch (error) {
+      this.error = ApiError.from(error);
+    }
+    this.#isLoading = false;
+    this.#dueAt = performance.now() + (this.error ? RETRY_MS : this.#intervalMs);
+    redraw();
+  }
+}

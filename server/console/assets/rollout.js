@@ -1,0 +1,54 @@
+// Shows the state and the steps of a rollout. The overview, the page of a service and the dialog use them.
+
+/** @import { Rollout } from 'trimtab-api' */
+/** @import { Tone } from './parts.js' */
+import { h } from './dom.js';
+import { WHOLE, duration, label, share } from './format.js';
+import { colour } from './groups.js';
+import { badge } from './parts.js';
+
+/** @type {Record<string, Tone>} */
+const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'bad', done: 'good', rolled_back: 'bad' };
+
+/** @param {Rollout} rollout */
+export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
+
+/** @param {Rollout} rollout */
+export const rolloutBadge = ({ state }) => badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
+
+/** @param {Rollout} rollout */
+const shares = ({ plan }) => [...(plan?.steps_basis_points ?? []), WHOLE];
+
+/**
+ * Such as "v42 at 25%, next 50% in 18 s".
+ * @param {Rollout} rollout
+ */
+export function rolloutState(rollout) {
+  const { state, step, targets } = rollout;
+  const canaries = [...new Set(targets.map((target) => target.canary))].join(', ');
+  if (state === 'done') return `${canaries} has all calls`;
+  if (state === 'starting') return `${canaries} waits for its first step`;
+  const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step])}`;
+  if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
+  const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
+  const next = share(shares(rollout)[(step ?? -1) + 1] ?? WHOLE);
+  return `${canaries} ${at}, next ${next}${left > 0 ? ` in ${duration(left)}` : ''}`;
+}
+
+/**
+ * One bar for each step. That of the current step fills with its time.
+ * @param {Rollout} rollout
+ */
+export function steps(rollout) {
+  const all = shares(rollout);
+  const current = rollout.state === 'done' ? all.length : (rollout.step ?? -1);
+  const elapsed = Math.min(1, (rollout.step_elapsed_ms ?? 0) / (rollout.step_time_ms || 1));
+  const [{ service, canary }] = rollout.targets;
+  const hasStopped = !isLive(rollout) && rollout.state !== 'done';
+  return h('ol.steps', { 'aria-label': 'Steps', class: hasStopped ? 'colour-none' : colour(service, canary) },
+    all.map((basisPoints, index) => {
+      const filled = index === current ? elapsed : Number(index < current);
+      return h('li', { 'aria-current': index === current && 'step', style: { '--filled': `${filled * 100}%` } },
+        share(basisPoints));
+    }));
+}

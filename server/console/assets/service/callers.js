@@ -1,0 +1,61 @@
+// The tab with the callers of a service, and the revision that each of them uses.
+
+/** @import { CallerDetail, CallerList, DescribeResponse } from 'trimtab-api' */
+import { get, servicePath } from '../api.js';
+import { h } from '../dom.js';
+import { NOTHING, count, duration, plural } from '../format.js';
+import { badge, empty, loadingState, pager, table, warnings } from '../parts.js';
+import { Polled } from '../polled.js';
+import { redraw } from '../redraw.js';
+
+const PAGE_SIZE = 25;
+const COLUMNS = ['Caller', 'Route', 'Kind', 'Zone', '>Revision', '>Replica'];
+
+/** @param {string} service */
+export function callersTab(service) {
+  /** @type {Polled<CallerList>} */
+  const list = new Polled(2000, () => get(`${servicePath(service)}/callers`));
+  let offset = 0;
+  const turnPage = (/** @type {number} */ first) => {
+    offset = first;
+    redraw();
+  };
+  /** @param {CallerList} answer */
+  const content = ({ callers, total, confirmed, route_revision }) => {
+    if (total === 0) return empty('No callers', h('p', {}, 'No process watches this service.'));
+    if (offset >= callers.length) offset = 0;
+    const following = `${count(confirmed)} of ${plural(total, 'caller')}`;
+    const cut = callers.length < total && ` The list has the ${count(callers.length)} that are furthest behind.`;
+    return [
+      h('p.toolbar.muted', {}, `The route of revision ${route_revision} is in effect on ${following}.`, cut),
+      table('Callers', COLUMNS, callers.slice(offset, offset + PAGE_SIZE).map(row)),
+      pager({ offset, size: PAGE_SIZE, total: callers.length }, turnPage),
+    ];
+  };
+  return (/** @type {DescribeResponse} */ status) => {
+    const answer = list.poll(`${status.route_revision} ${status.callers_confirmed}`);
+    return [loadingState('the callers', list), answer && [warnings(answer.warnings), content(answer)]];
+  };
+}
+
+/** @param {CallerDetail} caller */
+function row(caller) {
+  return {
+    key: `${caller.replica_id} ${caller.caller_id}`,
+    cells: [
+      [caller.name || caller.caller_id, caller.name && h('p.detail', {}, caller.caller_id)],
+      routeState(caller),
+      caller.kind || 'Client crate',
+      caller.zone || NOTHING,
+      caller.revision || NOTHING,
+      caller.replica_id,
+    ],
+  };
+}
+
+/** @param {CallerDetail} caller */
+function routeState({ confirmed, refusal, behind_for_ms: behind }) {
+  if (refusal) return [badge('bad', 'Rejected'), h('p.detail', {}, refusal)];
+  if (confirmed) return badge('good', 'Current');
+  return badge('warn', behind === null ? 'Not confirmed yet' : `Behind for ${duration(behind)}`);
+}

@@ -1,0 +1,110 @@
+// The tab with the instances of a service.
+
+/** @import { Child } from '../dom.js' */
+/** @import { Tone } from '../parts.js' */
+/** @import { DescribeResponse, InstanceDetail, InstanceList } from 'trimtab-api' */
+import { drain, undrain } from '../actions.js';
+import { get, servicePath } from '../api.js';
+import { actionButton } from '../dialog.js';
+import { h } from '../dom.js';
+import { NOTHING, author, count, label } from '../format.js';
+import { groupName } from '../groups.js';
+import { ago, badge, empty, loadingState, pager, searchField, table } from '../parts.js';
+import { Polled } from '../polled.js';
+import { redraw } from '../redraw.js';
+
+const PAGE_SIZE = 25;
+const COLUMNS = ['Instance', 'Group', 'Status', 'Address', 'Zone', '>Capacity', '>Failed calls', '>Action'];
+/** @type {Record<string, Tone>} The most urgent status first. */
+const TONES = { suspect: 'bad', draining: 'warn', starting: 'info', ready: 'good' };
+const byName = new Intl.Collator('en', { numeric: true }).compare;
+
+/** @param {string} service */
+export function instancesTab(service) {
+  /** @type {Polled<InstanceList>} */
+  const complete = new Polled(5000, () => get(`${servicePath(service)}/instances`));
+  let [filter, offset] = ['', 0];
+  /** @type {(text: string, first: number) => void} */
+  const show = (text, first) => {
+    [filter, offset] = [text, first];
+    redraw();
+  };
+  return (/** @type {DescribeResponse} */ status) => {
+    // The event stream has only the first instances of a large service.
+    const isCut = status.instances.length < (status.totals?.instances ?? 0);
+    const all = (isCut && complete.poll(status.route_revision + status.drained.length)?.instances) || status.instances;
+    const found = sorted(status, all.filter((instance) => matches(instance, filter.trim().toLowerCase())));
+    const rows = [...found.map((instance) => () => row(status, instance)), ...absentRows(status, filter.trim())];
+    if (rows.length === 0 && !filter) return empty('No instances', h('p', {}, 'No process is registered for it.'));
+    if (offset >= rows.length) offset = 0;
+    return [
+      h('div.toolbar', {}, searchField('Filter instances', filter, (text) => show(text, 0))),
+      isCut && loadingState('all instances', complete),
+      rows.length > 0
+        ? table('Instances', COLUMNS, rows.slice(offset, offset + PAGE_SIZE).map((make) => make()))
+        : empty('No instance matches the filter'),
+      pager({ offset, size: PAGE_SIZE, total: rows.length }, (first) => show(filter, first)),
+    ];
+  };
+}
+
+/** @type {(instance: InstanceDetail, text: string) => boolean} */
+function matches({ id, group, status, address, zone, metadata }, text) {
+  return !text || [id, group, status, address, zone, ...pairs(metadata)].join(' ').toLowerCase().includes(text);
+}
+
+/** @param {InstanceDetail['metadata']} metadata */
+const pairs = (metadata) => Object.entries(metadata).map(([key, value]) => `${key}=${value}`).sort();
+
+/**
+ * Problems first. The number of failed calls is not used, because the rows would move each second.
+ * @type {(status: DescribeResponse, instances: InstanceDetail[]) => InstanceDetail[]}
+ */
+function sorted({ alarms }, instances) {
+  const failing = alarms.map(({ action }) => action?.drain?.instance_id);
+  const order = Object.keys(TONES);
+  const rank = (/** @type {InstanceDetail} */ { id, status }) => (failing.includes(id) ? -1 : order.indexOf(status));
+  return instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id));
+}
+
+/** @type {(status: DescribeResponse, instance: InstanceDetail) => {key: string, cells: Child[]}} */
+function row(status, instance) {
+  const { id, group, errors } = instance;
+  const hasCalls = status.groups.some(({ name, calls }) => name === group && calls > 0);
+  return {
+    key: id,
+    cells: [
+      [id, h('p.detail', {}, pairs(instance.metadata).join(', '))],
+      groupName(status.service, group),
+      [badge(TONES[instance.status] ?? 'plain', label(instance.status)), drainNote(status, id)],
+      h('code', {}, instance.address),
+      instance.zone || NOTHING,
+      count(instance.capacity_override ?? instance.capacity),
+      hasCalls ? h('span', { class: errors > 0 && 'over' }, count(errors)) : NOTHING,
+      actionButton((instance.drained_by_operator ? undrain : drain)(status.service, id), 'small'),
+    ],
+  };
+}
+
+/**
+ * A drain stays in effect while its instance is not registered.
+ * @param {DescribeResponse} status
+ * @param {string} text
+ */
+function absentRows(status, text) {
+  const absent = status.drained.filter((entry) => !entry.is_registered && entry.instance_id.includes(text));
+  return absent.map(({ instance_id: id }) => () => ({
+    key: id,
+    cells: [
+      id, NOTHING, [badge('plain', 'Not registered'), drainNote(status, id)], NOTHING, NOTHING, NOTHING, NOTHING,
+      actionButton(undrain(status.service, id), 'small'),
+    ],
+  }));
+}
+
+/** @type {(status: DescribeResponse, id: string) => Child} */
+function drainNote({ drained }, id) {
+  const entry = drained.find((candidate) => candidate.instance_id === id);
+  const by = entry && author(entry);
+  return entry && h('p.detail', {}, 'Drained ', ago(entry.at), by && ` by ${by}`, entry.reason && `: ${entry.reason}`);
+}

@@ -1,0 +1,97 @@
+// The page of one service: alarms, groups, charts, the rollout, and the tabs with details.
+
+/** @import { Child } from '../dom.js' */
+/** @import { Page } from '../frame.js' */
+/** @import { DescribeResponse, HistoryResponse } from 'trimtab-api' */
+import { parameter, setParameters } from '../address.js';
+import { alarmList } from '../alarms.js';
+import { get, servicePath } from '../api.js';
+import { h } from '../dom.js';
+import { count, percent, rate, ratio, sentence } from '../format.js';
+import { empty, facts, healthBadge, warnings } from '../parts.js';
+import { Polled } from '../polled.js';
+import { Stream } from '../stream.js';
+import { callersTab } from './callers.js';
+import { chartsCard } from './charts.js';
+import { rolloutCard } from './evidence.js';
+import { historyTab } from './history.js';
+import { instancesTab } from './instances.js';
+import { policyTab } from './policy.js';
+import { trafficCard } from './traffic.js';
+
+/** @typedef {{id: string, name: string, total?: number, view: (status: DescribeResponse) => Child}} Tab */
+
+/**
+ * @param {string} service
+ * @returns {Page}
+ */
+export function servicePage(service) {
+  /** @type {Stream<DescribeResponse>} */
+  const stream = new Stream({ service });
+  /** @type {Polled<HistoryResponse>} */
+  const history = new Polled(30_000, () => get(`${servicePath(service)}/history`));
+  const charts = chartsCard(service);
+  const [instances, callers, events] = [instancesTab(service), callersTab(service), historyTab(service, history)];
+
+  /** @param {DescribeResponse} status */
+  const content = (status) => {
+    const changes = history.poll(`${status.revision} ${status.rollout?.state}`)?.changes ?? [];
+    const missing = status.unreachable_replicas
+      .map((id) => `Replica ${id} does not answer. Its callers and calls are missing`);
+    return [
+      status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
+      warnings([...missing, ...status.warnings]),
+      trafficCard(status, changes),
+      h('div.beside', {}, status.rollout && rolloutCard(status.rollout), charts(changes)),
+      tabs(status, [
+        { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
+        { id: 'callers', name: 'Callers', total: status.callers, view: callers },
+        { id: 'history', name: 'History', view: events },
+        { id: 'policy', name: 'Policy', view: policyTab },
+      ]),
+    ];
+  };
+  const view = () => [
+    head(service, stream.value),
+    stream.value && content(stream.value),
+    stream.error?.code === 'not_found' && h('div.card', {}, empty('No such service',
+      h('p', {}, sentence(stream.error.message)), h('a.button', { href: '/' }, 'All services'))),
+  ];
+  return { title: service, section: '/', stream, view };
+}
+
+/** @type {(service: string, status: DescribeResponse | undefined) => Child} */
+function head(service, status) {
+  const totals = status?.totals;
+  return h('div.page-head', {},
+    h('div.titled', {}, h('h1', {}, service), status && healthBadge(status.health)),
+    totals && facts('figures.large', [
+      ['Calls', rate(totals.calls, status.window_ms)],
+      ['Failed', percent(ratio(totals.errors, totals.calls))],
+      ['Ready', `${count(totals.ready)}/${count(totals.instances)}`],
+      ['Route revision', status.route_revision],
+    ]));
+}
+
+/** @type {(status: DescribeResponse, all: Tab[]) => Child} */
+function tabs(status, all) {
+  const selected = all.find((tab) => tab.id === parameter('tab')) ?? all[0];
+  const onkeydown = (/** @type {KeyboardEvent} */ { key }) => {
+    const step = { ArrowLeft: -1, ArrowRight: 1 }[key];
+    if (!step) return;
+    const focused = all.findIndex((tab) => `tab-${tab.id}` === document.activeElement?.id);
+    const { id } = all[(focused + step + all.length) % all.length];
+    setParameters({ tab: id });
+    document.getElementById(`tab-${id}`)?.focus();
+  };
+  const button = (/** @type {Tab} */ tab) => h('button', {
+    id: `tab-${tab.id}`,
+    role: 'tab',
+    'aria-selected': String(tab === selected),
+    tabindex: tab === selected ? 0 : -1,
+    onclick: () => setParameters({ tab: tab.id }),
+  }, tab.name, tab.total !== undefined && h('span.total', {}, count(tab.total)));
+  return h('section.card.tabs', { 'aria-label': 'Details' },
+    h('div', { role: 'tablist', onkeydown }, all.map(button)),
+    h('div', { key: selected.id, role: 'tabpanel', 'aria-labelledby': `tab-${selected.id}` }, selected.view(status)));
+}

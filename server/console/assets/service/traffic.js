@@ -1,0 +1,125 @@
+// The picture of the calls from the callers to the groups, with the intended and the observed share of each.
+
+/** @import { Child } from '../dom.js' */
+/** @import { DescribeResponse, GroupStatus, RouteChange } from 'trimtab-api' */
+import { rollBack, setShare } from '../actions.js';
+import { actionButton } from '../dialog.js';
+import { h } from '../dom.js';
+import {
+  NOTHING, WHOLE, count, duration, label, latency, percent, plural, rate, ratio, share, weights,
+} from '../format.js';
+import { colour, groupName } from '../groups.js';
+import { card, empty, facts, notice } from '../parts.js';
+import { isLive } from '../rollout.js';
+
+/** The width of the line for all calls, in pixels. */
+const FULL_WIDTH = 30;
+/** The usual height of a group, in pixels. */
+const ROW_HEIGHT = 64;
+const FIRST_SHARE = 100;
+
+/**
+ * @param {DescribeResponse} status
+ * @param {RouteChange[]} changes Newest first.
+ */
+export function trafficCard(status, changes) {
+  const { groups, fallback_route: fallback, no_instance_calls: lost } = status;
+  if (groups.length === 0) return card('Traffic', null, empty('No groups', h('p', {}, 'No instance is registered.')));
+  const newest = newestRelease(status, changes);
+  const rows = groups.map((group) => row(status, group, group.name === newest));
+  return card('Traffic', h('span.muted', {}, observation(status)),
+    fallback && notice('warn', `Callers use the route that instances reported: ${weights(fallback)}.`),
+    lost > 0 && notice('bad', `${plural(lost, 'call')} found no instance.`),
+    h('div.flow', {}, callers(status), lines(status), h('ul.flow-groups', {}, rows)));
+}
+
+/**
+ * The group with weight that got its first calls last. A rollback of an older group would give this one more calls.
+ * @type {(status: DescribeResponse, changes: RouteChange[]) => string | undefined}
+ */
+function newestRelease({ route }, changes) {
+  const raised = changes.flatMap(({ before, after, kind }) => {
+    const groups = before && after && kind !== 'rollback' ? Object.keys(after.weights) : [];
+    return groups.filter((group) => !before?.weights[group]);
+  });
+  return raised.find((group) => route?.weights[group]);
+}
+
+/** @param {DescribeResponse} status */
+function observation({ totals, window_ms, settles_within_ms: settles }) {
+  if (!totals?.calls) return 'No calls are reported';
+  if (settles !== null) return `New route. Observed shares follow within ${duration(Math.max(settles, 1000))}`;
+  return `Observed in the last ${duration(window_ms ?? 0)}`;
+}
+
+/** @param {DescribeResponse} status */
+function callers({ callers: total, callers_confirmed: confirmed }) {
+  const following = confirmed < total
+    ? h('span.over', {}, `${count(total - confirmed)} behind`)
+    : h('span.muted', {}, total ? 'on this route' : 'connected');
+  return h('div.flow-callers', {}, h('strong', {}, plural(total, 'caller')), ' ', following);
+}
+
+/**
+ * Each line is as wide as the intended share of its group.
+ * @param {DescribeResponse} status
+ */
+function lines({ service, groups }) {
+  let edge = -FULL_WIDTH / 2;
+  const paths = groups.map(({ name, intended_basis_points: weight }, index) => {
+    const width = (FULL_WIDTH * weight) / WHOLE;
+    const [start, end] = [groups.length / 2 + (edge + width / 2) / ROW_HEIGHT, index + 0.5];
+    edge += width;
+    return h('path', {
+      key: name,
+      class: `${colour(service, name)} ${weight ? '' : 'unused'}`,
+      d: `M0 ${start}C.5 ${start} .5 ${end} 1 ${end}`,
+      'stroke-width': Math.max(1.5, width),
+    });
+  });
+  const attributes = { viewBox: `0 0 1 ${groups.length}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' };
+  return h('div.flow-lines', {}, h('svg', attributes, paths));
+}
+
+/** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
+function row(status, group, isNewest) {
+  const { name, intended_basis_points: intended, observed_basis_points: observed } = group;
+  const hasAlarm = status.alarms.some((alarm) => alarm.kind === 'release_fails' && alarm.group === name);
+  const estimate = group.latency_estimate_ms;
+  return h('li', { key: name, class: colour(status.service, name), 'aria-label': name },
+    h('div.flow-name', {}, groupName(status.service, name), h('span.muted', {}, role(status, group))),
+    facts('shares', [
+      ['Intended', shareBar(intended, share(intended))],
+      ['Observed', shareBar(observed ?? 0, observed === null ? NOTHING : percent(observed / WHOLE))],
+    ]),
+    facts('figures', [
+      ['Ready', h('span', { class: group.is_lost && 'over' }, `${count(group.ready)}/${count(group.instances)}`)],
+      ['Calls', rate(group.calls, status.window_ms)],
+      ['Failed', h('span', { class: hasAlarm && 'over' }, percent(ratio(group.errors, group.calls)))],
+      estimate === null ? ['p50', latency(group.latency_p50_ms)] : ['Mean', `~${latency(estimate)}`],
+      ['p99', latency(group.latency_p99_ms)],
+    ]),
+    actions(status, group, isNewest));
+}
+
+/** @type {(basisPoints: number, text: string) => Child} */
+function shareBar(basisPoints, text) {
+  return [h('span.meter', { style: { '--filled': share(basisPoints) } }), h('span', {}, text)];
+}
+
+/** @type {(status: DescribeResponse, group: GroupStatus) => string} */
+function role({ rollout }, { name, state }) {
+  const target = rollout && isLive(rollout) ? rollout.targets[0] : undefined;
+  if (target?.canary === name) return 'Canary';
+  if (target?.controls.includes(name)) return 'Control';
+  return state === 'dark' ? 'No weight yet' : label(state);
+}
+
+/** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
+function actions({ service, groups, rollout }, { name, state, intended_basis_points: weight }, isNewest) {
+  // A live rollout owns the weights, and has its own buttons.
+  if (groups.length < 2 || (rollout && isLive(rollout))) return null;
+  return h('div.actions', {},
+    isNewest && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
+    weight < WHOLE && state !== 'retiring' && actionButton(setShare(service, name, weight || FIRST_SHARE), 'small'));
+}

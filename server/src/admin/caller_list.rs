@@ -1,0 +1,47 @@
+//! Lists the callers of one service, from all replicas.
+
+use tonic::Status;
+use trimtab_proto::v1::{CallerDetail, CallerList};
+use trimtab_registry::name::ServiceName;
+
+use crate::admin::Admin;
+use crate::admin::callers_behind::behind_for;
+use crate::convert;
+
+const LISTED_MAX: usize = 1_000;
+
+impl Admin {
+    pub(crate) async fn list_callers(&self, service: &ServiceName) -> Result<CallerList, Status> {
+        self.context.require_caught_up()?;
+        let route_revision = self.context.applied_view(service)?.route_revision.0;
+        let services = std::slice::from_ref(service);
+        let cluster = self.context.ack_collector.collect(services).await;
+        let changes = self.stored(service).await.changes;
+        let _describing = self.describing.lock().await;
+        let acks = cluster.acks(services, route_revision);
+        let named = (cluster.callers_of(service)).filter(|caller| !caller.caller_id.is_empty());
+        let mut named: Vec<_> = named.collect();
+        named.sort_by_key(|&caller| (caller.revision.min(route_revision), &caller.name));
+        let callers = named
+            .into_iter()
+            .take(LISTED_MAX)
+            .map(|caller| CallerDetail {
+                caller_id: caller.caller_id.clone(),
+                name: caller.name.clone(),
+                kind: caller.kind.clone(),
+                zone: caller.zone.clone(),
+                replica_id: caller.replica,
+                revision: caller.revision,
+                confirmed: caller.revision >= route_revision,
+                behind_for: behind_for(caller, &changes).map(convert::duration),
+                refusal: caller.refusal.clone(),
+            });
+        Ok(CallerList {
+            callers: callers.collect(),
+            total: acks.callers as u32,
+            confirmed: acks.confirmed() as u32,
+            route_revision,
+            warnings: acks.warnings().chain(acks.doubts.clone()).collect(),
+        })
+    }
+}

@@ -1,0 +1,96 @@
+//! Describes all services at one time, and selects pages of them.
+
+use tokio::time::Instant;
+use tonic::Status;
+use trimtab_proto::HIDDEN_AFTER;
+use trimtab_proto::v1::{
+    Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth,
+};
+
+use crate::admin::Admin;
+use crate::convert;
+
+const ROLLOUTS_MAX: usize = 100;
+
+/// The descriptions of all services.
+#[derive(Debug)]
+pub(crate) struct Survey {
+    pub(super) began: Instant,
+    /// The wall clock at `began`.
+    pub(crate) at_ms: u64,
+    /// The most urgent first, then by name.
+    pub(crate) services: Vec<DescribeResponse>,
+    /// Alarms about the registry.
+    pub(crate) alarms: Vec<Alarm>,
+    possibly_stale: bool,
+    rollouts: Vec<Rollout>,
+}
+
+/// Selects a page of services.
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub(crate) struct Selection {
+    /// A part of the name.
+    pub(crate) search: String,
+    pub(crate) offset: usize,
+    pub(crate) limit: usize,
+    /// Includes the services that had no instance for a day.
+    pub(crate) all: bool,
+}
+
+impl Admin {
+    /// Describes all services now.
+    pub(crate) async fn survey(&self) -> Result<Survey, Status> {
+        let (began, at_ms) = (Instant::now(), self.context.now_ms());
+        let mut all = self.describe_all(DescribeAllRequest::default()).await?;
+        while let Some(last) = all.services.last().filter(|_| all.more) {
+            let after = last.service.clone();
+            let page = self.describe_all(DescribeAllRequest { after, limit: 0 });
+            let page = page.await?;
+            all.services.extend(page.services);
+            all.possibly_stale |= page.possibly_stale;
+            all.more = page.more;
+        }
+        // The sort is stable, so services with the same health stay sorted by name.
+        all.services.sort_by_cached_key(DescribeResponse::health);
+        Ok(Survey {
+            began,
+            at_ms,
+            services: all.services,
+            alarms: all.alarms,
+            possibly_stale: all.possibly_stale,
+            rollouts: self.recent_rollouts(ROLLOUTS_MAX).await,
+        })
+    }
+}
+
+impl Survey {
+    pub(crate) fn page(&self, selection: &Selection) -> Overview {
+        let is_shown =
+            |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
+        let shown = self.services.iter().filter(is_shown);
+        let unhealthy = shown.clone().filter(|service| {
+            matches!(
+                service.health(),
+                ServiceHealth::Down | ServiceHealth::Degraded
+            )
+        });
+        let search = selection.search.to_ascii_lowercase();
+        let found = shown
+            .clone()
+            .filter(|service| service.service.contains(&search));
+        let (total, matching) = (shown.count(), found.clone().count());
+        let page = found.skip(selection.offset).take(selection.limit);
+        Overview {
+            services: page.cloned().collect(),
+            more: matching.saturating_sub(selection.offset) > selection.limit,
+            possibly_stale: self.possibly_stale,
+            alarms: self.alarms.clone(),
+            hidden: (self.services.len() - total) as u32,
+            total: total as u32,
+            matching: matching as u32,
+            unhealthy: unhealthy.count() as u32,
+            rollouts: self.rollouts.clone(),
+            at: Some(convert::timestamp(self.at_ms)),
+        }
+    }
+}

@@ -1,0 +1,293 @@
+//! The routes that change weights, policies and instances. `openapi.toml` describes their fields.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+use trimtab_proto::v1::adjust_instance_request::Adjustment;
+use trimtab_proto::v1::rollback_target::Undo;
+use trimtab_proto::v1::service_shift::Target;
+use trimtab_proto::v1::{
+    self, AdjustInstanceRequest, AdjustInstanceResponse, ForgetRequest, ForgetResponse,
+    GetRouteRequest, GroupWeight, RollbackRequest, RollbackResponse, RollbackTarget, ServiceShift,
+    ShiftRequest, ShiftResponse, TeardownRequest, TeardownResponse, Weights,
+};
+
+use self::policy::Policy;
+use crate::admin::Admin;
+use crate::admission::http_error::HttpError;
+use crate::api::http::extract::{Change, Empty, Instance, millis};
+use crate::api::http::reads::Answer;
+
+mod policy;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Canary {
+    group: String,
+    basis_points: Option<u32>,
+    min_ready: Option<u32>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Shift {
+    weights: BTreeMap<String, u32>,
+    min_ready: Option<u32>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Switch {
+    group: String,
+    #[serde(default)]
+    with: BTreeMap<String, String>,
+    min_ready: Option<u32>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Rollback {
+    group: Option<String>,
+    #[serde(default)]
+    last_change: bool,
+    to_revision: Option<u64>,
+    #[serde(default)]
+    with: BTreeMap<String, String>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Teardown {
+    group: String,
+    quiet_ms: Option<u64>,
+    end_streams_after_ms: Option<u64>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Drain {
+    for_ms: Option<u64>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Undrain {
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Capacity {
+    capacity: u32,
+    expected_route_revision: Option<u64>,
+}
+
+pub(super) async fn canary(
+    State(admin): State<Admin>,
+    change: Change<Canary>,
+) -> Answer<ShiftResponse> {
+    let body = &change.body;
+    let shift = ServiceShift {
+        service: change.service.clone(),
+        target: Some(Target::Canary(v1::Canary {
+            group: body.group.clone(),
+            basis_points: body.basis_points,
+        })),
+        expected_route_revision: body.expected_route_revision,
+        min_ready: body.min_ready,
+        policy: None,
+    };
+    send_shifts(&admin, change, vec![shift]).await
+}
+
+pub(super) async fn shift(
+    State(admin): State<Admin>,
+    change: Change<Shift>,
+) -> Answer<ShiftResponse> {
+    let body = &change.body;
+    let weights = body.weights.iter().map(|(group, weight)| GroupWeight {
+        group: group.clone(),
+        basis_points: *weight,
+    });
+    let shift = ServiceShift {
+        service: change.service.clone(),
+        target: Some(Target::Weights(Weights {
+            weights: weights.collect(),
+        })),
+        expected_route_revision: body.expected_route_revision,
+        min_ready: body.min_ready,
+        policy: None,
+    };
+    send_shifts(&admin, change, vec![shift]).await
+}
+
+pub(super) async fn switch(
+    State(admin): State<Admin>,
+    change: Change<Switch>,
+) -> Answer<ShiftResponse> {
+    let body = &change.body;
+    let switch = |(service, group): (&String, &String)| ServiceShift {
+        service: service.clone(),
+        target: Some(Target::SwitchTo(group.clone())),
+        min_ready: body.min_ready,
+        ..ServiceShift::default()
+    };
+    let mut shifts = vec![ServiceShift {
+        expected_route_revision: body.expected_route_revision,
+        ..switch((&change.service, &body.group))
+    }];
+    shifts.extend(body.with.iter().map(switch));
+    send_shifts(&admin, change, shifts).await
+}
+
+pub(super) async fn policy(
+    State(admin): State<Admin>,
+    change: Change<Policy>,
+) -> Answer<ShiftResponse> {
+    // The settings that the request leaves out must be the newest ones.
+    admin.get_revision().await?;
+    let service = change.service.clone();
+    let current = admin.get_route(GetRouteRequest { service })?;
+    let expected = change.body.expected_route_revision;
+    let shift = ServiceShift {
+        service: change.service.clone(),
+        policy: Some(change.body.over(current.route().policy.unwrap_or_default())),
+        expected_route_revision: expected.or(Some(current.route_revision)),
+        ..ServiceShift::default()
+    };
+    send_shifts(&admin, change, vec![shift]).await
+}
+
+async fn send_shifts<T>(
+    admin: &Admin,
+    change: Change<T>,
+    shifts: Vec<ServiceShift>,
+) -> Answer<ShiftResponse> {
+    let options = change.options;
+    let request = ShiftRequest { shifts, options };
+    Ok(Json(admin.shift(change.client, request).await?))
+}
+
+pub(super) async fn rollback(
+    State(admin): State<Admin>,
+    change: Change<Rollback>,
+) -> Answer<RollbackResponse> {
+    let body = change.body;
+    let undo = match (body.group, body.last_change, body.to_revision) {
+        (None, false, None) => None,
+        (Some(group), false, None) => Some(Undo::Group(group)),
+        (None, true, None) => Some(Undo::LastChange(true)),
+        (None, false, Some(revision)) => Some(Undo::ToRevision(revision)),
+        _ => {
+            let message = "set at most one of group, last_change and to_revision";
+            return Err(HttpError::invalid(message));
+        }
+    };
+    let mut targets = vec![RollbackTarget {
+        service: change.service,
+        undo,
+        expected_route_revision: body.expected_route_revision,
+    }];
+    targets.extend(
+        body.with
+            .into_iter()
+            .map(|(service, group)| RollbackTarget {
+                service,
+                undo: Some(Undo::Group(group)),
+                expected_route_revision: None,
+            }),
+    );
+    let options = change.options;
+    let request = RollbackRequest { targets, options };
+    Ok(Json(admin.rollback(change.client, request).await?))
+}
+
+pub(super) async fn teardown(
+    State(admin): State<Admin>,
+    change: Change<Teardown>,
+) -> Answer<TeardownResponse> {
+    let request = TeardownRequest {
+        service: change.service,
+        group: change.body.group,
+        expected_route_revision: change.body.expected_route_revision,
+        quiet: millis(change.body.quiet_ms),
+        options: change.options,
+        end_streams_after: millis(change.body.end_streams_after_ms),
+    };
+    Ok(Json(admin.teardown(change.client, request).await?))
+}
+
+pub(super) async fn forget(
+    State(admin): State<Admin>,
+    change: Change<Empty>,
+) -> Answer<ForgetResponse> {
+    let request = ForgetRequest {
+        services: vec![change.service],
+        options: change.options,
+    };
+    Ok(Json(admin.forget(change.client, request).await?))
+}
+
+pub(super) async fn drain(
+    State(admin): State<Admin>,
+    Instance(instance_id): Instance,
+    change: Change<Drain>,
+) -> Answer<AdjustInstanceResponse> {
+    let request = AdjustInstanceRequest {
+        instance_id,
+        adjustment: Some(Adjustment::Drain(true)),
+        expected_route_revision: change.body.expected_route_revision,
+        drain_for: millis(change.body.for_ms),
+        ..AdjustInstanceRequest::default()
+    };
+    adjust(&admin, change, request).await
+}
+
+pub(super) async fn undrain(
+    State(admin): State<Admin>,
+    Instance(instance_id): Instance,
+    change: Change<Undrain>,
+) -> Answer<AdjustInstanceResponse> {
+    let request = AdjustInstanceRequest {
+        instance_id,
+        adjustment: Some(Adjustment::Drain(false)),
+        expected_route_revision: change.body.expected_route_revision,
+        ..AdjustInstanceRequest::default()
+    };
+    adjust(&admin, change, request).await
+}
+
+pub(super) async fn capacity(
+    State(admin): State<Admin>,
+    Instance(instance_id): Instance,
+    change: Change<Capacity>,
+) -> Answer<AdjustInstanceResponse> {
+    let request = AdjustInstanceRequest {
+        instance_id,
+        adjustment: Some(Adjustment::Capacity(change.body.capacity)),
+        expected_route_revision: change.body.expected_route_revision,
+        ..AdjustInstanceRequest::default()
+    };
+    adjust(&admin, change, request).await
+}
+
+async fn adjust<T>(
+    admin: &Admin,
+    change: Change<T>,
+    request: AdjustInstanceRequest,
+) -> Answer<AdjustInstanceResponse> {
+    let request = AdjustInstanceRequest {
+        service: change.service,
+        options: change.options,
+        ..request
+    };
+    Ok(Json(admin.adjust_instance(change.client, request).await?))
+}

@@ -1,0 +1,211 @@
+//! Server-sent events. All viewers of one topic share the work, and the encoded bytes.
+
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, future, stream};
+use http::Extensions;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_stream::wrappers::WatchStream;
+use tonic::Status;
+use trimtab_proto::v1::{DescribeRequest, DescribeResponse, InstanceDetail, InstanceStatus};
+use trimtab_registry::name::ServiceName;
+
+use crate::admin::Admin;
+use crate::admin::overview::Selection;
+use crate::admission::http_error::HttpError;
+use crate::api::http::extract::Query;
+use crate::api::http::reads::page_size;
+use crate::auth::client_connection::ClientConnection;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Not a comment, because scripts in a browser do not see those.
+const HEARTBEAT: &[u8] = b"event: heartbeat\ndata: {}\n\n";
+
+/// The time between two events of a topic is the longest of these three. So the work is bounded.
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+const PERIOD_PER_TOPIC: Duration = Duration::from_millis(50);
+const PERIOD_PER_VIEWER: Duration = Duration::from_millis(10);
+
+/// How often in a period a topic looks for a change by an operator or a rollout.
+const CHECKS_PER_PERIOD: u32 = 5;
+
+const SERVICES_DEFAULT: u32 = 50;
+const SERVICES_MAX: u32 = 200;
+const INSTANCES_MAX: usize = 500;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct EventsQuery {
+    service: Option<String>,
+    cluster: bool,
+    search: String,
+    offset: u32,
+    limit: Option<u32>,
+}
+
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+enum Topic {
+    Overview(Selection),
+    Service(ServiceName),
+    Cluster,
+}
+
+/// The topics that have viewers.
+pub(super) struct Feeds {
+    context: Context,
+    admin: Admin,
+    /// The last event of each topic. Empty before the first.
+    events: Mutex<HashMap<Topic, watch::Sender<Bytes>>>,
+}
+
+pub(super) async fn get(
+    State(feeds): State<Arc<Feeds>>,
+    Query(query): Query<EventsQuery>,
+    extensions: Extensions,
+) -> Result<impl IntoResponse, HttpError> {
+    let limit = page_size(query.limit, SERVICES_DEFAULT, SERVICES_MAX)?;
+    let topic = match (query.service, query.cluster) {
+        (Some(_), true) => return Err(HttpError::invalid("set either service or cluster")),
+        (Some(name), false) => Topic::Service(ServiceName::parse(&name).map_err(from_invalid)?),
+        (None, true) => Topic::Cluster,
+        (None, false) => Topic::Overview(Selection {
+            search: query.search,
+            offset: query.offset as usize,
+            limit,
+            all: false,
+        }),
+    };
+    // With an error, the client can use another replica.
+    feeds.context.require_caught_up()?;
+    let leaving = ClientConnection::of(&extensions)?.leaving.clone();
+    let stop = feeds.context.stop.clone();
+    let ended = async move { leaving.run_until_cancelled(stop.cancelled()).await };
+    let heartbeats = stream::repeat(()).then(async |()| {
+        sleep(HEARTBEAT_INTERVAL).await;
+        Bytes::from_static(HEARTBEAT)
+    });
+    // A slow viewer skips to the newest event.
+    let events = WatchStream::new(feeds.subscribe(topic));
+    let events = events.filter(|event| future::ready(!event.is_empty()));
+    let events = stream::select(events, heartbeats).take_until(ended);
+    let body = Body::from_stream(events.map(Ok::<_, Infallible>));
+    // Without the second header, nginx holds the events back.
+    let headers = [
+        ("content-type", "text/event-stream"),
+        ("x-accel-buffering", "no"),
+    ];
+    Ok((headers, body))
+}
+
+impl Feeds {
+    pub(super) fn new(context: Context, admin: Admin) -> Feeds {
+        Feeds {
+            context,
+            admin,
+            events: Mutex::default(),
+        }
+    }
+
+    fn subscribe(self: &Arc<Self>, topic: Topic) -> watch::Receiver<Bytes> {
+        let mut events = self.events.lock();
+        let sender = events.entry(topic).or_insert_with_key(|topic| {
+            let sender = watch::Sender::new(Bytes::new());
+            let producing = Arc::clone(self).produce(topic.clone(), sender.clone());
+            tokio::spawn(
+                self.context
+                    .stop
+                    .clone()
+                    .run_until_cancelled_owned(producing),
+            );
+            sender
+        });
+        sender.subscribe()
+    }
+
+    /// Sends the events of a topic until it has no viewer.
+    async fn produce(self: Arc<Self>, topic: Topic, sender: watch::Sender<Bytes>) {
+        // With many services, a new survey would delay the first page.
+        if let (Topic::Overview(selection), Some(survey)) = (&topic, self.admin.last_survey()) {
+            sender.send_replace(encode("status", &survey.page(selection)));
+        }
+        while let Some(period) = self.period_or_end(&topic) {
+            let changes = self.context.timeline.changes();
+            let event = self.status(&topic).await;
+            let problem = |status| encode("problem", &HttpError::from(status).to_json());
+            sender.send_replace(event.unwrap_or_else(problem));
+            for _ in 0..CHECKS_PER_PERIOD {
+                sleep(period / CHECKS_PER_PERIOD).await;
+                if self.context.timeline.changes() != changes {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// The time between two events. Removes the topic and returns `None` if it has no viewer.
+    fn period_or_end(&self, topic: &Topic) -> Option<Duration> {
+        let mut events = self.events.lock();
+        if events.get(topic)?.is_closed() {
+            events.remove(topic);
+            return None;
+        }
+        let watched = events.values().filter(|sender| !sender.is_closed());
+        let viewers: usize = events.values().map(watch::Sender::receiver_count).sum();
+        let for_topics = PERIOD_PER_TOPIC * watched.count() as u32;
+        Some(
+            PERIOD_MIN
+                .max(for_topics)
+                .max(PERIOD_PER_VIEWER * viewers as u32),
+        )
+    }
+
+    async fn status(&self, topic: &Topic) -> Result<Bytes, Status> {
+        let admin = &self.admin;
+        Ok(match topic {
+            Topic::Overview(selection) => {
+                encode("status", &admin.recent_survey().await?.page(selection))
+            }
+            Topic::Service(service) => {
+                let service = service.to_string();
+                let mut described = admin.describe(DescribeRequest { service }).await?;
+                admin.add_alarm_times(&mut described);
+                limit_instances(&mut described);
+                encode("status", &described)
+            }
+            Topic::Cluster => encode("status", &admin.cluster_status().await),
+        })
+    }
+}
+
+/// Keeps the instances with problems. A service can have 20,000.
+fn limit_instances(described: &mut DescribeResponse) {
+    if described.instances.len() > INSTANCES_MAX {
+        let is_ready =
+            |detail: &InstanceDetail| detail.instance().status() == InstanceStatus::Ready;
+        let instances = &mut described.instances;
+        instances.sort_by_key(|detail| (Reverse(detail.errors), is_ready(detail)));
+        instances.truncate(INSTANCES_MAX);
+    }
+}
+
+fn encode(name: &str, data: &impl Serialize) -> Bytes {
+    let mut event = format!("event: {name}\ndata: ").into_bytes();
+    // It does not fail for messages, and writes no line break.
+    let _ = serde_json::to_writer(&mut event, data);
+    event.extend(b"\n\n");
+    event.into()
+}

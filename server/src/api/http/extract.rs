@@ -1,0 +1,184 @@
+//! Reads the path, the query and the body of a request. Bad input gets the JSON of an error.
+
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::{FromRequest, FromRequestParts, Path, Request};
+use http::StatusCode;
+use http::header::{CONTENT_TYPE, FROM};
+use http::request::Parts;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+use trimtab_proto::v1::ChangeOptions;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::text::Identity;
+
+use crate::admission::http_error::HttpError;
+use crate::auth::client_connection::ClientConnection;
+use crate::convert;
+use crate::replica::errors::from_invalid;
+
+/// The service in the path.
+pub(super) struct Service(pub(super) ServiceName);
+
+/// The instance id in the path.
+pub(super) struct Instance(pub(super) String);
+
+pub(super) struct Query<T>(pub(super) T);
+
+/// A request to change the service in the path.
+pub(super) struct Change<T> {
+    pub(super) service: String,
+    /// What the certificate of the client proved.
+    pub(super) client: Identity,
+    pub(super) options: Option<ChangeOptions>,
+    /// The fields of the body that are not in `options`.
+    pub(super) body: T,
+}
+
+/// A body or a query without fields.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Empty {}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Options {
+    actor: Option<String>,
+    reason: String,
+    dry_run: bool,
+    force: bool,
+    retry: bool,
+    request_id: String,
+}
+
+/// serde cannot refuse unknown fields of a flattened struct, so the body is split by these names.
+const OPTIONS: [&str; 6] = ["actor", "reason", "dry_run", "force", "retry", "request_id"];
+
+#[derive(Deserialize)]
+struct Segments {
+    service: String,
+    #[serde(default)]
+    instance: String,
+}
+
+async fn segments(parts: &mut Parts) -> Result<Segments, HttpError> {
+    let path = Path::from_request_parts(parts, &()).await;
+    let Path(segments) = path.map_err(|error| HttpError::invalid(error.body_text()))?;
+    Ok(segments)
+}
+
+impl<S: Sync> FromRequestParts<S> for Service {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Service, HttpError> {
+        let name = segments(parts).await?.service;
+        Ok(Service(ServiceName::parse(&name).map_err(from_invalid)?))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Instance {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Instance, HttpError> {
+        Ok(Instance(segments(parts).await?.instance))
+    }
+}
+
+impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Query<T> {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Query<T>, HttpError> {
+        let query = axum::extract::Query::try_from_uri(&parts.uri);
+        let query = query.map_err(|error| HttpError::invalid(error.body_text()))?;
+        Ok(Query(query.0))
+    }
+}
+
+impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
+    type Rejection = HttpError;
+
+    async fn from_request(request: Request, _: &S) -> Result<Change<T>, HttpError> {
+        let (mut parts, body) = request.into_parts();
+        require_json(&parts)?;
+        // Otherwise `?dry_run=true` would make the change.
+        if parts.uri.query().is_some_and(|query| !query.is_empty()) {
+            let message = "a change takes no query; put its options into the JSON body";
+            return Err(HttpError::invalid(message));
+        }
+        let Service(service) = Service::from_request_parts(&mut parts, &()).await?;
+        let client = ClientConnection::of(&parts.extensions)?;
+        let from = parts
+            .headers
+            .get(FROM)
+            .map(|from| String::from_utf8_lossy(from.as_bytes()));
+        let default_actor = from.map_or(
+            format!("HTTP client at {}", client.address.ip()),
+            Into::into,
+        );
+
+        let bytes = Bytes::from_request(Request::from_parts(parts, body), &()).await;
+        let bytes = bytes.map_err(|error| HttpError::invalid(error.body_text()))?;
+        let mut fields = object(&bytes)?;
+        let options = OPTIONS.iter().filter_map(|name| fields.remove_entry(*name));
+        let options: Options = typed(options.collect())?;
+        Ok(Change {
+            service: service.to_string(),
+            client: client.proven()?,
+            options: Some(ChangeOptions {
+                actor: options.actor.unwrap_or(default_actor),
+                reason: options.reason,
+                dry_run: options.dry_run,
+                force: options.force,
+                request_id: options.request_id,
+                started_at_revision: None,
+                retry: options.retry,
+            }),
+            body: typed(fields)?,
+        })
+    }
+}
+
+/// A page of another site can send other content types without asking the server first.
+fn require_json(parts: &Parts) -> Result<(), HttpError> {
+    let content_type = parts.headers.get(CONTENT_TYPE);
+    let content_type = content_type.and_then(|value| value.to_str().ok()?.split(';').next());
+    if content_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json")) {
+        return Ok(());
+    }
+    let message = "a change needs the header Content-Type: application/json; with curl, use --json";
+    Err(HttpError::invalid(message).with_http_status(StatusCode::UNSUPPORTED_MEDIA_TYPE))
+}
+
+/// An empty body is refused: in a script, it usually comes from a command that has failed.
+fn object(bytes: &[u8]) -> Result<Map<String, Value>, HttpError> {
+    let fields = serde_json::from_slice(bytes).map_err(|error| {
+        HttpError::invalid(format!(
+            "the body must be a JSON object, at least {{}}: {error}"
+        ))
+    })?;
+    refuse_null(&fields)?;
+    Ok(fields)
+}
+
+/// jq writes null for a missing value. To ignore it could widen a change, or drop its condition.
+fn refuse_null(fields: &Map<String, Value>) -> Result<(), HttpError> {
+    fields.iter().try_for_each(|(name, value)| match value {
+        Value::Null => Err(HttpError::invalid(format!(
+            "{name:?} is null; give it a value, or leave it out"
+        ))),
+        Value::Object(inner) => refuse_null(inner),
+        _ => Ok(()),
+    })
+}
+
+fn typed<T: DeserializeOwned>(fields: Map<String, Value>) -> Result<T, HttpError> {
+    let parsed = serde_path_to_error::deserialize(Value::Object(fields));
+    parsed.map_err(|error| HttpError::invalid(error.to_string()))
+}
+
+/// Converts the value of a field whose name ends in `_ms`.
+pub(super) fn millis(value: Option<u64>) -> Option<prost_types::Duration> {
+    value.map(|millis| convert::duration(Duration::from_millis(millis)))
+}

@@ -1,0 +1,56 @@
+//! The standard process metrics of Prometheus clients, as far as this system has them.
+
+use std::fs;
+use std::time::{Duration, SystemTime};
+
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+
+use crate::admission::memory_overload::size_in;
+
+pub(super) fn register(registry: &mut Registry, uptime: Duration) {
+    let registry = registry.sub_registry_with_prefix("process");
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let started = now.saturating_sub(uptime).as_secs_f64().round();
+    let resident = size_in("/proc/self/status".as_ref(), "VmRSS:");
+    // Linux 6.2 and later have the number here. To list 100,000 files would take too long.
+    let open = fs::metadata("/proc/self/fd")
+        .ok()
+        .map(|directory| directory.len());
+    for (name, help, value) in [
+        (
+            "start_time_seconds",
+            "Start of the replica, in seconds since 1970",
+            Some(started),
+        ),
+        (
+            "resident_memory_bytes",
+            "Resident memory",
+            resident.map(|bytes| bytes as f64),
+        ),
+        (
+            "open_fds",
+            "Open files and sockets",
+            open.filter(|open| *open > 0).map(|open| open as f64),
+        ),
+    ] {
+        if let Some(value) = value {
+            registry.register(name, help, ConstGauge::new(value));
+        }
+    }
+    #[cfg(unix)]
+    {
+        use prometheus_client::metrics::counter::ConstCounter;
+        use rustix::process::{Resource, getrlimit};
+        use rustix::time::{ClockId, clock_gettime};
+
+        let used = clock_gettime(ClockId::ProcessCPUTime);
+        let seconds = used.tv_sec as f64 + used.tv_nsec as f64 / 1e9;
+        let help = "Processor time in user and system mode";
+        registry.register("cpu_seconds", help, ConstCounter::new(seconds));
+        if let Some(limit) = getrlimit(Resource::Nofile).current {
+            let help = "Maximum number of open files and sockets";
+            registry.register("max_fds", help, ConstGauge::new(limit as f64));
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The metrics of the replica itself.
+
+use std::sync::atomic::Ordering;
+
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
+use trimtab_proto::v1::{Alarm, ReplicaRole, ReplicaStatus};
+
+use crate::admin::cluster_status::{alarms_of, own_status};
+use crate::api::http::metrics::{Metrics, label};
+
+type Label = [(&'static str, &'static str); 1];
+
+pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
+    let context = &metrics.context;
+    let status = own_status(context).await;
+    register_status(registry, &status);
+    register_clients(registry, metrics);
+
+    let mut alarms = alarms_of(context, std::slice::from_ref(&status));
+    if let Some(survey) = metrics.admin.last_survey() {
+        let is_new = |alarm: &&Alarm| alarms.iter().all(|own| own.kind != alarm.kind);
+        let of_others: Vec<Alarm> = survey.alarms.iter().filter(is_new).cloned().collect();
+        alarms.extend(of_others);
+    }
+    let raised = Family::<[(&str, String); 2], Gauge>::default();
+    for alarm in &alarms {
+        let kind = label(alarm.kind().as_str_name(), "ALARM_KIND_");
+        let severity = label(alarm.severity().as_str_name(), "SEVERITY_");
+        raised
+            .get_or_create(&[("kind", kind), ("severity", severity)])
+            .inc();
+    }
+    let help = "Alarms about the registry that this replica knows";
+    registry.register("alarms", help, raised);
+
+    let build = Family::<Label, Gauge>::default();
+    build
+        .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
+        .set(1);
+    registry.register("build_info", "The release of the replica", build);
+    let help = "Time to write and sync a record of the log";
+    registry.register(
+        "disk_sync_duration_seconds",
+        help,
+        context.handle.sync_seconds(),
+    );
+    let help = "Time from a proposal of this replica until it is applied here";
+    registry.register(
+        "commit_duration_seconds",
+        help,
+        context.handle.commit_seconds(),
+    );
+    let help = "Instances that were removed because they sent no keepalives";
+    let expired = ConstCounter::new(context.timeline.expired_leases());
+    registry.register("expired_leases", help, expired);
+}
+
+fn register_status(registry: &mut Registry, status: &ReplicaStatus) {
+    let leads = status.role() == ReplicaRole::Leader;
+    let free = status.disk_free_bytes;
+    let held = status
+        .mass_expiries
+        .iter()
+        .map(|mass_expiry| u64::from(mass_expiry.delayed));
+    for (name, help, value) in [
+        ("leads", "1 on the leader", u64::from(leads)),
+        (
+            "caught_up",
+            "1 after the replica has caught up since its start",
+            status.caught_up.into(),
+        ),
+        (
+            "halted",
+            "1 while its disk fails or is full, and it takes no part in Raft",
+            (!status.halted.is_empty()).into(),
+        ),
+        (
+            "term",
+            "Raft term, which increases with each election",
+            status.term,
+        ),
+        (
+            "commit_index",
+            "Last committed log position",
+            status.commit_index,
+        ),
+        (
+            "applied_index",
+            "Last applied log position: the newest revision that it serves",
+            status.applied_index,
+        ),
+        ("services", "Services registered", status.services.into()),
+        ("instances", "Instances registered", status.instances.into()),
+        (
+            "suspect_instances",
+            "Instances that stopped their keepalives and are not removed yet",
+            status.suspect,
+        ),
+        (
+            "delayed_removals",
+            "Removals delayed by mass-expiry protection",
+            held.sum(),
+        ),
+        (
+            "keepalive_streams",
+            "Processes that send keepalives to this replica",
+            status.keepalive_streams.into(),
+        ),
+        (
+            "connections",
+            "Open connections of callers, instances and other replicas",
+            status.connections,
+        ),
+        (
+            "connections_max",
+            "Maximum number of connections",
+            status.connections_max,
+        ),
+        (
+            "data_bytes",
+            "Size of the log and snapshot files",
+            status.data_bytes,
+        ),
+        (
+            "plain_text",
+            "1 if other machines can connect without TLS, and then have all rights",
+            status.accepts_plain_text.into(),
+        ),
+    ] {
+        registry.register(name, help, gauge(value));
+    }
+    if let Some(free) = free {
+        let help = "Free space on the disk with the data";
+        registry.register("disk_free_bytes", help, gauge(free));
+    }
+    if let Some(certificates) = &status.certificates {
+        let ends = Family::<Label, Gauge>::default();
+        for (of, at) in [("replica", certificates.ends), ("ca", certificates.ca_ends)] {
+            ends.get_or_create(&[("of", of)]).set(signed(at));
+        }
+        let help = "When the certificate of the replica and its CA end, in seconds since 1970";
+        registry.register("certificate_ends_seconds", help, ends);
+        let clients = certificates.clients.iter();
+        let connections = clients.map(|client| u64::from(client.connections)).sum();
+        let help = "Connections of clients whose certificate ends soon, and identities that are refused because it has expired";
+        registry.register("ending_certificates", help, gauge(connections));
+    }
+}
+
+fn register_clients(registry: &mut Registry, metrics: &Metrics) {
+    let context = &metrics.context;
+    let caller_stats = context.callers.caller_stats();
+    let help = "xDS callers that rejected the last response and use an older one";
+    registry.register("refusing_callers", help, gauge(caller_stats.refusing));
+    let callers = Family::<Label, Gauge>::default();
+    for (protocol, count) in [
+        ("trimtab", caller_stats.clients),
+        ("xds", caller_stats.xds),
+        ("dns", caller_stats.dns),
+    ] {
+        let gauge = callers.get_or_create(&[("protocol", protocol)]);
+        gauge.set(signed(count));
+    }
+    let help = "Connected callers by protocol; all DNS resolvers count as one";
+    registry.register("callers", help, callers);
+    let help = "Responses that xDS callers rejected";
+    registry.register("refusals", help, ConstCounter::new(caller_stats.refusals));
+    registry.register(
+        "dns_answers",
+        "Answers by DNS",
+        context.dns_responses.clone(),
+    );
+    let help = "Requests that the replica refused, and connections that it closed";
+    registry.register("refused", help, metrics.admission.refusals.0.clone());
+    let dropped = Family::<Label, Counter>::default();
+    for (output, count) in [
+        ("log", metrics.dropped_log_lines.load(Ordering::Relaxed)),
+        ("audit", context.audit.dropped_lines()),
+    ] {
+        dropped.get_or_create(&[("output", output)]).inc_by(count);
+    }
+    let help = "Lines that were not written to the log or the audit file";
+    registry.register("dropped_lines", help, dropped);
+    metrics.admission.requests.register(registry);
+}
+
+fn gauge(value: u64) -> ConstGauge {
+    ConstGauge::new(signed(value))
+}
+
+fn signed(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}

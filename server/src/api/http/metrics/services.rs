@@ -1,0 +1,314 @@
+//! Metrics by service and group.
+//!
+//! Counters have the calls that were reported to this replica, so queries add them up. Gauges are
+//! those of the whole cluster at the last survey, so queries take their maximum.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::Arc;
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use trimtab_proto::internal::v1::CallTotals;
+use trimtab_proto::latency::BOUNDS_US;
+use trimtab_proto::v1::{DescribeResponse, GroupStatus};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::route::WHOLE;
+
+use crate::admin::overview::Survey;
+use crate::api::http::metrics::label;
+use crate::replica::context::Context;
+
+/// Each service adds up to 60 series.
+const SERVICES_MAX: usize = 1_000;
+
+type Labels = Vec<(&'static str, String)>;
+
+/// The name of a metric, its help text, and how to read its value.
+type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
+
+const COUNTERS: [Definition<CallTotals, u64>; 4] = [
+    ("group_calls", "Calls that followed the weights", |totals| {
+        totals.calls
+    }),
+    (
+        "group_failed_calls",
+        "Those of the calls that failed",
+        |totals| totals.errors,
+    ),
+    (
+        "group_client_errors",
+        "Those of the calls that got a response such as 404, if callers report that apart",
+        |totals| totals.client_errors,
+    ),
+    (
+        "group_unreachable_calls",
+        "Calls for the group whose caller could use none of its instances",
+        |totals| totals.unreachable,
+    ),
+];
+
+const GAUGES: [Definition<DescribeResponse, u32>; 2] = [
+    ("service_callers", "Connected callers", |service| {
+        service.callers
+    }),
+    (
+        "service_callers_behind",
+        "Callers that use an older route",
+        |service| service.callers.saturating_sub(service.callers_confirmed),
+    ),
+];
+
+#[derive(Debug)]
+pub(super) struct ServiceMetrics {
+    context: Context,
+    survey: Arc<Survey>,
+}
+
+impl ServiceMetrics {
+    pub(super) fn new(context: Context, survey: Arc<Survey>) -> ServiceMetrics {
+        ServiceMetrics { context, survey }
+    }
+
+    fn encode_state(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        services: &[&DescribeResponse],
+    ) -> fmt::Result {
+        let shares = groups(services).map(|(service, group)| {
+            (
+                of_group(service, group),
+                f64::from(group.intended_basis_points) / f64::from(WHOLE),
+            )
+        });
+        let help = "The weight of the group, from 0 to 1";
+        gauges(encoder, "group_intended_share_ratio", help, shares)?;
+
+        let instances = groups(services).flat_map(|(service, group)| {
+            let counts = [
+                ("ready", group.ready),
+                ("starting", group.starting),
+                ("suspect", group.suspect),
+                ("draining", group.draining),
+            ];
+            counts.map(|(status, count)| {
+                let status = vec![("status", status.to_owned())];
+                ([of_group(service, group), status].concat(), count.into())
+            })
+        });
+        gauges(encoder, "group_instances", "Instances by status", instances)?;
+
+        for (name, help, value) in GAUGES {
+            let values = services.iter();
+            let values = values.map(|service| (of_service(service), value(service).into()));
+            gauges(encoder, name, help, values)?;
+        }
+
+        let registry = self.context.handle.registry();
+        let changed = services.iter().filter_map(|service| {
+            let stored = registry.service(&ServiceName::parse(&service.service).ok()?)?;
+            let at_ms = stored.history().map(|change| change.at_ms).max()?;
+            Some((of_service(service), at_ms as f64 / 1_000.0))
+        });
+        let help = "The last change of the route, in seconds since 1970";
+        gauges(
+            encoder,
+            "service_last_change_timestamp_seconds",
+            help,
+            changed,
+        )
+    }
+
+    fn encode_calls(
+        &self,
+        encoder: &mut DescriptorEncoder<'_>,
+        services: &[&DescribeResponse],
+    ) -> fmt::Result {
+        let names = services
+            .iter()
+            .map(|service| ServiceName::parse(&service.service));
+        let names: Vec<ServiceName> = names.flatten().collect();
+        let own = (self.context.reports).totals(self.context.started.elapsed(), &names);
+        let own: HashMap<(&str, &str), &CallTotals> = (own.totals.iter())
+            .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
+            .filter_map(|row| Some(((&*row.service, &*row.group), row.totals.as_ref()?)))
+            .collect();
+        // A counter begins at 0. Otherwise Prometheus would miss its first increase.
+        let zero = CallTotals::default();
+        let totals = |service: &DescribeResponse, group: &str| {
+            own.get(&(&*service.service, group))
+                .map_or(zero.clone(), |&totals| totals.clone())
+        };
+        let of_groups = groups(services);
+        let of_groups: Vec<(Labels, CallTotals)> = of_groups
+            .map(|(service, group)| (of_group(service, group), totals(service, &group.name)))
+            .collect();
+        for (name, help, value) in COUNTERS {
+            let values = of_groups
+                .iter()
+                .map(|(labels, totals)| (labels.clone(), value(totals)));
+            counters(encoder, name, help, values)?;
+        }
+        let no_instance = services.iter();
+        let no_instance =
+            no_instance.map(|service| (of_service(service), totals(service, "").calls));
+        let help = "Calls that failed because they found no instance";
+        counters(encoder, "service_no_instance_calls", help, no_instance)?;
+
+        let (name, help) = (
+            "group_call_duration_seconds",
+            "Latency, if callers report it",
+        );
+        let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
+        for (labels, totals) in &of_groups {
+            if !totals.latency_buckets.is_empty() {
+                let buckets = buckets(&totals.latency_buckets);
+                let count = buckets
+                    .iter()
+                    .map(|(_, count)| *count)
+                    .fold(0, u64::wrapping_add);
+                let sum = totals.latency_micros as f64 / 1e6;
+                let mut series = family.encode_family(labels)?;
+                series.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Collector for ServiceMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let mut services: Vec<&DescribeResponse> = self.survey.services.iter().collect();
+        // A caller without recent calls keeps the series of its service from coming and going.
+        services.sort_by_key(|service| {
+            let has_calls = service.totals.is_some_and(|totals| totals.calls > 0);
+            let has_rollout = service.rollout.is_some();
+            (
+                service.alarms.is_empty(),
+                !has_rollout,
+                !has_calls,
+                service.callers == 0,
+            )
+        });
+        services.truncate(SERVICES_MAX);
+        let omitted = self.survey.services.len() - services.len();
+        let help = "Services that have no metrics, because there are too many";
+        gauges(
+            &mut encoder,
+            "omitted_services",
+            help,
+            [(Vec::new(), omitted as f64)],
+        )?;
+        let help = "When the gauges of services and groups were collected, in seconds since 1970";
+        let at = [(Vec::new(), self.survey.at_ms as f64 / 1_000.0)];
+        gauges(&mut encoder, "survey_timestamp_seconds", help, at)?;
+        encode_alarms_and_rollouts(&mut encoder, &services)?;
+        self.encode_state(&mut encoder, &services)?;
+        self.encode_calls(&mut encoder, &services)
+    }
+}
+
+fn encode_alarms_and_rollouts(
+    encoder: &mut DescriptorEncoder<'_>,
+    services: &[&DescribeResponse],
+) -> fmt::Result {
+    let mut alarms: BTreeMap<Labels, f64> = BTreeMap::new();
+    let (mut states, mut evidence) = (Vec::new(), Vec::new());
+    for service in services {
+        let with = |more: Labels| [of_service(service), more].concat();
+        for alarm in &service.alarms {
+            let labels = with(vec![
+                ("group", alarm.group.clone()),
+                ("kind", label(alarm.kind().as_str_name(), "ALARM_KIND_")),
+                (
+                    "severity",
+                    label(alarm.severity().as_str_name(), "SEVERITY_"),
+                ),
+            ]);
+            *alarms.entry(labels).or_default() += 1.0;
+        }
+        if let Some(rollout) = &service.rollout
+            && let Some(target) = rollout.targets.first()
+        {
+            let group = ("group", target.canary.clone());
+            let state = (
+                "state",
+                label(rollout.state().as_str_name(), "ROLLOUT_STATE_"),
+            );
+            states.push((with(vec![group.clone(), state]), 1.0));
+            evidence.push((
+                with(vec![group]),
+                f64::from(rollout.evidence_percent) / 100.0,
+            ));
+        }
+    }
+    gauges(encoder, "service_alarms", "Alarms of the service", alarms)?;
+    let help = "1 for the state of the newest rollout, until the route changes after its end";
+    gauges(encoder, "rollout_state", help, states)?;
+    let help = "The evidence against the canary, up to a minute old. At 1 it is rolled back";
+    gauges(encoder, "rollout_evidence_ratio", help, evidence)
+}
+
+fn groups<'a>(
+    services: &[&'a DescribeResponse],
+) -> impl Iterator<Item = (&'a DescribeResponse, &'a GroupStatus)> {
+    let groups =
+        |service: &'a DescribeResponse| service.groups.iter().map(move |group| (service, group));
+    services.iter().copied().flat_map(groups)
+}
+
+fn of_service(service: &DescribeResponse) -> Labels {
+    vec![("service", service.service.clone())]
+}
+
+fn of_group(service: &DescribeResponse, group: &GroupStatus) -> Labels {
+    vec![
+        ("service", service.service.clone()),
+        ("group", group.name.clone()),
+    ]
+}
+
+/// Joins each two buckets of a report. Returns the upper bounds in seconds, and the counts.
+fn buckets(counts: &[u64]) -> Vec<(f64, u64)> {
+    let count = |index: usize| counts.get(index).copied().unwrap_or(0);
+    let buckets = (0..=BOUNDS_US.len()).step_by(2).map(|first| {
+        // The encoder writes the largest number as +Inf.
+        let bound = BOUNDS_US
+            .get(first + 1)
+            .map_or(f64::MAX, |micros| *micros as f64 / 1e6);
+        (bound, count(first).wrapping_add(count(first + 1)))
+    });
+    buckets.collect()
+}
+
+fn gauges(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    values: impl IntoIterator<Item = (Labels, f64)>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
+    for (labels, value) in values {
+        if labels.is_empty() {
+            family.encode_gauge(&value)?;
+        } else {
+            family.encode_family(&labels)?.encode_gauge(&value)?;
+        }
+    }
+    Ok(())
+}
+
+fn counters(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    values: impl IntoIterator<Item = (Labels, u64)>,
+) -> fmt::Result {
+    let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for (labels, value) in values {
+        let mut series = family.encode_family(&labels)?;
+        series.encode_counter::<NoLabelSet, _, u64>(&value, None)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! The instances as targets for the HTTP service discovery of Prometheus (`http_sd`).
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use serde::{Deserialize, Serialize, Serializer};
+use tonic::Status;
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::service::Service;
+use trimtab_registry::state::Registry;
+
+use crate::admission::http_error::HttpError;
+use crate::api::http::extract::Query;
+use crate::api::http::metrics::label;
+use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct TargetsQuery {
+    service: Option<String>,
+}
+
+/// Serializes one instance at a time, because there can be a million.
+struct Targets<'a>(Vec<&'a Service>);
+
+#[derive(Serialize)]
+struct TargetGroup<'a> {
+    targets: [&'a str; 1],
+    labels: BTreeMap<String, String>,
+}
+
+/// After an error Prometheus keeps its targets. So a list that may be incomplete is an error.
+pub(super) async fn get(
+    State(context): State<Context>,
+    Query(query): Query<TargetsQuery>,
+) -> Result<Response, HttpError> {
+    let only = query.service.as_deref().map(ServiceName::parse);
+    let only = only.transpose().map_err(from_invalid)?;
+    context.require_caught_up()?;
+    context.require_settled()?;
+    let respond = move |registry: &Registry| {
+        let services = match &only {
+            Some(name) => Vec::from_iter(registry.service(name)),
+            None => registry.services().collect(),
+        };
+        Json(Targets(services)).into_response()
+    };
+    Ok(context.handle.read(respond).await.map_err(Status::from)?)
+}
+
+impl Serialize for Targets<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(self.0.iter().flat_map(|service| {
+            service.instances().map(|instance| TargetGroup {
+                targets: [instance.address().as_str()],
+                labels: labels(service, instance),
+            })
+        }))
+    }
+}
+
+fn labels(service: &Service, instance: &Instance) -> BTreeMap<String, String> {
+    let instance = convert::instance(instance);
+    let status = label(instance.status().as_str_name(), "INSTANCE_STATUS_");
+    let own = [
+        ("service", service.name().to_string()),
+        ("group", instance.group),
+        ("instance_id", instance.id),
+        ("zone", instance.zone),
+        ("status", status),
+        ("tls", (!instance.tls_identity.is_empty()).to_string()),
+    ];
+    let own = own.map(|(name, value)| (format!("__meta_trimtab_{name}"), value));
+    let metadata = instance.metadata.into_iter().map(|(key, value)| {
+        let key = key.replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        (format!("__meta_trimtab_metadata_{key}"), value)
+    });
+    own.into_iter().chain(metadata).collect()
+}

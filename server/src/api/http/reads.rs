@@ -1,0 +1,235 @@
+//! The routes that read services and the cluster.
+
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use axum::Json;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
+use http::Extensions;
+use serde::Deserialize;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use trimtab_proto::SERVICES_PER_PAGE_MAX;
+use trimtab_proto::v1::{
+    AcksRequest, AcksResponse, CallerList, DescribeRequest, HistoryRequest, HistoryResponse,
+    InstanceList, LoadHistory, Session, StatusResponse, Timeline,
+};
+use trimtab_registry::name::ServiceName;
+
+use crate::admin::Admin;
+use crate::admin::overview::Selection;
+use crate::admission::http_error::HttpError;
+use crate::admission::quota::Quota;
+use crate::api::http::extract::{Empty, Query, Service};
+use crate::auth::access::{Access, allows};
+use crate::auth::client_connection::ClientConnection;
+use crate::replica::context::Context;
+use crate::{convert, long_work};
+
+const WAIT_MS_MAX: u64 = 3_600_000;
+
+/// A response with more services or instances takes milliseconds to encode.
+const LONG_FROM: usize = 200;
+
+pub(super) type Answer<T> = Result<Json<T>, HttpError>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ServicesQuery {
+    search: String,
+    offset: u32,
+    limit: Option<u32>,
+    all: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct HistoryQuery {
+    limit: u32,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct LoadQuery {
+    after: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct AcksQuery {
+    revision: Option<u64>,
+    wait_ms: Option<u64>,
+}
+
+pub(super) async fn session(
+    State(context): State<Context>,
+    _: Query<Empty>,
+    extensions: Extensions,
+) -> Answer<Session> {
+    let client = ClientConnection::of(&extensions)?;
+    Ok(Json(Session {
+        identity: client.proven()?.to_string(),
+        may_change: allows(&client.subject, Access::Operate, client.is_expired()),
+        replica_id: context.id,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        at: Some(convert::timestamp(context.now_ms())),
+    }))
+}
+
+pub(super) async fn cluster(State(admin): State<Admin>, _: Query<Empty>) -> Json<StatusResponse> {
+    Json(admin.cluster_status().await)
+}
+
+pub(super) async fn services(
+    State(admin): State<Admin>,
+    Query(query): Query<ServicesQuery>,
+) -> Result<Response, HttpError> {
+    let selection = Selection {
+        search: query.search,
+        offset: query.offset as usize,
+        limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
+        all: query.all,
+    };
+    let survey = admin.survey().await?;
+    let respond = || Json(survey.page(&selection)).into_response();
+    Ok(long_work::run(survey.services.len() > LONG_FROM, respond))
+}
+
+pub(super) fn page_size(limit: Option<u32>, default: u32, max: u32) -> Result<usize, HttpError> {
+    match limit.unwrap_or(default) {
+        limit if (1..=max).contains(&limit) => Ok(limit as usize),
+        limit => Err(HttpError::invalid(format!(
+            "limit {limit} must be 1 to {max}"
+        ))),
+    }
+}
+
+pub(super) async fn service(
+    State(admin): State<Admin>,
+    Service(service): Service,
+    _: Query<Empty>,
+) -> Result<Response, HttpError> {
+    let service = service.to_string();
+    let described = admin.describe(DescribeRequest { service }).await?;
+    let is_long = described.instances.len() > LONG_FROM;
+    Ok(long_work::run(is_long, || Json(described).into_response()))
+}
+
+pub(super) async fn instances(
+    State(admin): State<Admin>,
+    Service(service): Service,
+    _: Query<Empty>,
+) -> Result<Response, HttpError> {
+    let service = service.to_string();
+    let described = admin.describe(DescribeRequest { service }).await?;
+    let list = InstanceList {
+        instances: described.instances,
+        drained: described.drained,
+        possibly_stale: described.possibly_stale,
+    };
+    let is_long = list.instances.len() > LONG_FROM;
+    Ok(long_work::run(is_long, || Json(list).into_response()))
+}
+
+pub(super) async fn callers(
+    State(admin): State<Admin>,
+    Service(service): Service,
+    _: Query<Empty>,
+) -> Answer<CallerList> {
+    Ok(Json(admin.list_callers(&service).await?))
+}
+
+pub(super) async fn history(
+    State(admin): State<Admin>,
+    Service(service): Service,
+    Query(HistoryQuery { limit }): Query<HistoryQuery>,
+) -> Answer<HistoryResponse> {
+    let service = service.to_string();
+    Ok(Json(
+        admin.history(HistoryRequest { service, limit }).await?,
+    ))
+}
+
+pub(super) async fn load(
+    State(admin): State<Admin>,
+    State(context): State<Context>,
+    Service(service): Service,
+    Query(query): Query<LoadQuery>,
+) -> Answer<LoadHistory> {
+    let after = query.after.map(|after| {
+        humantime::parse_rfc3339(&after).map_err(|_| {
+            HttpError::invalid(format!(
+                "after {after:?} must be a time such as 2026-01-31T03:00:00Z"
+            ))
+        })
+    });
+    let after = after.transpose()?.unwrap_or(SystemTime::UNIX_EPOCH);
+    let after = after
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .unwrap_or_default();
+    require_service(&context, &service)?;
+    Ok(Json(admin.load_history(&service, after.as_millis() as u64)))
+}
+
+pub(super) async fn timeline(
+    State(context): State<Context>,
+    Service(service): Service,
+    _: Query<Empty>,
+) -> Answer<Timeline> {
+    require_service(&context, &service)?;
+    Ok(Json(context.timeline.of(&service)))
+}
+
+/// Without `wait_ms`, returns the acks as they are. With it, fails unless they become complete.
+pub(super) async fn acks(
+    State(admin): State<Admin>,
+    State(context): State<Context>,
+    Service(service): Service,
+    Query(query): Query<AcksQuery>,
+    extensions: Extensions,
+) -> Answer<AcksResponse> {
+    if let Some(wait_ms) = query.wait_ms.filter(|wait_ms| *wait_ms > WAIT_MS_MAX) {
+        let message = format!("wait_ms {wait_ms} must be at most {WAIT_MS_MAX}");
+        return Err(HttpError::invalid(message));
+    }
+    let deadline = (query.wait_ms).map(|wait_ms| Instant::now() + Duration::from_millis(wait_ms));
+    if query.revision.is_none() {
+        // The change may have been sent to another replica.
+        admin.get_revision().await?;
+    }
+    context.require_caught_up()?;
+    let view = context.applied_view(&service)?;
+    let revision = query.revision.unwrap_or(view.route_revision.0);
+    let services = vec![service.to_string()];
+    let request = AcksRequest { services, revision };
+    let mut answers = pin!(admin.acks(request, Quota::ack_collections(&extensions))?);
+    let ended = || {
+        Err(Status::unavailable(
+            "the replica is stopping; use another one",
+        ))
+    };
+    let mut acks = answers.next().await.unwrap_or_else(ended)?;
+    while let Some(deadline) = deadline.filter(|_| !acks.complete) {
+        let next = timeout_at(deadline, answers.next()).await;
+        acks = next
+            .map_err(|_| incomplete(&acks, revision))?
+            .unwrap_or_else(ended)?;
+    }
+    Ok(Json(acks))
+}
+
+fn incomplete(acks: &AcksResponse, revision: u64) -> Status {
+    let (confirmed, callers) = (acks.confirmed, acks.callers);
+    let counts = format!("{confirmed} of {callers} callers confirmed revision {revision} in time");
+    Status::deadline_exceeded([&[counts], acks.warnings.as_slice()].concat().join("; "))
+}
+
+/// A mistyped name must not look like a service without calls.
+fn require_service(context: &Context, service: &ServiceName) -> Result<(), Status> {
+    context.require_caught_up()?;
+    let registry = context.handle.registry();
+    let found = registry.service(service).map(|_| ());
+    found.ok_or_else(|| context.unknown_service(service))
+}

@@ -1,0 +1,198 @@
+//! The routes that start, steer and read rollouts.
+
+use std::collections::BTreeMap;
+
+use axum::Json;
+use axum::extract::State;
+use serde::Deserialize;
+use trimtab_proto::v1::get_rollout_request::Key;
+use trimtab_proto::v1::{
+    self, GetRolloutRequest, GetRolloutResponse, GroupRef, ListRolloutsRequest,
+    ListRolloutsResponse, RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse,
+    SteerRolloutRequest, SteerRolloutResponse,
+};
+
+use crate::admin::Admin;
+use crate::api::http::extract::{Change, Empty, Query, Service, millis};
+use crate::api::http::reads::Answer;
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct ListQuery {
+    service: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Start {
+    group: String,
+    #[serde(default)]
+    with: BTreeMap<String, String>,
+    #[serde(default)]
+    replace: bool,
+    #[serde(default)]
+    plan: Plan,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Plan {
+    steps_basis_points: Vec<u32>,
+    step_time_ms: Option<u64>,
+    bake_ms: Option<u64>,
+    pause_at_basis_points: Vec<u32>,
+    pause_for_checks: bool,
+    max_slowdown_percent: Option<u32>,
+    if_slower: Option<IfSlower>,
+    if_no_data: Option<IfNoData>,
+    report_only: bool,
+    ignore_client_errors: bool,
+    teardown_after_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum IfSlower {
+    Hold = v1::IfSlower::Hold as isize,
+    Rollback = v1::IfSlower::Rollback as isize,
+    Continue = v1::IfSlower::Continue as isize,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum IfNoData {
+    Hold = v1::IfNoData::Hold as isize,
+    Continue = v1::IfNoData::Continue as isize,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Steer {
+    expected_id: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Promote {
+    expected_id: u64,
+    all: bool,
+}
+
+pub(super) async fn list(
+    State(admin): State<Admin>,
+    Query(ListQuery { service }): Query<ListQuery>,
+) -> Answer<ListRolloutsResponse> {
+    Ok(Json(
+        admin.list_rollouts(ListRolloutsRequest { service }).await?,
+    ))
+}
+
+pub(super) async fn get(
+    State(admin): State<Admin>,
+    Service(service): Service,
+    _: Query<Empty>,
+) -> Answer<GetRolloutResponse> {
+    let key = Some(Key::Service(service.to_string()));
+    Ok(Json(admin.get_rollout(GetRolloutRequest { key }).await?))
+}
+
+pub(super) async fn start(
+    State(admin): State<Admin>,
+    change: Change<Start>,
+) -> Answer<StartRolloutResponse> {
+    let Start {
+        group,
+        with,
+        replace,
+        plan,
+    } = change.body;
+    let canaries = [(change.service, group)].into_iter().chain(with);
+    let request = StartRolloutRequest {
+        canaries: canaries
+            .map(|(service, group)| GroupRef { service, group })
+            .collect(),
+        plan: Some(RolloutPlan {
+            steps_basis_points: plan.steps_basis_points,
+            step_time: millis(plan.step_time_ms),
+            bake: millis(plan.bake_ms),
+            pause_at_basis_points: plan.pause_at_basis_points,
+            pause_for_checks: plan.pause_for_checks,
+            max_slowdown_percent: plan.max_slowdown_percent,
+            if_slower: plan.if_slower.map_or(0, |choice| choice as i32),
+            if_no_data: plan.if_no_data.map_or(0, |choice| choice as i32),
+            report_only: plan.report_only,
+            ignore_client_errors: plan.ignore_client_errors,
+            teardown_after: millis(plan.teardown_after_ms),
+        }),
+        replace,
+        options: change.options,
+    };
+    Ok(Json(admin.start_rollout(change.client, request).await?))
+}
+
+pub(super) async fn pause(
+    State(admin): State<Admin>,
+    change: Change<Steer>,
+) -> Answer<SteerRolloutResponse> {
+    steer(
+        &admin,
+        RolloutAction::Pause,
+        change.body.expected_id,
+        change,
+    )
+    .await
+}
+
+pub(super) async fn resume(
+    State(admin): State<Admin>,
+    change: Change<Steer>,
+) -> Answer<SteerRolloutResponse> {
+    steer(
+        &admin,
+        RolloutAction::Resume,
+        change.body.expected_id,
+        change,
+    )
+    .await
+}
+
+pub(super) async fn promote(
+    State(admin): State<Admin>,
+    change: Change<Promote>,
+) -> Answer<SteerRolloutResponse> {
+    let action = if change.body.all {
+        RolloutAction::PromoteAll
+    } else {
+        RolloutAction::Promote
+    };
+    steer(&admin, action, change.body.expected_id, change).await
+}
+
+pub(super) async fn abort(
+    State(admin): State<Admin>,
+    change: Change<Steer>,
+) -> Answer<SteerRolloutResponse> {
+    steer(
+        &admin,
+        RolloutAction::Abort,
+        change.body.expected_id,
+        change,
+    )
+    .await
+}
+
+async fn steer<T>(
+    admin: &Admin,
+    action: RolloutAction,
+    expected_id: u64,
+    change: Change<T>,
+) -> Answer<SteerRolloutResponse> {
+    let request = SteerRolloutRequest {
+        service: change.service,
+        action: action.into(),
+        expected_id,
+        checked_step: None,
+        options: change.options,
+    };
+    Ok(Json(admin.steer_rollout(change.client, request).await?))
+}

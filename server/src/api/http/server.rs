@@ -1,0 +1,97 @@
+//! The HTTP port. It answers probes from the start of the replica, and all else when it is a
+//! member.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::routing::get;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+use tonic::service::Routes;
+use tower::ServiceExt as _;
+use tracing::info;
+
+use crate::admission::http_error::HttpError;
+use crate::net::bind;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
+use crate::replica::context::Context;
+
+/// A stopping replica waits for open requests at most this time.
+const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+/// The port is closed when this is dropped.
+#[derive(Debug)]
+pub(crate) struct HttpServer {
+    address: SocketAddr,
+    routes: Arc<OnceLock<Router>>,
+    stop: CancellationToken,
+    task: AbortOnDropHandle<()>,
+}
+
+impl HttpServer {
+    pub(crate) fn start(
+        address: SocketAddr,
+        acceptor: Acceptor,
+        stop: CancellationToken,
+    ) -> io::Result<HttpServer> {
+        let listener = bind::listen(address)?;
+        let address = listener.local_addr()?;
+        info!(%address, "serving HTTP");
+        let routes = Arc::default();
+        let router = Router::new()
+            .route("/livez", get(async || "ok\n"))
+            .fallback(forward)
+            .with_state(Arc::clone(&routes));
+        let (router, runtime) = (Routes::from(router), Handle::current());
+        let served = acceptor.serve(listener, Port::Http, router, runtime, stop.clone());
+        Ok(HttpServer {
+            address,
+            routes,
+            stop,
+            task: AbortOnDropHandle::new(tokio::spawn(served)),
+        })
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Serves these routes too, until the replica stops.
+    pub(crate) async fn serve(self, routes: Router) {
+        self.routes.get_or_init(|| routes);
+        self.stop.cancelled().await;
+        let _ = timeout(STOP_WITHIN, self.task).await;
+    }
+}
+
+async fn forward(
+    State(routes): State<Arc<OnceLock<Router>>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let routes = routes.get().ok_or_else(|| {
+        Status::unavailable(
+            "this replica is no member of a cluster yet; its log says what it waits for",
+        )
+    })?;
+    let Ok(response) = routes.clone().oneshot(request).await;
+    Ok(response)
+}
+
+/// `/readyz`. It does not need a quorum, because reads continue without one.
+pub(super) async fn readiness(State(context): State<Context>) -> Result<&'static str, HttpError> {
+    let status = context.handle.status().borrow().clone();
+    if let Some(reason) = status.fatal.or(status.halted) {
+        return Err(Status::unavailable(reason).into());
+    }
+    context.require_caught_up()?;
+    Ok("ok\n")
+}

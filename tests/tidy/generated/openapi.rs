@@ -1,0 +1,260 @@
+//! Generates `openapi.json` from the operations in `openapi.toml`, and from the messages of
+//! `trimtab.v1` with their comments.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs;
+
+use heck::ToShoutySnakeCase as _;
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+};
+use serde_json::{Map, Value, json};
+
+use super::{PROTO, json};
+
+const REFERENCE: &str = "#/components/schemas/";
+
+/// The comments of a file, by the path of their element in its descriptor.
+struct Comments(HashMap<Vec<i32>, String>);
+
+#[test]
+fn generated_code_has_the_description_of_the_http_api() {
+    let folder = crate::root().join("server/src/api/http");
+    let source = fs::read_to_string(folder.join("openapi.toml")).expect("readable");
+    let source: Value = toml::from_str(&source).expect("valid TOML");
+    let mut paths = json!({});
+    for source_of_one in source["operation"].as_array().expect("operations") {
+        let route = source_of_one["route"].as_str().expect("a route");
+        let (method, path) = route.split_once(' ').expect("a method and a path");
+        paths[path][method.to_lowercase()] = operation(path, source_of_one, &source);
+    }
+    let mut all = schemas_of_messages();
+    all.extend(object(&source["schemas"]));
+    let mut used = Map::new();
+    add_referenced(&paths, &all, &mut used);
+    let description = json!({
+        "openapi": "3.1.0",
+        "info": source["info"],
+        "paths": paths,
+        "components": {"schemas": used},
+    });
+    let text = format!("{description:#}\n");
+    let path = folder.join("openapi.json");
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
+        fs::write(&path, &text).expect("writable");
+    }
+    assert!(
+        fs::read_to_string(&path).expect("readable") == text,
+        "{} is outdated. To update it: \
+         TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code",
+        path.display()
+    );
+}
+
+fn operation(path: &str, source: &Value, common: &Value) -> Value {
+    let content = |media_type: &str, schema: Value| json!({media_type: {"schema": schema}});
+    let response = match source["response"].as_str().expect("a response") {
+        media_type if media_type.contains('/') => content(media_type, json!({})),
+        message => content("application/json", reference(message)),
+    };
+    let error = content("application/json", reference("Error"));
+    let in_path = object(&common["path"]).into_iter();
+    let in_path = in_path.filter(|(name, _)| path.contains(&format!("{{{name}}}")));
+    let in_path = in_path.map(
+        |(name, schema)| json!({"name": name, "in": "path", "required": true, "schema": schema}),
+    );
+    let in_query = object(&source["query"]).into_iter();
+    let in_query =
+        in_query.map(|(name, schema)| json!({"name": name, "in": "query", "schema": schema}));
+    let mut operation = json!({
+        "operationId": source["id"],
+        "summary": source["summary"],
+        "description": source["description"].as_str().unwrap_or_default(),
+        "parameters": in_path.chain(in_query).collect::<Vec<_>>(),
+        "responses": {
+            "200": {"description": "Success", "content": response},
+            "default": {"description": "An error", "content": error},
+        },
+    });
+    if source["body"].is_object() {
+        let mut properties = object(&common["options"]);
+        properties.extend(object(&source["body"]));
+        let schema = json!({
+            "type": "object",
+            "properties": properties,
+            "required": source["required"].as_array().cloned().unwrap_or_default(),
+            "additionalProperties": false,
+        });
+        let content = content("application/json", schema);
+        operation["requestBody"] = json!({"required": true, "content": content});
+    }
+    operation
+}
+
+/// Adds the schemas that `value` refers to, and those that they refer to.
+fn add_referenced(value: &Value, all: &Map<String, Value>, used: &mut Map<String, Value>) {
+    match value {
+        Value::String(text) => {
+            if let Some(name) = text.strip_prefix(REFERENCE)
+                && used.insert(name.to_owned(), all[name].clone()).is_none()
+            {
+                add_referenced(&all[name], all, used);
+            }
+        }
+        Value::Array(values) => values
+            .iter()
+            .for_each(|inner| add_referenced(inner, all, used)),
+        Value::Object(fields) => fields
+            .values()
+            .for_each(|inner| add_referenced(inner, all, used)),
+        _ => {}
+    }
+}
+
+fn schemas_of_messages() -> Map<String, Value> {
+    let files = protox::compile(PROTO, [crate::root().join("proto")]).expect("valid .proto files");
+    let public = files
+        .file
+        .iter()
+        .filter(|file| file.package() == "trimtab.v1");
+    let mut schemas = Map::new();
+    let mut flattened = Vec::new();
+    for file in public {
+        let comments = Comments::of(file);
+        for (index, message) in (0..).zip(&file.message_type) {
+            let schema = message_schema(message, &comments, index, &mut flattened);
+            schemas.insert(message.name().to_owned(), schema);
+        }
+        for (index, enumeration) in (0..).zip(&file.enum_type) {
+            let schema = comments.describe(&[5, index], enum_schema(enumeration));
+            schemas.insert(enumeration.name().to_owned(), schema);
+        }
+    }
+    for (outer, inner) in flattened {
+        let mut properties = object(&schemas[&inner]["properties"]);
+        properties.extend(object(&schemas[&outer]["properties"]));
+        schemas[&outer]["required"] = json!(Vec::from_iter(properties.keys()));
+        schemas[&outer]["properties"] = properties.into();
+    }
+    schemas
+}
+
+/// Adds the names of this message and of an inner one to `flattened`, if it has the fields of that.
+fn message_schema(
+    message: &DescriptorProto,
+    comments: &Comments,
+    index: i32,
+    flattened: &mut Vec<(String, String)>,
+) -> Value {
+    let mut properties = Map::new();
+    let mut oneofs: BTreeMap<i32, Map<String, Value>> = BTreeMap::new();
+    for (number, field) in (0..).zip(&message.field) {
+        let attribute = json::attribute(&format!("{}.{}", message.name(), field.name()), field);
+        match attribute.as_str() {
+            "skip" => continue,
+            "flatten" => {
+                flattened.push((message.name().to_owned(), type_name(field).to_owned()));
+                continue;
+            }
+            _ => {}
+        }
+        let renamed = attribute.strip_prefix("rename = \"");
+        let name = renamed.and_then(|rest| rest.split('"').next());
+        let name = name.unwrap_or(field.name()).to_owned();
+        let schema = field_schema(message, field, &attribute);
+        let schema = comments.describe(&[4, index, 2, number], schema);
+        match field.oneof_index.filter(|_| !field.proto3_optional()) {
+            Some(oneof) => oneofs.entry(oneof).or_default().insert(name, schema),
+            None => properties.insert(name, schema),
+        };
+    }
+    for (oneof, fields) in oneofs {
+        let schema = json!({"type": ["object", "null"], "properties": fields, "maxProperties": 1});
+        let name = message.oneof_decl[oneof as usize].name().to_owned();
+        properties.insert(name, comments.describe(&[4, index, 8, oneof], schema));
+    }
+    let required = Vec::from_iter(properties.keys());
+    let schema = json!({"type": "object", "required": required, "properties": properties});
+    comments.describe(&[4, index], schema)
+}
+
+/// `attribute` names the function of `proto/src/json.rs` that writes the field.
+fn field_schema(message: &DescriptorProto, field: &FieldDescriptorProto, attribute: &str) -> Value {
+    let uses = |function: &str| attribute.contains(&format!("::{function}"));
+    let map_of = |values: Value| json!({"type": "object", "additionalProperties": values});
+    let mut entries = message.nested_type.iter();
+    if let Some(entry) = entries.find(|entry| entry.name() == type_name(field)) {
+        return map_of(field_schema(entry, &entry.field[1], ""));
+    }
+    let schema = match field.r#type() {
+        _ if uses("weights") => return map_of(json!({"type": "integer"})),
+        _ if uses("timestamp") || uses("unix_seconds") => {
+            json!({"type": "string", "format": "date-time"})
+        }
+        _ if uses("milliseconds") => json!({"type": "number"}),
+        _ if uses("hexadecimal") => json!({"type": "string"}),
+        Type::Enum | Type::Message => reference(type_name(field)),
+        Type::String => json!({"type": "string"}),
+        Type::Bool => json!({"type": "boolean"}),
+        Type::Double | Type::Float => json!({"type": "number"}),
+        _ => json!({"type": "integer"}),
+    };
+    let is_optional =
+        field.proto3_optional() || (field.r#type() == Type::Message && field.oneof_index.is_none());
+    if field.label() == Label::Repeated {
+        json!({"type": "array", "items": schema})
+    } else if (is_optional && !uses("milliseconds_or_zero"))
+        || uses("null_if_empty")
+        || uses("unix_seconds")
+    {
+        json!({"anyOf": [schema, {"type": "null"}]})
+    } else {
+        schema
+    }
+}
+
+fn enum_schema(enumeration: &EnumDescriptorProto) -> Value {
+    let prefix = format!("{}_", enumeration.name().to_shouty_snake_case());
+    let is_kebab_case = json::KEBAB_CASE.contains(&enumeration.name());
+    let names = enumeration.value.iter().map(|value| {
+        let name = value.name().trim_start_matches(&prefix).to_lowercase();
+        let name = name.replace("unspecified", "unknown");
+        if is_kebab_case {
+            name.replace('_', "-")
+        } else {
+            name
+        }
+    });
+    json!({"type": "string", "enum": names.collect::<Vec<_>>()})
+}
+
+fn type_name(field: &FieldDescriptorProto) -> &str {
+    field.type_name().rsplit('.').next().unwrap_or_default()
+}
+
+fn reference(name: &str) -> Value {
+    json!({"$ref": format!("{REFERENCE}{name}")})
+}
+
+fn object(value: &Value) -> Map<String, Value> {
+    value.as_object().cloned().unwrap_or_default()
+}
+
+impl Comments {
+    fn of(file: &FileDescriptorProto) -> Comments {
+        let locations = file.source_code_info.iter().flat_map(|info| &info.location);
+        let comments = locations.filter_map(|location| {
+            let words = location.leading_comments.as_ref()?.split_whitespace();
+            Some((location.path.clone(), words.collect::<Vec<_>>().join(" ")))
+        });
+        Comments(comments.collect())
+    }
+
+    fn describe(&self, path: &[i32], mut schema: Value) -> Value {
+        if let Some(comment) = self.0.get(path) {
+            schema["description"] = comment.as_str().into();
+        }
+        schema
+    }
+}
