@@ -1,0 +1,113 @@
+//! Builds clusters (CDS).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message;
+use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
+use trimtab_proto::xds::v1::{
+    ApiVersion, CircuitBreakers, Cluster, CommonLbConfig, ConfigSource, DiscoveryType,
+    EdsClusterConfig, HttpProtocolOptions, Nothing, OutlierDetection, Percent, Thresholds,
+    UseDownstreamHttpConfig,
+};
+
+use super::{Resource, same_stream};
+use crate::api::xds::client_errors;
+use crate::api::xds::names::{self, Type};
+use crate::api::xds::upstream_tls::{self, CertificateSource};
+
+const PROTOCOL_OPTIONS: &str =
+    "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
+
+/// Connect timeout of Envoy.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of connections of an Envoy to one release. Otherwise a release that hangs could
+/// use up all its files.
+const CONNECTIONS_MAX: u32 = 4_096;
+
+/// How long Envoy ejects an instance after 5 failed connections in a row. Grows up to the maximum.
+const EJECTION_TIME: Duration = Duration::from_secs(1);
+const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The cluster with this name. It depends on nothing else of the service, so groups that are gone
+/// can still be served. `certificates`: where this client finds its certificate.
+pub fn cluster(
+    name: &str,
+    certificates: Option<&CertificateSource>,
+    reports_client_errors: bool,
+) -> Resource {
+    let identity = names::tls_identity(name);
+    let tls = identity.as_deref().zip(certificates);
+    let (http_filters, lrs_report_endpoint_metrics) = if reports_client_errors {
+        (
+            client_errors::filters(),
+            vec![client_errors::METRIC.to_owned()],
+        )
+    } else {
+        (Vec::new(), Vec::new())
+    };
+    // Envoy uses the protocol of the incoming call, HTTP/1.1 or HTTP/2. gRPC clients ignore it.
+    let protocols = HttpProtocolOptions {
+        use_downstream_protocol_config: Some(UseDownstreamHttpConfig {
+            http_protocol_options: Some(Nothing {}),
+            http2_protocol_options: Some(Nothing {}),
+        }),
+        http_filters,
+    };
+    let protocols = prost_types::Any {
+        type_url: PROTOCOL_OPTIONS.to_owned(),
+        value: protocols.encode_to_vec(),
+    };
+    let options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned();
+    // Without this, clients fail calls above 1,024 in flight.
+    let thresholds = Thresholds {
+        max_connections: Some(CONNECTIONS_MAX),
+        max_pending_requests: Some(u32::MAX),
+        max_requests: Some(u32::MAX),
+    };
+    Resource::new(
+        Type::Cluster,
+        &Cluster {
+            name: name.to_owned(),
+            r#type: DiscoveryType::Eds.into(),
+            eds_cluster_config: Some(EdsClusterConfig {
+                eds_config: Some(same_stream()),
+            }),
+            connect_timeout: prost_types::Duration::try_from(CONNECT_TIMEOUT).ok(),
+            circuit_breakers: Some(CircuitBreakers {
+                thresholds: vec![thresholds],
+            }),
+            outlier_detection: Some(outlier_detection()),
+            transport_socket: tls
+                .map(|(identity, source)| upstream_tls::transport_socket(identity, source)),
+            // Envoy calls ejected instances only when all are ejected. With 0 it would fail those
+            // calls.
+            common_lb_config: Some(CommonLbConfig {
+                healthy_panic_threshold: Some(Percent { value: 1.0 }),
+            }),
+            typed_extension_protocol_options: BTreeMap::from([(options, protocols)]),
+            // Enables load reports of gRPC clients.
+            lrs_server: Some(ConfigSource {
+                resource_api_version: ApiVersion::V3.into(),
+                config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),
+            }),
+            lrs_report_endpoint_metrics,
+        },
+    )
+}
+
+/// Lets Envoy detect that all instances of a group are gone. Only failed connections count, not
+/// errors returned by an instance. gRPC clients do not enforce it.
+fn outlier_detection() -> OutlierDetection {
+    OutlierDetection {
+        interval: prost_types::Duration::try_from(EJECTION_TIME).ok(),
+        base_ejection_time: prost_types::Duration::try_from(EJECTION_TIME).ok(),
+        max_ejection_time: prost_types::Duration::try_from(EJECTION_TIME_MAX).ok(),
+        max_ejection_percent: Some(100),
+        split_external_local_origin_errors: true,
+        enforcing_consecutive_5xx: Some(0),
+        enforcing_success_rate: Some(0),
+        enforcing_local_origin_success_rate: Some(0),
+    }
+}
