@@ -32,6 +32,7 @@ ROOTS = {
         "envoy.extensions.filters.http.header_mutation.v3.header_mutation_pb2",
         "HeaderMutation",
     ),
+    "trimtab.xds.v1.LuaPerRoute": ("envoy.extensions.filters.http.lua.v3.lua_pb2", "LuaPerRoute"),
     "trimtab.xds.v1.ClusterLoadAssignment": ("envoy.config.endpoint.v3.endpoint_pb2", "ClusterLoadAssignment"),
 }
 SERVICES = {

@@ -35,8 +35,64 @@ pub struct HttpConnectionManager {
     pub rds: ::core::option::Option<Rds>,
     #[prost(message, repeated, tag = "5")]
     pub http_filters: ::prost::alloc::vec::Vec<Filter>,
+    #[prost(message, optional, tag = "8")]
+    pub http_protocol_options: ::core::option::Option<Http1ProtocolOptions>,
+    #[prost(message, optional, tag = "9")]
+    pub http2_protocol_options: ::core::option::Option<Http2ProtocolOptions>,
     #[prost(message, optional, tag = "14")]
     pub use_remote_address: ::core::option::Option<bool>,
+    #[prost(bool, tag = "18")]
+    pub proxy_100_continue: bool,
+    #[prost(uint32, tag = "19")]
+    pub xff_num_trusted_hops: u32,
+    #[prost(message, repeated, tag = "23")]
+    pub upgrade_configs: ::prost::alloc::vec::Vec<UpgradeConfig>,
+    #[prost(message, optional, tag = "24")]
+    pub stream_idle_timeout: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "29")]
+    pub max_request_headers_kb: ::core::option::Option<u32>,
+    #[prost(enumeration = "ServerHeaderTransformation", tag = "34")]
+    pub server_header_transformation: i32,
+    #[prost(message, optional, tag = "35")]
+    pub common_http_protocol_options: ::core::option::Option<CommonHttpProtocolOptions>,
+    #[prost(message, optional, tag = "41")]
+    pub request_headers_timeout: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "59")]
+    pub stream_flush_timeout: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradeConfig {
+    #[prost(string, tag = "1")]
+    pub upgrade_type: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CommonHttpProtocolOptions {
+    #[prost(message, optional, tag = "1")]
+    pub idle_timeout: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "2")]
+    pub max_headers_count: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "7")]
+    pub max_response_headers_kb: ::core::option::Option<u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Http1ProtocolOptions {
+    #[prost(bool, tag = "2")]
+    pub accept_http_10: bool,
+    #[prost(string, tag = "3")]
+    pub default_host_for_http_10: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub enable_trailers: bool,
+    #[prost(bool, tag = "10")]
+    pub allow_custom_methods: bool,
+    #[prost(message, repeated, tag = "11")]
+    pub ignore_http_11_upgrade: ::prost::alloc::vec::Vec<StringMatcher>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Http2ProtocolOptions {
+    #[prost(bool, tag = "5")]
+    pub allow_connect: bool,
+    #[prost(message, optional, tag = "14")]
+    pub override_stream_error_on_invalid_http_message: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Rds {
@@ -85,6 +141,23 @@ pub struct RouteConfiguration {
     >,
     #[prost(message, repeated, tag = "6")]
     pub request_headers_to_add: ::prost::alloc::vec::Vec<HeaderValueOption>,
+    #[prost(bool, tag = "14")]
+    pub ignore_port_in_host_matching: bool,
+    #[prost(btree_map = "string, message", tag = "16")]
+    pub typed_per_filter_config: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost_types::Any,
+    >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LuaPerRoute {
+    #[prost(message, optional, tag = "3")]
+    pub source_code: ::core::option::Option<DataSource>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DataSource {
+    #[prost(string, tag = "3")]
+    pub inline_string: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeaderValueOption {
@@ -118,10 +191,12 @@ pub struct Route {
     #[prost(message, optional, tag = "7")]
     pub direct_response: ::core::option::Option<DirectResponseAction>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DirectResponseAction {
     #[prost(uint32, tag = "1")]
     pub status: u32,
+    #[prost(message, optional, tag = "2")]
+    pub body: ::core::option::Option<DataSource>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RouteMatch {
@@ -142,8 +217,47 @@ pub mod route_match {
 pub struct HeaderMatcher {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "13")]
-    pub string_match: ::core::option::Option<StringMatcher>,
+    #[prost(oneof = "header_matcher::HeaderMatchSpecifier", tags = "4, 6, 7, 9, 11, 13")]
+    pub header_match_specifier: ::core::option::Option<
+        header_matcher::HeaderMatchSpecifier,
+    >,
+}
+/// Nested message and enum types in `HeaderMatcher`.
+pub mod header_matcher {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum HeaderMatchSpecifier {
+        #[prost(string, tag = "4")]
+        ExactMatch(::prost::alloc::string::String),
+        #[prost(message, tag = "6")]
+        RangeMatch(super::Int64Range),
+        #[prost(bool, tag = "7")]
+        PresentMatch(bool),
+        #[prost(string, tag = "9")]
+        PrefixMatch(::prost::alloc::string::String),
+        #[prost(message, tag = "11")]
+        SafeRegexMatch(super::RegexMatcher),
+        #[prost(message, tag = "13")]
+        StringMatch(super::StringMatcher),
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Int64Range {
+    #[prost(int64, tag = "1")]
+    pub start: i64,
+    #[prost(int64, tag = "2")]
+    pub end: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegexMatcher {
+    #[prost(message, optional, tag = "1")]
+    pub google_re2: ::core::option::Option<GoogleRe2>,
+    #[prost(string, tag = "2")]
+    pub regex: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GoogleRe2 {
+    #[prost(message, optional, tag = "1")]
+    pub max_program_size: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RouteAction {
@@ -280,6 +394,8 @@ pub struct SubjectAltNameMatcher {
 pub struct StringMatcher {
     #[prost(string, tag = "1")]
     pub exact: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "5")]
+    pub safe_regex: ::core::option::Option<RegexMatcher>,
     #[prost(string, tag = "7")]
     pub contains: ::prost::alloc::string::String,
 }
@@ -333,8 +449,12 @@ pub struct Percent {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HttpProtocolOptions {
+    #[prost(message, optional, tag = "1")]
+    pub common_http_protocol_options: ::core::option::Option<CommonHttpProtocolOptions>,
+    #[prost(message, optional, tag = "3")]
+    pub explicit_http_config: ::core::option::Option<HttpVersions>,
     #[prost(message, optional, tag = "4")]
-    pub use_downstream_protocol_config: ::core::option::Option<UseDownstreamHttpConfig>,
+    pub use_downstream_protocol_config: ::core::option::Option<HttpVersions>,
     #[prost(message, repeated, tag = "6")]
     pub http_filters: ::prost::alloc::vec::Vec<Filter>,
 }
@@ -363,12 +483,12 @@ pub mod header_mutation {
         Append(super::HeaderValueOption),
     }
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UseDownstreamHttpConfig {
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HttpVersions {
     #[prost(message, optional, tag = "1")]
-    pub http_protocol_options: ::core::option::Option<Nothing>,
+    pub http_protocol_options: ::core::option::Option<Http1ProtocolOptions>,
     #[prost(message, optional, tag = "2")]
-    pub http2_protocol_options: ::core::option::Option<Nothing>,
+    pub http2_protocol_options: ::core::option::Option<Http2ProtocolOptions>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterLoadAssignment {
@@ -429,6 +549,32 @@ pub struct SocketAddress {
     pub address: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub port_value: u32,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ServerHeaderTransformation {
+    Overwrite = 0,
+    PassThrough = 2,
+}
+impl ServerHeaderTransformation {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Overwrite => "SERVER_HEADER_TRANSFORMATION_OVERWRITE",
+            Self::PassThrough => "SERVER_HEADER_TRANSFORMATION_PASS_THROUGH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SERVER_HEADER_TRANSFORMATION_OVERWRITE" => Some(Self::Overwrite),
+            "SERVER_HEADER_TRANSFORMATION_PASS_THROUGH" => Some(Self::PassThrough),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

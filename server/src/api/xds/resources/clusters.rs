@@ -7,8 +7,8 @@ use prost::Message;
 use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
 use trimtab_proto::xds::v1::{
     ApiVersion, CircuitBreakers, Cluster, CommonLbConfig, ConfigSource, DiscoveryType,
-    EdsClusterConfig, HttpProtocolOptions, Nothing, OutlierDetection, Percent, Thresholds,
-    UseDownstreamHttpConfig,
+    EdsClusterConfig, HttpProtocolOptions, HttpVersions, Nothing, OutlierDetection, Percent,
+    Thresholds,
 };
 
 use super::{Resource, same_stream};
@@ -49,11 +49,12 @@ pub fn cluster(
     };
     // Envoy uses the protocol of the incoming call, HTTP/1.1 or HTTP/2. gRPC clients ignore it.
     let protocols = HttpProtocolOptions {
-        use_downstream_protocol_config: Some(UseDownstreamHttpConfig {
-            http_protocol_options: Some(Nothing {}),
-            http2_protocol_options: Some(Nothing {}),
+        use_downstream_protocol_config: Some(HttpVersions {
+            http_protocol_options: Some(Default::default()),
+            http2_protocol_options: Some(Default::default()),
         }),
         http_filters,
+        ..HttpProtocolOptions::default()
     };
     let protocols = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),

@@ -66,6 +66,7 @@ fn connection_manager(route: &str, is_edge: bool) -> prost_types::Any {
         }),
         http_filters: vec![router],
         use_remote_address: is_edge.then_some(true),
+        ..HttpConnectionManager::default()
     };
     prost_types::Any {
         type_url: CONNECTION_MANAGER.to_owned(),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use http::StatusCode;
+use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
 use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{
     ClusterWeight, DirectResponseAction, HeaderAppendAction, HeaderMatcher, HeaderValue,
@@ -90,10 +91,10 @@ fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
     }];
     let has_looped = HeaderMatcher {
         name: HOP_HEADER.to_owned(),
-        string_match: Some(StringMatcher {
+        header_match_specifier: Some(HeaderMatchSpecifier::StringMatch(StringMatcher {
             contains: "1".repeat(HOPS_MAX),
             ..StringMatcher::default()
-        }),
+        })),
     };
     let refusal = Route {
         r#match: Some(RouteMatch {
@@ -103,6 +104,7 @@ fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
         route: None,
         direct_response: Some(DirectResponseAction {
             status: StatusCode::LOOP_DETECTED.as_u16().into(),
+            body: None,
         }),
     };
     for host in &mut route.virtual_hosts {
