@@ -33,6 +33,14 @@ ROOTS = {
         "HeaderMutation",
     ),
     "trimtab.xds.v1.LuaPerRoute": ("envoy.extensions.filters.http.lua.v3.lua_pb2", "LuaPerRoute"),
+    "trimtab.xds.v1.PreviousPrioritiesConfig": (
+        "envoy.extensions.retry.priority.previous_priorities.v3.previous_priorities_config_pb2",
+        "PreviousPrioritiesConfig",
+    ),
+    "trimtab.xds.v1.WrrLocality": (
+        "envoy.extensions.load_balancing_policies.wrr_locality.v3.wrr_locality_pb2",
+        "WrrLocality",
+    ),
     "trimtab.xds.v1.ClusterLoadAssignment": ("envoy.config.endpoint.v3.endpoint_pb2", "ClusterLoadAssignment"),
 }
 SERVICES = {

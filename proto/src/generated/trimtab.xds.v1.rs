@@ -103,6 +103,8 @@ pub struct Rds {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigSource {
+    #[prost(message, optional, tag = "4")]
+    pub initial_fetch_timeout: ::core::option::Option<::prost_types::Duration>,
     #[prost(enumeration = "ApiVersion", tag = "6")]
     pub resource_api_version: i32,
     #[prost(oneof = "config_source::ConfigSourceSpecifier", tags = "3, 5, 8")]
@@ -267,13 +269,43 @@ pub struct RouteAction {
     pub timeout: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "9")]
     pub retry_policy: ::core::option::Option<RetryPolicy>,
+    #[prost(message, repeated, tag = "15")]
+    pub hash_policy: ::prost::alloc::vec::Vec<HashPolicy>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RetryPolicy {
     #[prost(string, tag = "1")]
     pub retry_on: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub num_retries: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "4")]
+    pub retry_priority: ::core::option::Option<RetryExtension>,
+    #[prost(message, repeated, tag = "5")]
+    pub retry_host_predicate: ::prost::alloc::vec::Vec<RetryExtension>,
+    #[prost(int64, tag = "6")]
+    pub host_selection_retry_max_attempts: i64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RetryExtension {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub typed_config: ::core::option::Option<::prost_types::Any>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PreviousPrioritiesConfig {
+    #[prost(int32, tag = "1")]
+    pub update_frequency: i32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashPolicy {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<HashedHeader>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HashedHeader {
+    #[prost(string, tag = "1")]
+    pub header_name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WeightedCluster {
@@ -299,10 +331,14 @@ pub struct Cluster {
     pub eds_cluster_config: ::core::option::Option<EdsClusterConfig>,
     #[prost(message, optional, tag = "4")]
     pub connect_timeout: ::core::option::Option<::prost_types::Duration>,
+    #[prost(enumeration = "LbPolicy", tag = "6")]
+    pub lb_policy: i32,
     #[prost(message, optional, tag = "10")]
     pub circuit_breakers: ::core::option::Option<CircuitBreakers>,
     #[prost(message, optional, tag = "19")]
     pub outlier_detection: ::core::option::Option<OutlierDetection>,
+    #[prost(message, optional, tag = "23")]
+    pub ring_hash_lb_config: ::core::option::Option<RingHashLbConfig>,
     #[prost(message, optional, tag = "24")]
     pub transport_socket: ::core::option::Option<TransportSocket>,
     #[prost(message, optional, tag = "27")]
@@ -312,12 +348,41 @@ pub struct Cluster {
         ::prost::alloc::string::String,
         ::prost_types::Any,
     >,
+    #[prost(message, optional, tag = "41")]
+    pub load_balancing_policy: ::core::option::Option<LoadBalancingPolicy>,
     #[prost(message, optional, tag = "42")]
     pub lrs_server: ::core::option::Option<ConfigSource>,
     #[prost(string, repeated, tag = "57")]
     pub lrs_report_endpoint_metrics: ::prost::alloc::vec::Vec<
         ::prost::alloc::string::String,
     >,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RingHashLbConfig {
+    #[prost(message, optional, tag = "4")]
+    pub maximum_ring_size: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadBalancingPolicy {
+    #[prost(message, repeated, tag = "1")]
+    pub policies: ::prost::alloc::vec::Vec<PolicyChoice>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyChoice {
+    #[prost(message, optional, tag = "4")]
+    pub typed_extension_config: ::core::option::Option<PolicyExtension>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PolicyExtension {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub typed_config: ::core::option::Option<::prost_types::Any>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WrrLocality {
+    #[prost(message, optional, tag = "1")]
+    pub endpoint_picking_policy: ::core::option::Option<LoadBalancingPolicy>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransportSocket {
@@ -417,9 +482,13 @@ pub struct Thresholds {
     pub max_pending_requests: ::core::option::Option<u32>,
     #[prost(message, optional, tag = "4")]
     pub max_requests: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "5")]
+    pub max_retries: ::core::option::Option<u32>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct OutlierDetection {
+    #[prost(message, optional, tag = "1")]
+    pub consecutive_5xx: ::core::option::Option<u32>,
     #[prost(message, optional, tag = "2")]
     pub interval: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "3")]
@@ -432,10 +501,22 @@ pub struct OutlierDetection {
     pub enforcing_success_rate: ::core::option::Option<u32>,
     #[prost(bool, tag = "12")]
     pub split_external_local_origin_errors: bool,
+    #[prost(message, optional, tag = "13")]
+    pub consecutive_local_origin_failure: ::core::option::Option<u32>,
     #[prost(message, optional, tag = "15")]
     pub enforcing_local_origin_success_rate: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "16")]
+    pub failure_percentage_threshold: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "17")]
+    pub enforcing_failure_percentage: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "19")]
+    pub failure_percentage_minimum_hosts: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "20")]
+    pub failure_percentage_request_volume: ::core::option::Option<u32>,
     #[prost(message, optional, tag = "21")]
     pub max_ejection_time: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "25")]
+    pub always_eject_one_host: ::core::option::Option<bool>,
 }
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct CommonLbConfig {
@@ -630,6 +711,35 @@ impl HeaderAppendAction {
             "HEADER_APPEND_ACTION_OVERWRITE_IF_EXISTS_OR_ADD" => {
                 Some(Self::OverwriteIfExistsOrAdd)
             }
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LbPolicy {
+    Unspecified = 0,
+    LeastRequest = 1,
+    RingHash = 2,
+}
+impl LbPolicy {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LB_POLICY_UNSPECIFIED",
+            Self::LeastRequest => "LB_POLICY_LEAST_REQUEST",
+            Self::RingHash => "LB_POLICY_RING_HASH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LB_POLICY_UNSPECIFIED" => Some(Self::Unspecified),
+            "LB_POLICY_LEAST_REQUEST" => Some(Self::LeastRequest),
+            "LB_POLICY_RING_HASH" => Some(Self::RingHash),
             _ => None,
         }
     }

@@ -47,6 +47,7 @@ fn same_stream() -> ConfigSource {
     ConfigSource {
         resource_api_version: ApiVersion::V3.into(),
         config_source_specifier: Some(ConfigSourceSpecifier::Ads(Nothing {})),
+        ..ConfigSource::default()
     }
 }
 

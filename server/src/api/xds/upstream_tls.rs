@@ -75,6 +75,7 @@ fn with_secrets(directory: &str, san_type: SanType, matcher: StringMatcher) -> C
     let secret = |name: &str| SdsSecretConfig {
         name: name.to_owned(),
         sds_config: Some(ConfigSource {
+            initial_fetch_timeout: None,
             resource_api_version: ApiVersion::V3.into(),
             config_source_specifier: Some(ConfigSourceSpecifier::PathConfigSource(
                 PathConfigSource {

@@ -61,11 +61,12 @@ pub fn cluster(
         value: protocols.encode_to_vec(),
     };
     let options = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions".to_owned();
-    // Without this, clients fail calls above 1,024 in flight.
+    // Without this, clients fail calls above 1,024 in flight, and Envoy retries 3 at a time.
     let thresholds = Thresholds {
         max_connections: Some(CONNECTIONS_MAX),
         max_pending_requests: Some(u32::MAX),
         max_requests: Some(u32::MAX),
+        max_retries: Some(u32::MAX),
     };
     Resource::new(
         Type::Cluster,
@@ -92,8 +93,10 @@ pub fn cluster(
             lrs_server: Some(ConfigSource {
                 resource_api_version: ApiVersion::V3.into(),
                 config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),
+                ..ConfigSource::default()
             }),
             lrs_report_endpoint_metrics,
+            ..Cluster::default()
         },
     )
 }
@@ -110,5 +113,6 @@ fn outlier_detection() -> OutlierDetection {
         enforcing_consecutive_5xx: Some(0),
         enforcing_success_rate: Some(0),
         enforcing_local_origin_success_rate: Some(0),
+        ..OutlierDetection::default()
     }
 }

@@ -130,7 +130,9 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
         retry_policy: Some(RetryPolicy {
             retry_on: RETRY_ON.to_owned(),
             num_retries: Some(RETRIES),
+            ..RetryPolicy::default()
         }),
+        ..RouteAction::default()
     };
     VirtualHost {
         name: host.service.to_owned(),
