@@ -136,6 +136,10 @@ const BOUNDS: &[Bound] = &[
         ["pick", "1000 endpoints", pick::PART_OF_CALL],
         Below(Fixed(1.0)),
     ),
+    bound(
+        ["pick", "1000 endpoints", pick::RULES_PART_OF_CALL],
+        Below(Fixed(2.0)),
+    ),
     // The time of a pick must not depend on the number of endpoints. The tolerance is 50 %.
     bound(
         ["pick", "1000 endpoints", pick::TIME],

@@ -15,13 +15,16 @@ use crate::args::ChangeArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::percent::Percent;
-use crate::output::route;
 use crate::output::table::{Cell, FAINT, GOOD, NOTICE, Table};
+use crate::output::{route, rules};
 use crate::replaced;
 use crate::wait;
 
 /// The note after a dry run.
 pub(crate) const DRY_RUN: &str = "dry run: nothing was changed";
+
+/// The maximum number of attempts to edit a route. It may change between reading and writing.
+const ATTEMPTS_MAX: u32 = 10;
 
 /// The data that the results of all changes have.
 pub(crate) trait Outcome: Serialize {
@@ -168,6 +171,39 @@ pub(crate) async fn shift(
     routes(context, args, &services, send).await
 }
 
+/// Like [`shift`], for a change that `plan` derives from the current route. If the route changes in
+/// the meantime, it tries again.
+pub(crate) async fn edit(
+    context: &Context,
+    args: &ChangeArgs,
+    service: &str,
+    retry: bool,
+    plan: impl Fn(&Route) -> ServiceShift,
+) -> Result<(), CliError> {
+    let expected = args.expected_revision(service)?;
+    let send = async |options: &ChangeOptions| {
+        let options = ChangeOptions {
+            retry,
+            ..options.clone()
+        };
+        let mut attempts = 1;
+        loop {
+            let current = context.admin.route(service).await?;
+            let shift = ServiceShift {
+                expected_route_revision: Some(expected.unwrap_or(current.route_revision)),
+                ..plan(current.route())
+            };
+            match context.admin.shift(&[shift], &options).await {
+                Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {
+                    attempts += 1;
+                }
+                answer => return answer,
+            }
+        }
+    };
+    routes(context, args, &[service.to_owned()], send).await
+}
+
 /// Converts an error. It names the request id if the change may have been made.
 pub(crate) fn error(error: Error, options: &ChangeOptions) -> CliError {
     let is_unknown = matches!(error, Error::UnknownOutcome { .. });
@@ -191,8 +227,12 @@ fn change_table(change: &RouteChange) -> String {
     let before = change.before.as_ref().unwrap_or(&nothing);
     let differences = route::differences(&route::policy(before), &route::policy(change.after()));
     let mut text = String::new();
-    if before.weights != change.after().weights || differences.is_empty() {
+    let has_other_rules = before.rules != change.after().rules;
+    if before.weights != change.after().weights || (differences.is_empty() && !has_other_rules) {
         text.push_str(&weight_table(change, before));
+    }
+    if has_other_rules {
+        text.push_str(&rules::change_table(change, before));
     }
     if !differences.is_empty() {
         let mut table = Table::new(&["SERVICE", "SETTING", "BEFORE", "AFTER"]);

@@ -16,6 +16,7 @@ pub(crate) mod reroute;
 pub(crate) mod resolve;
 pub(crate) mod rollback;
 pub(crate) mod rollout;
+pub(crate) mod route;
 #[cfg(unix)]
 pub(crate) mod run;
 pub(crate) mod serve;

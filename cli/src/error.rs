@@ -61,7 +61,7 @@ run exits with the code of its program, or with 128 + the signal that ended the 
   127  the program does not exist";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
-const FLAGS: [(&str, &str); 20] = [
+const FLAGS: [(&str, &str); 25] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
     ("instance.capacity", "--capacity"),
@@ -76,8 +76,13 @@ const FLAGS: [(&str, &str); 20] = [
     ("policy.outliers.base_ejection", "--ejection"),
     ("policy.outliers.consecutive_failures", "--eject-after"),
     ("policy.outliers.max_ejected_percent", "--max-ejected"),
+    ("policy.slow_start", "--slow-start"),
     ("policy.subset_size", "--subset"),
     ("policy.warm_up", "--warm-up"),
+    ("rules.cookie", "--cookie"),
+    ("rules.group", "--to"),
+    ("rules.header", "--header"),
+    ("rules.path_prefix", "--path-prefix"),
     ("step_time", "--step-time"),
     ("steps", "--steps"),
     ("teardown_after", "--teardown-after"),

@@ -30,7 +30,7 @@ use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
     auth, canary, cert, cluster, completions, console, demo, forget, history, instance, policy,
-    register, reroute, resolve, rollback, rollout, serve, services, shift, snapshot, status,
+    register, reroute, resolve, rollback, rollout, route, serve, services, shift, snapshot, status,
     switch, teardown, watch, xds,
 };
 use crate::context::Context;
@@ -98,6 +98,9 @@ enum Command {
     /// After a restore, send calls to the groups that run now
     #[command(after_help = reroute::EXAMPLES)]
     Reroute(reroute::RerouteArgs),
+    /// Show or change the rules that send calls to a group by header, cookie or path
+    #[command(after_help = route::EXAMPLES)]
+    Route(route::RouteArgs),
     /// Show or change how callers choose instances
     #[command(after_help = policy::EXAMPLES)]
     Policy(policy::PolicyArgs),
@@ -216,6 +219,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Shift(args) => shift::run(args, &context()?).await,
         Command::Switch(args) => switch::run(args, &context()?).await,
         Command::Reroute(args) => reroute::run(args, &context()?).await,
+        Command::Route(args) => route::run(args, &context()?).await,
         Command::Policy(args) => policy::run(args, &context()?).await,
         Command::Rollback(args) => rollback::run(args, &context()?).await,
         Command::Teardown(args) => teardown::run(args, &context()?).await,

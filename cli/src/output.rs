@@ -8,6 +8,7 @@ pub(crate) mod percent;
 pub(crate) mod queue;
 pub(crate) mod rollout;
 pub(crate) mod route;
+pub(crate) mod rules;
 pub(crate) mod table;
 
 use std::io::{self, IsTerminal, Write};

@@ -7,6 +7,7 @@ use trimtab_proto::v1::RouteChange;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::author;
+use crate::output::rules;
 
 /// The time limit of the check. It also applies if the time of the command is over.
 pub(crate) const ASK_WITHIN: Duration = Duration::from_secs(2);
@@ -41,9 +42,9 @@ pub(crate) async fn check_routes(
     Ok(())
 }
 
-/// Returns the change that replaced the settings of the change of `revision`: its weights, or its
-/// policy if only the policy changed. Returns `None` while these settings are in effect. The
-/// history begins with the newest change.
+/// Returns the change that replaced the settings of the change of `revision`: its weights, or else
+/// the rules that it added or removed, or else its policy. Returns `None` while these settings are
+/// in effect. The history begins with the newest change.
 fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let position = history
         .iter()
@@ -55,6 +56,10 @@ fn replacement(history: &[RouteChange], revision: u64) -> Option<&RouteChange> {
     let replaces = |later: &&RouteChange| {
         if set_weights {
             later.after().weights != made.after().weights
+        } else if let Some(before) = before.filter(|before| before.rules != made.after().rules) {
+            let now = &later.after().rules;
+            rules::except(made.after(), before).any(|added| !now.contains(added))
+                || rules::except(before, made.after()).any(|removed| now.contains(removed))
         } else {
             later.after().policy != made.after().policy
         }
@@ -78,7 +83,7 @@ mod tests {
                 subset_size: *subset,
                 ..RoutePolicy::default()
             }),
-            salt: 0,
+            ..Route::default()
         };
         let changes = routes
             .iter()

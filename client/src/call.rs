@@ -25,6 +25,7 @@ use crate::call::response_body::ResponseBody;
 pub use crate::call::retry::RetryPolicy;
 use crate::endpoint::{Endpoint, InFlight, Outcome};
 use crate::error::Error;
+use crate::propagation::Propagated;
 use crate::service::ServiceChannel;
 
 pub(crate) mod attempt;
@@ -120,6 +121,7 @@ pub(crate) fn call(
     request: Request<Body>,
 ) -> impl Future<Output = Result<Response<Body>, Status>> + Send {
     let (mut head, body) = request.into_parts();
+    Propagated::add_current_to(&mut head.headers);
     head.headers.entry(USER_AGENT).or_insert(AGENT);
     options.idempotent |= head.extensions.get::<Idempotent>().is_some();
     let deadline = head.extensions.get::<Deadline>();
@@ -153,8 +155,12 @@ pub(crate) fn call(
 impl Call {
     async fn run(mut self: Box<Self>) -> Result<Response<Body>, Error> {
         self.options.retry.deposit();
-        self.channel.count_if_unreachable(&self.affinity);
-        let first = match self.channel.pick_now(None, &[], &self.affinity) {
+        self.channel
+            .count_if_unreachable(Some(&self.head), &self.affinity);
+        let first = match self
+            .channel
+            .pick_now(None, &[], Some(&self.head), &self.affinity)
+        {
             Ok(first) => first,
             Err(choice) => Box::pin(self.pick(choice)).await?,
         };
@@ -194,6 +200,7 @@ impl Call {
         let picked = self.channel.pick(
             choice,
             &self.tried,
+            Some(&self.head),
             &self.affinity,
             wait_for_ready,
             deadline,
@@ -303,7 +310,9 @@ impl Call {
         choice: Option<GroupChoice>,
         waiting: &[Arc<Endpoint>],
     ) -> Option<InFlight> {
-        let picked = self.channel.pick_now(choice, &self.tried, &self.affinity);
+        let picked = self
+            .channel
+            .pick_now(choice, &self.tried, Some(&self.head), &self.affinity);
         let in_flight = picked.ok()?;
         if waiting.iter().any(|endpoint| in_flight.is_at(endpoint)) {
             in_flight.end(Outcome::NotSent);
@@ -341,7 +350,7 @@ impl Call {
     }
 
     fn fail(mut self: Box<Self>) -> Result<Response<Body>, Error> {
-        if self.started == 0 {
+        if self.started == 0 && self.channel.follows_weights(Some(&self.head)) {
             self.channel.subscription().loads().call_refused();
         }
         match self.last_failure.take() {

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http::request;
 use tokio::time::Instant;
 use trimtab_client_core::balance::endpoint::Connection as _;
 use trimtab_client_core::explain::Explanation;
@@ -15,8 +16,8 @@ use crate::endpoint::{InFlight, Outcome};
 use crate::error::Error;
 use crate::service::ServiceChannel;
 
-/// Picks an endpoint for each call, by the same rules as a [`Balancer`](crate::Balancer). Cheap to
-/// clone.
+/// Picks an endpoint for each call, as a [`Balancer`](crate::Balancer) does. Cheap to clone. It
+/// does not see the request, so the rules of the route do not apply.
 ///
 /// Make the call yourself, then report how it ended:
 ///
@@ -76,7 +77,7 @@ impl EndpointPicker {
     /// # Errors
     /// [`Error::NoInstance`]: no endpoint was connected within that time.
     pub async fn pick(&self) -> Result<PickedEndpoint, Error> {
-        self.pick_with(&Affinity::default()).await
+        self.pick_with(None, &Affinity::default()).await
     }
 
     /// Like [`pick`](Self::pick), for a call with a session key. See [`crate::sticky`]. Send
@@ -89,7 +90,7 @@ impl EndpointPicker {
             bucket: None,
             key: Some(key.clone()),
         };
-        self.pick_with(&affinity).await
+        self.pick_with(None, &affinity).await
     }
 
     /// Like [`pick_for_key`](Self::pick_for_key), with the bucket of the request that this process
@@ -102,17 +103,21 @@ impl EndpointPicker {
             bucket: Some(bucket),
             key: None,
         };
-        self.pick_with(&affinity).await
+        self.pick_with(None, &affinity).await
     }
 
-    pub(crate) async fn pick_with(&self, affinity: &Affinity) -> Result<PickedEndpoint, Error> {
-        self.channel.count_if_unreachable(affinity);
+    pub(crate) async fn pick_with(
+        &self,
+        request: Option<&request::Parts>,
+        affinity: &Affinity,
+    ) -> Result<PickedEndpoint, Error> {
+        self.channel.count_if_unreachable(request, affinity);
         let deadline = self
             .timeout
             .and_then(|timeout| Instant::now().checked_add(timeout));
-        let in_flight = self
-            .channel
-            .pick(None, &[], affinity, self.wait_for_ready, deadline);
+        let in_flight =
+            self.channel
+                .pick(None, &[], request, affinity, self.wait_for_ready, deadline);
         Ok(PickedEndpoint {
             in_flight: in_flight.await?,
             channel: Arc::clone(&self.channel),

@@ -71,7 +71,11 @@ pub enum Error {
     },
 
     /// No endpoint of the service could take the call.
-    #[error("no instance of {service} {}", why_none(*known, *without_free_stream, last_error))]
+    #[error(
+        "no instance of {service}{} {}",
+        for_rule(rule),
+        why_none(*known, *without_free_stream, last_error)
+    )]
     NoInstance {
         /// The service called.
         service: String,
@@ -81,6 +85,9 @@ pub enum Error {
         without_free_stream: usize,
         /// The last connection error.
         last_error: Option<String>,
+        /// The rule that matches the call, such as "header x-tester=alice to v42". The numbers are
+        /// then those of its group.
+        rule: Option<String>,
     },
 
     /// The connection broke after the call was sent.
@@ -114,6 +121,11 @@ pub enum Error {
     /// Another status that the registry returned.
     #[error("{} ({:?})", .0.message(), .0.code())]
     Other(Box<Status>),
+}
+
+fn for_rule(rule: &Option<String>) -> String {
+    let text = rule.as_ref().map(|rule| format!(" for the rule `{rule}`"));
+    text.unwrap_or_default()
 }
 
 fn why_none(known: usize, without_free_stream: usize, last_error: &Option<String>) -> String {

@@ -44,6 +44,7 @@ use crate::client::Client;
 use crate::endpoint::Outcome;
 use crate::endpoint_picker::{EndpointPicker, PickedEndpoint};
 use crate::error::Error;
+use crate::propagation::Propagated;
 
 /// The default suffix of hosts that are services.
 const SUFFIX: &str = "trimtab";
@@ -189,7 +190,8 @@ where
             };
             let picker = names.picker(&service).await?;
             let (mut head, body) = request.into_parts();
-            let picked = picker.pick_with(&Affinity::of(&head)).await?;
+            Propagated::add_current_to(&mut head.headers);
+            let picked = picker.pick_with(Some(&head), &Affinity::of(&head)).await?;
             if let Some(bucket) = picked.bucket() {
                 bucket.write_to(&mut head.headers);
             }

@@ -159,6 +159,12 @@
 //! With a [`StickyKey`](sticky::StickyKey), such as a user's id, all calls of the user go to the
 //! same release during a rollout. See [`sticky`].
 //!
+//! # Routing by request
+//!
+//! A rule of the route sends the calls with a header, a cookie or a path to one group:
+//! `trimtab route catalog --header x-tester=alice --to v42`. Callers need no code for that.
+//! [`propagation`] passes such headers on to the next services.
+//!
 //! # Other protocols
 //!
 //! [`layer::ResolveLayer`] lets HTTP clients request `http://catalog.trimtab/items/7`. For
@@ -178,6 +184,7 @@
 
 pub mod incoming;
 pub mod layer;
+pub mod propagation;
 pub mod registry;
 pub mod sticky;
 

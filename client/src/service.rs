@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use http::request;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{sleep, sleep_until, timeout_at};
@@ -188,9 +189,21 @@ impl ServiceChannel {
     }
 
     /// Call it once for each call, before its first pick.
-    pub(crate) fn count_if_unreachable(&self, affinity: &Affinity) {
+    pub(crate) fn count_if_unreachable(
+        &self,
+        request: Option<&request::Parts>,
+        affinity: &Affinity,
+    ) {
         let picker = self.shared.picker.load();
-        picker.count_if_unreachable(affinity, Instant::now);
+        picker.count_if_unreachable(request, affinity, Instant::now);
+    }
+
+    /// Whether no rule routes this call now. Only such calls count as failures of the whole
+    /// service if they find no instance.
+    pub(crate) fn follows_weights(&self, request: Option<&request::Parts>) -> bool {
+        let picker = self.shared.picker.load();
+        let (_, rule) = picker.for_request(request);
+        rule.is_none()
     }
 
     /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier
@@ -206,16 +219,18 @@ impl ServiceChannel {
         &self,
         mut choice: Option<GroupChoice>,
         tried: &[Arc<Endpoint>],
+        request: Option<&request::Parts>,
         affinity: &Affinity,
         wait_for_ready: bool,
         deadline: Option<tokio::time::Instant>,
     ) -> Result<InFlight, Error> {
-        if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, affinity) {
+        if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity) {
             return Ok(in_flight);
         }
-        let waiting = self.subscription.loads().wait(tried.is_empty());
+        let counts = tried.is_empty() && self.follows_weights(request);
+        let waiting = self.subscription.loads().wait(counts);
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
-            return Err(self.shared.no_instance());
+            return Err(self.shared.no_instance(request));
         };
         let mut version = self.shared.version.subscribe();
         let picked = async {
@@ -223,8 +238,9 @@ impl ServiceChannel {
                 version.borrow_and_update();
                 // Created before the pick, so that no freed stream is missed.
                 let stream_freed = self.shared.context.stream_freed.notified();
-                let may_wait = wait_for_ready || self.shared.may_become_available();
-                if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, affinity) {
+                let may_wait = wait_for_ready || self.shared.may_become_available(request);
+                if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity)
+                {
                     return Some(in_flight);
                 }
                 if !may_wait {
@@ -247,7 +263,7 @@ impl ServiceChannel {
             None => picked.await,
         };
         let in_flight = picked.ok_or_else(|| {
-            let no_instance = self.shared.no_instance();
+            let no_instance = self.shared.no_instance(request);
             let untrusted = self.subscription.untrusted();
             untrusted
                 .filter(|_| self.revision() == 0)
@@ -263,9 +279,10 @@ impl ServiceChannel {
         &self,
         mut choice: Option<GroupChoice>,
         tried: &[Arc<Endpoint>],
+        request: Option<&request::Parts>,
         affinity: &Affinity,
     ) -> Result<InFlight, Option<GroupChoice>> {
-        let picked = self.shared.try_pick(&mut choice, tried, affinity);
+        let picked = self.shared.try_pick(&mut choice, tried, request, affinity);
         picked.ok_or(choice)
     }
 }
@@ -279,12 +296,14 @@ impl Shared {
         &self,
         choice: &mut Option<GroupChoice>,
         tried: &[Arc<Endpoint>],
+        request: Option<&request::Parts>,
         affinity: &Affinity,
     ) -> Option<InFlight> {
         let picker = self.picker.load();
+        let (picker, _) = picker.for_request(request);
         loop {
             let (now, rng) = (Instant::now(), &mut rand::rng());
-            let (endpoint, pick_context) = pick(&picker, choice, tried, affinity, now, rng)?;
+            let (endpoint, pick_context) = pick(picker, choice, tried, affinity, now, rng)?;
             let stream = match self.context.protocol {
                 Protocol::Tcp => None,
                 Protocol::Http2 { .. } => match endpoint.connection.acquire_stream() {
@@ -304,17 +323,19 @@ impl Shared {
 
     /// Whether an endpoint may be available soon: there is no view yet, a connection is
     /// being opened, or only free streams are missing.
-    fn may_become_available(&self) -> bool {
+    fn may_become_available(&self, request: Option<&request::Parts>) -> bool {
         let picker = self.picker.load();
+        let (picker, _) = picker.for_request(request);
         picker.revision() == 0
             || Arc::strong_count(&self.context.connecting) > 1
             || picker.fallback_level() != FallbackLevel::Nothing
     }
 
-    fn no_instance(&self) -> Error {
+    fn no_instance(&self, request: Option<&request::Parts>) -> Error {
         self.metrics.no_instance.increment(1);
         let last_error = &self.context.last_error;
         let picker = self.picker.load();
+        let (picker, rule) = picker.for_request(request);
         let endpoints = picker.endpoints();
         let stats = endpoints.iter().map(|endpoint| endpoint.stats());
         let is_full = |stats: &&Arc<EndpointStats>| stats.is_connected() && !stats.is_available();
@@ -323,6 +344,7 @@ impl Shared {
             known: endpoints.len(),
             without_free_stream: stats.filter(is_full).count(),
             last_error: last_error.lock().clone(),
+            rule: rule.map(str::to_owned),
         }
     }
 }

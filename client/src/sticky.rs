@@ -22,10 +22,10 @@
 //! # }
 //! ```
 //!
-//! The called service finds the bucket in the header [`BUCKET_HEADER`]. When it calls other
-//! services for the same user, it puts the result of [`Bucket::from_headers`] into the extensions
-//! of those requests. The user then gets the same release everywhere, if the routes have the same
-//! weights.
+//! The called service finds the bucket in the header [`BUCKET_HEADER`]. It passes the bucket on
+//! to other services with [`propagation`](crate::propagation), or as an extension of its requests:
+//! see [`Bucket::from_headers`]. The newest release of each service has the lowest buckets. So a
+//! user gets the new release everywhere or nowhere, if these releases have the same weight.
 //!
 //! Remove the header from requests of untrusted clients: it selects the release.
 

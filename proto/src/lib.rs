@@ -7,6 +7,7 @@
 mod alarm;
 mod display;
 mod getters;
+mod rule;
 mod status;
 
 pub mod digest;

@@ -6,6 +6,7 @@ mod instance;
 mod policy;
 mod rollout;
 mod route;
+mod rule;
 
 pub(crate) use duration::duration;
 pub(crate) use frame::{FRAME_HEAD_BYTES, frame, frame_with};

@@ -132,6 +132,7 @@ impl World {
             expected: None,
             min_ready: None,
             policy,
+            rules: None,
         };
         let (shifts, change) = (vec![shift], change());
         self.apply(&Command::Shift(Shift { shifts, change }));

@@ -185,6 +185,7 @@ impl Stage {
                     expected: None,
                     min_ready: Some(0),
                     policy: None,
+                    rules: None,
                 }],
                 change: Change {
                     force: true,

@@ -155,6 +155,7 @@ async fn sick_instance_does_not_refuse_a_switch_and_is_named() {
             instance_id: "c".to_owned(),
             errors: 300,
             client_errors: 0,
+            by_rule: false,
         });
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");

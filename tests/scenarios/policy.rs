@@ -25,6 +25,7 @@ fn every_policy() -> Policy {
         prefer_zone: true,
         subset_size: NonZeroU32::new(50),
         warm_up: Duration::from_secs(30),
+        slow_start: Duration::from_secs(20),
         outliers: OutlierPolicy {
             enabled: false,
             consecutive_failures: 3,

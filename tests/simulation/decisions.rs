@@ -102,6 +102,7 @@ fn would_hold(before: &Registry, old: &Service, at: Position, registration: &Com
         expected: None,
         min_ready: None,
         policy: None,
+        rules: None,
     }];
     let change = Change::default();
     let mut registry = before.clone();

@@ -73,6 +73,8 @@ impl Former {
             told_at_ms: 0,
             weights: view.route.weights.clone(),
             policy: view.route.policy,
+            rules: view.route.rules.clone(),
+            bucket_order: view.route.bucket_order.clone(),
             first_registration_at_ms: view.first_registration_at_ms,
         }))
     }

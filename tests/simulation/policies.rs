@@ -65,6 +65,7 @@ pub(crate) fn policy(chance: &mut Chance) -> RoutePolicy {
         prefer_zone: chance.per_mille(500),
         subset_size: Count::new("subset", subset).expect("in range"),
         warm_up: Span::from_millis("warm-up", warm_up).expect("in range"),
+        slow_start: Span::default(),
         outliers: outliers(chance),
     }
 }

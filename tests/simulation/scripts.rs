@@ -316,6 +316,7 @@ impl Script {
                 expected: expected.map(Revision),
                 min_ready: None,
                 policy: Some(policy),
+                rules: None,
             });
         }
         (

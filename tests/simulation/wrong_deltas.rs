@@ -45,6 +45,10 @@ fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
     let route = view.route.get_or_insert_default();
     if !delta.weights.is_empty() {
         route.weights.clone_from(&delta.weights);
+        route.bucket_order.clone_from(&delta.bucket_order);
+    }
+    if let Some(all) = &delta.rules {
+        route.rules.clone_from(&all.rules);
     }
     route.policy = delta.policy.or(route.policy);
     route.salt = delta.salt.unwrap_or(route.salt);

@@ -46,7 +46,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::group", "model::rollout"],
     &["model::history"],
     &["model::route"],
-    &["model::policy"],
+    &["model::policy", "model::rule"],
     &["model::instances"],
     &["model::instance"],
     &["model::rejection"],
@@ -74,7 +74,7 @@ const CLIENT: &[&[&str]] = &[
     &["endpoint"],
     &["registry"],
     &["call::status_details"],
-    &["incoming"],
+    &["incoming", "propagation"],
 ];
 
 /// The modules of the client's part without I/O, in the same order.
@@ -84,7 +84,7 @@ const CLIENT_CORE: &[&[&str]] = &[
     &["load_report"],
     &["metrics"],
     &["view"],
-    &["policy", "sticky", "caller_info", "outcome"],
+    &["policy", "rules", "sticky", "caller_info", "outcome"],
 ];
 
 #[test]

@@ -130,6 +130,7 @@ pub(crate) fn shift(service: &ServiceName, number: u64) -> Result<Command, Failu
             expected: None,
             min_ready: Some(1),
             policy: None,
+            rules: None,
         }],
         change: Change::default(),
     }))

@@ -3,6 +3,7 @@
 
 mod calls;
 mod endpoints;
+mod rules;
 mod tower_p2c;
 
 use std::hint::black_box;
@@ -18,6 +19,7 @@ use crate::error::{Error, Result};
 
 pub(crate) const TIME: &str = "least loaded, ns";
 pub(crate) const PART_OF_CALL: &str = "least loaded, % of a single call";
+pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
 /// CPU time of the caller for a call over a tonic channel.
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for a call through the balancer.
@@ -69,6 +71,9 @@ fn measure(rounds: usize) -> Result<Measured> {
                 add(PART_OF_CALL, time * 100.0 / call);
             }
         }
+        let time = pick_with_rules(endpoints, picks)?;
+        add("16 rules, ns", time);
+        add(RULES_PART_OF_CALL, time * 100.0 / call);
         let mut p2c = tower_p2c::balancer(endpoints);
         add(
             "tower's p2c, ns",
@@ -85,6 +90,15 @@ fn pick(count: usize, balancing: Balancing, picks: usize) -> Result<f64> {
     Ok(cpu_nanos(picks, || {
         black_box(endpoints.pick(&affinities[next]));
         next = (next + 1) % affinities.len();
+    }))
+}
+
+fn pick_with_rules(count: usize, picks: usize) -> Result<f64> {
+    let endpoints = Endpoints::with_rules(count, Balancing::LeastLoaded, rules::sixteen());
+    let endpoints = endpoints.map_err(Error::other("a view"))?;
+    let request = rules::unmatched_request().map_err(Error::other("a request"))?;
+    Ok(cpu_nanos(picks, || {
+        black_box(endpoints.pick_for(black_box(&request)));
     }))
 }
 

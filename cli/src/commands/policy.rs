@@ -5,10 +5,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
-use trimtab_client::Error;
+use trimtab_admin::change::{ServiceShift, ShiftTarget};
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
-use trimtab_proto::v1::{GetRouteResponse, ShiftResponse};
+use trimtab_proto::v1::{GetRouteResponse, Route};
 
 use crate::args::{self, ChangeArgs};
 use crate::change;
@@ -17,10 +16,6 @@ use crate::error::CliError;
 use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::table::{Cell, FAINT, NOTICE, PLAIN, Table};
-
-/// The maximum number of attempts to write the policy. The route may change between reading and
-/// writing.
-const ATTEMPTS_MAX: u32 = 10;
 
 pub(crate) const EXAMPLES: &str = "\
 Without settings, the command shows the policy. Settings apply to all groups of the service and
@@ -70,6 +65,10 @@ struct Settings {
     /// Time in which a group that never had weight reaches its share: at most 1h, or off
     #[arg(long, value_name = "DURATION")]
     warm_up: Option<WarmUp>,
+
+    /// Time in which a new instance reaches its share of its group's calls: at most 1h, or off
+    #[arg(long, value_name = "DURATION")]
+    slow_start: Option<WarmUp>,
 
     /// Failed calls in a row after which a caller ejects an instance: 1 to 1,000, or off
     #[arg(long, value_name = "N")]
@@ -131,41 +130,11 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
         context.note_if_stale(route.possibly_stale);
         return context.output.result(&route, shown);
     }
-    let expected = args.change.expected_revision(&args.service)?;
-    let send = async |options: &ChangeOptions| change(args, context, expected, options).await;
-    change::routes(
-        context,
-        &args.change,
-        std::slice::from_ref(&args.service),
-        send,
-    )
-    .await
-}
-
-/// Reads the policy and writes it back with the new settings. If the route changed in the meantime,
-/// it tries again.
-async fn change(
-    args: &PolicyArgs,
-    context: &Context,
-    expected: Option<u64>,
-    options: &ChangeOptions,
-) -> Result<ShiftResponse, Error> {
-    let mut attempts = 1;
-    loop {
-        let current = context.admin.route(&args.service).await?;
-        let shift = ServiceShift {
-            policy: Some(args.settings.applied_to(route::policy(current.route()))),
-            expected_route_revision: Some(expected.unwrap_or(current.route_revision)),
-            ..ServiceShift::new(&args.service, ShiftTarget::Keep)
-        };
-        match context.admin.shift(&[shift], options).await {
-            // The route changed after the policy was read.
-            Err(Error::Conflict(_)) if expected.is_none() && attempts < ATTEMPTS_MAX => {
-                attempts += 1;
-            }
-            answer => return answer,
-        }
-    }
+    let edit = |current: &Route| ServiceShift {
+        policy: Some(args.settings.applied_to(route::policy(current))),
+        ..ServiceShift::new(&args.service, ShiftTarget::Keep)
+    };
+    change::edit(context, &args.change, &args.service, false, edit).await
 }
 
 fn shown(current: &GetRouteResponse) -> String {
@@ -198,6 +167,7 @@ impl Settings {
             || self.prefer_zone.is_some()
             || self.subset.is_some()
             || self.warm_up.is_some()
+            || self.slow_start.is_some()
             || self.eject_after.is_some()
             || self.max_ejected.is_some()
             || self.ejection.is_some()
@@ -219,6 +189,7 @@ impl Settings {
             prefer_zone: on(self.prefer_zone, now.prefer_zone),
             subset_size: self.subset.map_or(now.subset_size, |Subset(size)| size),
             warm_up: self.warm_up.map_or(now.warm_up, |WarmUp(span)| span),
+            slow_start: self.slow_start.map_or(now.slow_start, |WarmUp(span)| span),
             outliers: OutlierPolicy {
                 enabled: (self.eject_after)
                     .map_or(outliers.enabled, |eject_after| eject_after.0.is_some()),
@@ -321,6 +292,7 @@ mod tests {
             prefer_zone: true,
             subset_size: NonZeroU32::new(50),
             warm_up: Duration::from_millis(90_500),
+            slow_start: Duration::from_secs(20),
             outliers: OutlierPolicy {
                 enabled: true,
                 consecutive_failures: 3,

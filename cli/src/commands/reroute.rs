@@ -145,6 +145,7 @@ async fn change_all(
             let shift = ServiceShift {
                 expected_route_revision: Some(planned.route_revision),
                 policy: Some(route::policy(to)),
+                rules: Some(to.rules.clone()),
                 ..ServiceShift::new(
                     &planned.service,
                     ShiftTarget::Weights(to.weights_by_group()),
@@ -193,6 +194,7 @@ fn plan(status: &DescribeResponse) -> Option<Rerouted> {
         (None, Some(only), None) => Outcome::Rerouted {
             to: Route {
                 weights: vec![GroupWeight::new(only, WHOLE_BASIS_POINTS)],
+                bucket_order: vec![only.clone()],
                 ..status.route().clone()
             },
         },

@@ -8,6 +8,7 @@ use crate::error::CliError;
 use crate::output::instance::status_cell;
 use crate::output::route;
 use crate::output::route::route_line;
+use crate::output::rules;
 use crate::output::table::Table;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -67,11 +68,12 @@ fn table(view: &ServiceView) -> String {
     }
     let policy = route::unusual(view.route());
     format!(
-        "{}: {}, revision {}, route set by revision {}\n{}{}",
+        "{}: {}, revision {}, route set by revision {}\n{}{}{}",
         view.service,
         route_line(view.route()),
         view.revision,
         view.route_revision,
+        rules::lines(view.route()),
         policy.map_or(String::new(), |unusual| format!("policy: {unusual}\n")),
         table.render()
     )

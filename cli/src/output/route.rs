@@ -7,6 +7,7 @@ use trimtab_client::policy::Policy;
 use trimtab_proto::v1::{Route, RouteChange};
 
 use crate::output::percent::Percent;
+use crate::output::rules;
 use crate::output::table::NOTHING;
 
 /// The policy that callers apply for a route.
@@ -15,7 +16,7 @@ pub(crate) fn policy(route: &Route) -> Policy {
 }
 
 /// Returns every setting with its value, in the order and with the names of the flags.
-pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
+pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 9] {
     let outliers = &policy.outliers;
     let eject_after = if outliers.enabled {
         outliers.consecutive_failures.to_string()
@@ -27,6 +28,7 @@ pub(crate) fn of(policy: &Policy) -> [(&'static str, String); 8] {
         ("prefer-zone", on_off(policy.prefer_zone)),
         ("subset", subset(policy.subset_size)),
         ("warm-up", warm_up(policy.warm_up)),
+        ("slow-start", warm_up(policy.slow_start)),
         ("eject-after", eject_after),
         ("max-ejected", format!("{}%", outliers.max_ejected_percent)),
         ("ejection", exact_duration(outliers.base_ejection)),
@@ -53,7 +55,7 @@ pub(crate) fn unusual(route: &Route) -> Option<String> {
 }
 
 /// Formats the route before and after a change, each as one line. A line has the weights, unless
-/// only the policy changed, and the settings that differ.
+/// only other parts changed, and the rules and settings that differ.
 pub(crate) fn sides(change: &RouteChange) -> (String, String) {
     let after = change.after();
     let Some(before) = &change.before else {
@@ -61,9 +63,14 @@ pub(crate) fn sides(change: &RouteChange) -> (String, String) {
     };
     let differences = differences(&policy(before), &policy(after));
     let (mut old, mut new) = (Vec::new(), Vec::new());
-    if before.weights != after.weights || differences.is_empty() {
+    let rules = rules::sides(before, after);
+    if before.weights != after.weights || (differences.is_empty() && rules.is_none()) {
         old.push(route_line(before));
         new.push(route_line(after));
+    }
+    if let Some((was, is)) = rules {
+        old.push(was);
+        new.push(is);
     }
     for (setting, was, is) in differences {
         old.push(format!("{setting} {was}"));

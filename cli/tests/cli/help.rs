@@ -17,6 +17,7 @@ const VERBS: &[&str] = &[
     "shift",
     "switch",
     "reroute",
+    "route",
     "policy",
     "rollback",
     "teardown",

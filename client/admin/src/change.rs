@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trimtab_client::policy::Policy;
+use trimtab_proto::v1::Rule;
 
 /// The sum of all weights.
 pub const WHOLE_BASIS_POINTS: u32 = 10_000;
@@ -40,7 +41,7 @@ pub enum ShiftTarget {
         /// The share of that group.
         share: CanaryShare,
     },
-    /// The weights do not change, only the policy.
+    /// The weights do not change, only the policy or the rules.
     Keep,
 }
 
@@ -67,6 +68,8 @@ pub struct ServiceShift {
     pub min_ready: Option<u32>,
     /// A new policy. `None`: the policy does not change.
     pub policy: Option<Policy>,
+    /// All new rules, at most 16. `None`: the rules do not change.
+    pub rules: Option<Vec<Rule>>,
 }
 
 impl ServiceShift {
@@ -78,6 +81,7 @@ impl ServiceShift {
             expected_route_revision: None,
             min_ready: None,
             policy: None,
+            rules: None,
         }
     }
 }
@@ -111,11 +115,11 @@ pub enum Undo {
     /// from 0. Refused if that group had traffic before.
     LastGroup,
     /// Restores the weights of the last route in which this group had no weight, but keeps later
-    /// changes of other groups. The policy does not change. The group is then rolled back, unless
-    /// it is a standby group.
+    /// changes of other groups. Its rules are removed, and the policy does not change. The group is
+    /// then rolled back, unless it is a standby group.
     Group(String),
-    /// Undoes the last change of weights or policy. If it is repeated, it undoes the change before
-    /// that.
+    /// Undoes the last change of weights, rules or policy. If it is repeated, it undoes the change
+    /// before that.
     LastChange,
     /// Restores the route of this revision.
     Since(u64),

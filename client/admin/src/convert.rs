@@ -51,6 +51,7 @@ pub(crate) fn shift_to_wire(shift: &ServiceShift) -> wire::ServiceShift {
         expected_route_revision: shift.expected_route_revision,
         min_ready: shift.min_ready,
         policy: shift.policy.as_ref().map(wire::RoutePolicy::from),
+        rules: shift.rules.clone().map(|rules| wire::Rules { rules }),
     }
 }
 

@@ -19,6 +19,7 @@ mod properties_tests;
 #[cfg(test)]
 mod regression_tests;
 mod retained_endpoints;
+mod slow_start;
 mod subset;
 #[cfg(test)]
 pub(crate) mod test_support;

@@ -43,7 +43,7 @@ pub struct GroupExplanation {
     pub name: String,
     /// The weight in the route, in basis points.
     pub weight: u32,
-    /// The group's share of new calls, in percent.
+    /// The group's share of the new calls that follow the weights, in percent.
     pub share: f64,
     /// The reason why the share differs from the weight, or another problem.
     pub note: Option<Note>,
@@ -147,9 +147,11 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
         let endpoints: BTreeMap<&str, &Arc<Endpoint<C>>> = endpoints.collect();
         let groups = source.view.groups.iter().map(|group| {
             let position = self.position(&group.name);
-            let localities = position
-                .into_iter()
-                .flat_map(|position| self.localities(position));
+            let by_weight = position.map(|position| self.localities(position));
+            let by_rule = || Some(self.of_rule_group(&group.name)?.localities(0));
+            let localities = by_weight.or_else(by_rule);
+            let gets_calls = localities.is_some();
+            let localities = localities.into_iter().flatten();
             let localities: BTreeMap<&str, Locality> = localities
                 .map(|(endpoint, locality)| (&*endpoint.id, locality))
                 .collect();
@@ -168,7 +170,7 @@ impl<C: Connection> Picker<Arc<Endpoint<C>>> {
                         .map_or(0, |stats| stats.outliers.consecutive_failures()),
                     in_flight: stats.map_or(0, |stats| stats.in_flight()),
                     latency: stats.and_then(|stats| stats.expected_latency(now)),
-                    verdict: verdict(instance, endpoint, position.is_some(), &localities),
+                    verdict: verdict(instance, endpoint, gets_calls, &localities),
                 }
             });
             GroupExplanation {

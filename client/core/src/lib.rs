@@ -21,6 +21,7 @@ pub mod load_report;
 pub mod metrics;
 pub mod outcome;
 pub mod policy;
+mod rules;
 mod serde_helpers;
 pub mod sticky;
 pub mod view;

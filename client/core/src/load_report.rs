@@ -20,10 +20,13 @@ mod waits;
 #[derive(Debug)]
 pub struct Loads {
     service: Arc<str>,
-    groups: Mutex<BTreeMap<Arc<str>, Arc<GroupLoad>>>,
+    groups: Mutex<Groups>,
     /// Calls that found no instance since the last report.
     no_instance: AtomicU64,
 }
+
+/// The calls by group, and by whether a rule routed them.
+type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 
 /// A call that waits for its first instance. If it is dropped without an instance, it counts as an
 /// error.
@@ -46,10 +49,10 @@ impl Loads {
         &self.service
     }
 
-    /// Records that a call waits for an instance. `is_first`: the call was not sent to any instance
-    /// before.
-    pub fn wait(&self, is_first: bool) -> WaitingCall<'_> {
-        WaitingCall(is_first.then_some(self))
+    /// Records that a call waits for an instance. `counts`: the call follows the weights, and was
+    /// not sent to any instance before.
+    pub fn wait(&self, counts: bool) -> WaitingCall<'_> {
+        WaitingCall(counts.then_some(self))
     }
 
     /// Records a call that no instance accepted.
@@ -59,9 +62,18 @@ impl Loads {
 
     /// The counts of a group, shared by its endpoints.
     pub(crate) fn group(&self, name: &Arc<str>) -> Arc<GroupLoad> {
+        self.load(name, false)
+    }
+
+    /// The counts of the calls that rules send to a group.
+    pub(crate) fn by_rule(&self, name: &Arc<str>) -> Arc<GroupLoad> {
+        self.load(name, true)
+    }
+
+    fn load(&self, name: &Arc<str>, by_rule: bool) -> Arc<GroupLoad> {
         let mut groups = self.groups();
         let load = groups
-            .entry(Arc::clone(name))
+            .entry((Arc::clone(name), by_rule))
             .or_insert_with(|| Arc::new(GroupLoad::new(GroupMetrics::new(&self.service, name))));
         Arc::clone(load)
     }
@@ -69,9 +81,11 @@ impl Loads {
     /// The number of calls in flight to each group, without groups that have none.
     pub(crate) fn in_flight(&self) -> Vec<(Arc<str>, u32)> {
         let groups = self.groups();
-        let counts = groups.iter();
-        let counts = counts.map(|(group, load)| (Arc::clone(group), load.in_flight()));
-        counts.filter(|(_, in_flight)| *in_flight > 0).collect()
+        let counts = groups.keys();
+        let counts = counts.map(|(group, _)| (Arc::clone(group), in_flight(&groups, group)));
+        let mut counts: Vec<_> = counts.filter(|(_, in_flight)| *in_flight > 0).collect();
+        counts.dedup_by(|(one, _), (other, _)| one == other);
+        counts
     }
 
     /// Returns the calls since the last report. With `all`, it includes unchanged groups, for a
@@ -82,10 +96,13 @@ impl Loads {
         let usual = groups.values().filter_map(|load| load.usual());
         let usual = Usual::of_service(&usual.collect::<Vec<_>>());
         let mut reports = Vec::new();
-        for (group, load) in groups.iter() {
+        for ((group, by_rule), load) in groups.iter() {
             load.count_hanging(usual, now);
             if all || load.has_changed() {
-                reports.push(load.report(group, now));
+                let mut report = load.report(group, *by_rule, now);
+                // After `report`, so that a later change causes another report.
+                report.in_flight = in_flight(&groups, group);
+                reports.push(report);
             }
         }
         let calls = self.no_instance.swap(0, Ordering::Relaxed);
@@ -103,9 +120,15 @@ impl Loads {
         reports
     }
 
-    fn groups(&self) -> MutexGuard<'_, BTreeMap<Arc<str>, Arc<GroupLoad>>> {
+    fn groups(&self) -> MutexGuard<'_, Groups> {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// All calls in flight to a group.
+fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
+    let both = groups.range((Arc::clone(group), false)..=(Arc::clone(group), true));
+    both.map(|(_, load)| load.in_flight()).sum()
 }
 
 // === impl WaitingCall ===

@@ -15,6 +15,8 @@ use crate::serde_helpers;
 pub const SUBSET_SIZE_MAX: u32 = 10_000;
 /// The maximum of [`Policy::warm_up`].
 pub const WARM_UP_MAX: Duration = Duration::from_secs(3_600);
+/// The maximum of [`Policy::slow_start`].
+pub const SLOW_START_MAX: Duration = Duration::from_secs(3_600);
 /// The maximum of [`OutlierPolicy::consecutive_failures`].
 pub const CONSECUTIVE_FAILURES_MAX: u32 = 1_000;
 /// The maximum of [`OutlierPolicy::base_ejection`].
@@ -38,6 +40,13 @@ pub struct Policy {
     /// [`WARM_UP_MAX`]. Default: 0.
     #[serde(rename = "warm_up_ms", serialize_with = "serde_helpers::milliseconds")]
     pub warm_up: Duration,
+    /// The time in which a new instance rises to its full share of its group's calls, at most
+    /// [`SLOW_START_MAX`]. Default: 0.
+    #[serde(
+        rename = "slow_start_ms",
+        serialize_with = "serde_helpers::milliseconds"
+    )]
+    pub slow_start: Duration,
     /// When a caller ejects an instance that fails its calls.
     pub outliers: OutlierPolicy,
 }

@@ -4,17 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::policy::Policy;
+use crate::rules::Rules;
 
 /// Groups, weights and instances of a service at one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     pub(crate) revision: u64,
-    /// Sorted by name. Contains every group that has an instance or weight.
+    /// Sorted by name. Contains every group that has an instance, weight or a rule.
     pub(crate) groups: Vec<Group>,
     /// The balancing policy of the route.
     pub(crate) policy: Policy,
     /// The seed for the hashes of sticky keys; 0 while one group has all calls.
     pub(crate) salt: u64,
+    pub(crate) rules: Rules,
+    /// The groups with weight, in the order in which they get the buckets of sticky calls.
+    pub(crate) bucket_order: Vec<Arc<str>>,
     /// The last revision at which an instance was removed because another process had registered
     /// its address.
     pub(crate) address_reuse: u64,

@@ -17,6 +17,7 @@ pub struct FakeService {
     weights: BTreeMap<String, u32>,
     instances: BTreeMap<String, FakeInstance>,
     policy: Policy,
+    rules: Vec<wire::Rule>,
     /// Groups that have or had weight.
     carried: BTreeSet<String>,
     retiring: BTreeSet<String>,
@@ -24,6 +25,7 @@ pub struct FakeService {
     revision: u64,
     route_revision: u64,
     salt: u64,
+    bucket_order: Vec<String>,
 }
 
 /// An instance of a service.
@@ -48,11 +50,13 @@ impl FakeService {
             weights: BTreeMap::new(),
             instances: BTreeMap::new(),
             policy: Policy::default(),
+            rules: Vec::new(),
             carried: BTreeSet::new(),
             retiring: BTreeSet::new(),
             revision: 0,
             route_revision: 0,
             salt: 0,
+            bucket_order: Vec::new(),
         }
     }
 
@@ -95,6 +99,11 @@ impl FakeService {
     /// Sets the policy.
     pub fn set_policy(&mut self, policy: Policy) {
         self.policy = policy;
+    }
+
+    /// Sets all rules. They are not checked.
+    pub fn set_rules(&mut self, rules: Vec<wire::Rule>) {
+        self.rules = rules;
     }
 
     /// Adds an instance, or replaces the instance with the same id.
@@ -150,8 +159,11 @@ impl FakeService {
                 self.name
             )));
         }
-        let is_same_route = before
-            .is_some_and(|before| before.weights == self.weights && before.policy == self.policy);
+        let is_same_route = before.is_some_and(|before| {
+            before.weights == self.weights
+                && before.policy == self.policy
+                && before.rules == self.rules
+        });
         self.route_revision = match before {
             Some(before) if is_same_route => before.route_revision,
             _ => revision,
@@ -162,6 +174,10 @@ impl FakeService {
             _ if salt_before > 0 => salt_before,
             _ => revision,
         };
+        let earlier = before.map_or(&[][..], |before| &before.bucket_order);
+        let position = |group: &String| earlier.iter().position(|other| other == group);
+        self.bucket_order = self.weights.keys().cloned().collect();
+        (self.bucket_order).sort_by_key(|group| (position(group), self.weights.get(group)));
         if let Some(before) = before {
             self.carried.extend(before.carried.iter().cloned());
         }
@@ -195,6 +211,8 @@ impl FakeService {
                 weights: weights.collect(),
                 policy: Some(wire::RoutePolicy::from(&self.policy)),
                 salt: self.salt,
+                rules: self.rules.clone(),
+                bucket_order: self.bucket_order.clone(),
             }),
             route_revision: self.route_revision,
             groups: groups.collect(),

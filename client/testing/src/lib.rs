@@ -79,4 +79,4 @@ pub use clients::{Caller, Clients, RegisteredInstance, ReportedLoad};
 pub use fake_registry::FakeRegistry;
 pub use fake_service::{FakeInstance, FakeService};
 
-pub use trimtab_proto::v1::{Instance, InstanceStatus};
+pub use trimtab_proto::v1::{Instance, InstanceStatus, Rule, rule::Condition};

@@ -180,8 +180,7 @@ pub fn view(
                     basis_points: *basis_points,
                 })
                 .collect(),
-            policy: None,
-            salt: 0,
+            ..wire::Route::default()
         }),
         route_revision: revision,
         groups: groups

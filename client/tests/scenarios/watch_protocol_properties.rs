@@ -68,6 +68,7 @@ prop_compose! {
             prefer_zone: flags.1,
             subset_size: numbers.0,
             warm_up: times.0,
+            slow_start: times.1,
             outliers: Some(wire::OutlierPolicy {
                 disabled: flags.2,
                 consecutive_failures: numbers.1,
@@ -123,6 +124,7 @@ prop_compose! {
                     .collect(),
                 policy,
                 salt,
+                ..wire::Route::default()
             }),
             route_revision: revision,
             groups: groups.map(|(name, state)| wire::Group { name, state }).collect(),

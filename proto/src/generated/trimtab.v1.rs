@@ -109,6 +109,72 @@ pub struct RoutePolicy {
     pub warm_up: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "6")]
     pub outliers: ::core::option::Option<OutlierPolicy>,
+    #[prost(message, optional, tag = "7")]
+    #[serde(
+        rename = "slow_start_ms",
+        serialize_with = "crate::json::milliseconds_or_zero"
+    )]
+    pub slow_start: ::core::option::Option<::prost_types::Duration>,
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamedValue {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(oneof = "named_value::Value", tags = "2, 3, 4")]
+    pub value: ::core::option::Option<named_value::Value>,
+}
+/// Nested message and enum types in `NamedValue`.
+pub mod named_value {
+    #[derive(serde::Serialize)]
+    #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    #[serde(rename_all = "snake_case")]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Value {
+        #[prost(string, tag = "2")]
+        Exact(::prost::alloc::string::String),
+        #[prost(string, tag = "3")]
+        Prefix(::prost::alloc::string::String),
+        #[prost(bool, tag = "4")]
+        Present(bool),
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Rule {
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub fallback: bool,
+    #[prost(oneof = "rule::Condition", tags = "1, 2, 3")]
+    pub condition: ::core::option::Option<rule::Condition>,
+}
+/// Nested message and enum types in `Rule`.
+pub mod rule {
+    #[derive(serde::Serialize)]
+    #[derive(serde::Deserialize)]
+    #[serde(deny_unknown_fields)]
+    #[serde(rename_all = "snake_case")]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Condition {
+        #[prost(message, tag = "1")]
+        Header(super::NamedValue),
+        #[prost(message, tag = "2")]
+        Cookie(super::NamedValue),
+        #[prost(string, tag = "3")]
+        PathPrefix(::prost::alloc::string::String),
+    }
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Rules {
+    #[prost(message, repeated, tag = "1")]
+    pub rules: ::prost::alloc::vec::Vec<Rule>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -120,6 +186,10 @@ pub struct Route {
     pub policy: ::core::option::Option<RoutePolicy>,
     #[prost(fixed64, tag = "3")]
     pub salt: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub rules: ::prost::alloc::vec::Vec<Rule>,
+    #[prost(string, repeated, tag = "5")]
+    pub bucket_order: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
@@ -281,6 +351,10 @@ pub struct ViewDelta {
     pub address_reuse_revision: u64,
     #[prost(uint32, tag = "15")]
     pub ack_after_ms: u32,
+    #[prost(message, optional, tag = "16")]
+    pub rules: ::core::option::Option<Rules>,
+    #[prost(string, repeated, tag = "17")]
+    pub bucket_order: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -466,6 +540,8 @@ pub struct InstanceErrors {
     pub errors: u64,
     #[prost(uint64, tag = "4")]
     pub client_errors: u64,
+    #[prost(bool, tag = "5")]
+    pub by_rule: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -492,6 +568,8 @@ pub struct GroupLoad {
     pub client_errors: u64,
     #[prost(uint64, tag = "10")]
     pub unreachable: u64,
+    #[prost(bool, tag = "11")]
+    pub by_rule: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2471,6 +2549,8 @@ pub struct ServiceShift {
     pub min_ready: ::core::option::Option<u32>,
     #[prost(message, optional, tag = "7")]
     pub policy: ::core::option::Option<RoutePolicy>,
+    #[prost(message, optional, tag = "8")]
+    pub rules: ::core::option::Option<Rules>,
     #[prost(oneof = "service_shift::Target", tags = "2, 3, 4")]
     pub target: ::core::option::Option<service_shift::Target>,
 }
@@ -2788,6 +2868,22 @@ pub struct DescribeResponse {
     pub gone_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "26")]
     pub rollout: ::core::option::Option<Rollout>,
+    #[prost(message, repeated, tag = "27")]
+    pub unsupported: ::prost::alloc::vec::Vec<UnsupportedSetting>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnsupportedSetting {
+    #[prost(string, tag = "1")]
+    pub setting: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "3")]
+    pub callers: u32,
+    #[prost(string, repeated, tag = "4")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2939,6 +3035,8 @@ pub struct GroupStatus {
         serialize_with = "crate::json::milliseconds"
     )]
     pub latency_estimate: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint64, tag = "24")]
+    pub direct_calls: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3020,6 +3118,7 @@ pub enum ChangeKind {
     Undrain = 10,
     Capacity = 11,
     Rollout = 12,
+    Rules = 13,
 }
 impl ChangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3041,6 +3140,7 @@ impl ChangeKind {
             Self::Undrain => "CHANGE_KIND_UNDRAIN",
             Self::Capacity => "CHANGE_KIND_CAPACITY",
             Self::Rollout => "CHANGE_KIND_ROLLOUT",
+            Self::Rules => "CHANGE_KIND_RULES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3059,6 +3159,7 @@ impl ChangeKind {
             "CHANGE_KIND_UNDRAIN" => Some(Self::Undrain),
             "CHANGE_KIND_CAPACITY" => Some(Self::Capacity),
             "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
+            "CHANGE_KIND_RULES" => Some(Self::Rules),
             _ => None,
         }
     }

@@ -1,9 +1,8 @@
 //! The encoding of commands and snapshots: Protocol Buffers, with prost.
 //!
-//! `commands.rs`, `rollout.rs` and `state.rs` have a table for each type, with the number and
-//! the encoding of each field. A release ignores fields that it does not know,
-//! and stops at a command that it does not know. So these rules apply to each
-//! new field and command:
+//! `commands.rs`, `rollout.rs`, `rules.rs` and `state.rs` have a table for each type, with the
+//! number and the encoding of each field. A release ignores fields that it does not know, and stops
+//! at a command that it does not know. So these rules apply to each new field and command:
 //! - Its number was never used before.
 //! - If it is absent, releases behave as before.
 //! - It is written only when the cluster version shows that all replicas know
@@ -11,6 +10,7 @@
 
 mod commands;
 mod rollout;
+mod rules;
 pub mod snapshot;
 mod state;
 mod stored_service;

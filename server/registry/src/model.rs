@@ -21,6 +21,7 @@ pub mod rejection;
 pub mod revision;
 pub mod rollout;
 pub mod route;
+pub mod rule;
 pub mod service;
 pub mod state;
 pub mod text;

@@ -236,6 +236,11 @@ impl Admin {
         let callers = self.context.ack_collector.collect(&services).await;
         let load = self.load(&services, ASK_TIMEOUT).await;
         guard.check(&callers, &load).map_err(|in_use| match in_use {
+            InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
+                let list = format!("`trimtab route {}` lists", teardown.service);
+                let message = format!("{reason}. Rules still send calls to it: {list} them");
+                not_ready(Status::failed_precondition(message))
+            }
             InUse::ForNow(reason) => not_ready(Status::failed_precondition(reason)),
             InUse::ByName(reason) => Status::failed_precondition(reason),
         })

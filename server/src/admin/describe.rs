@@ -216,6 +216,7 @@ pub(crate) fn overview(
         let share = (u128::from(by_weight(group)) * u128::from(WHOLE)).checked_div(calls_in_all);
         let share = share.and_then(|share| u32::try_from(share).ok());
         GroupStatus {
+            direct_calls: status.calls.saturating_sub(by_weight(group)),
             observed_basis_points: share.filter(|_| is_settled),
             gone_for: details
                 .stored

@@ -150,6 +150,7 @@ static HTTP: &[Method] = &[
     post("/api/v1/services/{service}/shift", "trimtab shift"),
     post("/api/v1/services/{service}/switch", "trimtab switch"),
     post("/api/v1/services/{service}/policy", "trimtab policy"),
+    post("/api/v1/services/{service}/rules", "trimtab route"),
     post("/api/v1/services/{service}/rollback", "trimtab rollback"),
     post("/api/v1/services/{service}/teardown", "trimtab teardown"),
     post("/api/v1/services/{service}/forget", "trimtab forget"),

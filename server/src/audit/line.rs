@@ -40,6 +40,9 @@ pub(super) struct Line {
     /// The new weights, in parts per 10,000.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     weights: BTreeMap<String, u32>,
+    /// The rules of the new route.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    rules: Vec<String>,
     /// The client that requested the change. If an instance was removed without a request: the
     /// client that had registered it.
     identity: String,
@@ -77,7 +80,10 @@ impl Line {
                 .map(|(group, weight)| (group.to_string(), weight))
                 .collect(),
         };
+        let rules = change.after.rules.iter();
+        let rules = rules.filter(|_| change.subject.is_none());
         Line {
+            rules: rules.map(ToString::to_string).collect(),
             kind: kind.trim_start_matches("CHANGE_KIND_").to_lowercase(),
             service: change.service.to_string(),
             change: change.subject.clone().unwrap_or_default(),

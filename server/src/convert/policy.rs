@@ -18,6 +18,7 @@ pub(super) fn policy(policy: &RoutePolicy) -> v1::RoutePolicy {
         prefer_zone: policy.prefer_zone,
         subset_size: policy.subset_size.get(),
         warm_up: (policy.warm_up.as_millis() > 0).then(|| span(policy.warm_up)),
+        slow_start: (policy.slow_start.as_millis() > 0).then(|| span(policy.slow_start)),
         outliers: Some(v1::OutlierPolicy {
             disabled: outliers.disabled,
             consecutive_failures: outliers.consecutive_failures.get(),
@@ -55,6 +56,10 @@ pub(super) fn parse(policy: v1::RoutePolicy) -> Result<RoutePolicy, Invalid> {
         prefer_zone: policy.prefer_zone,
         subset_size: Count::new("policy.subset_size", policy.subset_size)?,
         warm_up: Span::from_millis("policy.warm_up", millis("policy.warm_up", policy.warm_up)?)?,
+        slow_start: Span::from_millis(
+            "policy.slow_start",
+            millis("policy.slow_start", policy.slow_start)?,
+        )?,
         outliers: parse_outliers(policy.outliers.unwrap_or_default())?,
     })
 }
@@ -135,6 +140,7 @@ mod tests {
             prefer_zone: true,
             subset_size: 50,
             warm_up: seconds(30),
+            slow_start: seconds(20),
             outliers: Some(v1::OutlierPolicy {
                 disabled: true,
                 consecutive_failures: 3,

@@ -17,7 +17,7 @@ use trimtab_registry::service::Service;
 use trimtab_registry::text::{Actor, Author, Identity, Reason, RequestId};
 use trimtab_registry::view::ServiceView;
 
-use super::policy;
+use super::{policy, rule};
 
 pub(crate) fn route(route: &Route) -> v1::Route {
     v1::Route {
@@ -31,6 +31,8 @@ pub(crate) fn route(route: &Route) -> v1::Route {
             .collect(),
         policy: Some(policy::policy(&route.policy)),
         salt: route.salt.0,
+        rules: rule::rules(&route.rules),
+        bucket_order: route.bucket_order.iter().map(ToString::to_string).collect(),
     }
 }
 
@@ -52,7 +54,11 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
     let told_ago = known.told_ago.as_ref();
     let told_ago = told_ago.and_then(trimtab_proto::duration::parse);
     let told_ago_ms = told_ago.unwrap_or_default().as_millis();
+    let order = route.bucket_order.iter().take(route.weights.len());
+    let order = order.map(|group| GroupName::parse(group));
     Ok(KnownRoute {
+        bucket_order: order.collect::<Result<_, _>>()?,
+        rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
         revision: Revision(known.revision),
         told_at_ms: at_ms.saturating_sub(u64::try_from(told_ago_ms).unwrap_or(u64::MAX)),
@@ -80,6 +86,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
         ChangeKind::Switch => v1::ChangeKind::Switch,
         ChangeKind::Rollback => v1::ChangeKind::Rollback,
         ChangeKind::Policy => v1::ChangeKind::Policy,
+        ChangeKind::Rules => v1::ChangeKind::Rules,
         ChangeKind::Recovered { .. } => v1::ChangeKind::Recovered,
         ChangeKind::Teardown => v1::ChangeKind::Teardown,
         ChangeKind::Drain => v1::ChangeKind::Drain,
@@ -206,12 +213,12 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
                 ),
             },
         },
-        None if wire.policy.is_some() => Target::Keep,
+        None if wire.policy.is_some() || wire.rules.is_some() => Target::Keep,
         None => {
             return Err(Invalid::new(
                 "target",
                 "",
-                "must be one of weights, switch_to and canary where there is no policy",
+                "must be one of weights, switch_to and canary where there is no policy and no rules",
             ));
         }
     };
@@ -221,6 +228,7 @@ fn service_shift(wire: v1::ServiceShift) -> Result<ServiceShift, Invalid> {
         expected: revision(wire.expected_route_revision),
         min_ready: wire.min_ready,
         policy: wire.policy.map(policy::parse).transpose()?,
+        rules: wire.rules.map(|all| rule::parse(all.rules)).transpose()?,
     })
 }
 

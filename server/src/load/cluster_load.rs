@@ -26,7 +26,7 @@ pub struct ClusterLoad {
 pub struct ServiceLoad {
     /// All calls, also those that named their group.
     pub groups: BTreeMap<Called, Load>,
-    /// The number of calls that named their group.
+    /// The number of calls that named their group or matched a rule.
     pub by_name: BTreeMap<Called, u64>,
     /// The faults of single instances.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,

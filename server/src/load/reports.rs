@@ -28,7 +28,7 @@ pub struct Reports {
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Subject {
     pub service: ServiceName,
-    /// Whether the calls named their group, instead of following the weights.
+    /// Whether the calls named their group or matched a rule, instead of following the weights.
     pub is_by_name: bool,
     pub called: Called,
     /// If set, the load has only the faults of this instance. The load of its group has them too.
@@ -61,6 +61,13 @@ impl Subject {
             called,
             instance: None,
         }
+    }
+
+    /// Counts the calls like calls by name, if a rule has routed them.
+    #[must_use]
+    pub fn by_rule(mut self, is_by_rule: bool) -> Subject {
+        self.is_by_name |= is_by_rule;
+        self
     }
 }
 

@@ -15,7 +15,9 @@ pub struct Step {
     pub from: u64,
     /// Revision of the new view.
     pub to: u64,
+    /// The weights, or the order of their buckets.
     pub weights: bool,
+    pub rules: bool,
     pub policy: bool,
     pub salt: bool,
     pub route_revision: bool,
@@ -44,7 +46,9 @@ impl Step {
         Step {
             from: old.revision.0,
             to: new.revision.0,
-            weights: !same_route && before.weights != after.weights,
+            weights: !same_route
+                && (before.weights != after.weights || before.bucket_order != after.bucket_order),
+            rules: !same_route && before.rules != after.rules,
             policy: !same_route && before.policy != after.policy,
             salt: before.salt != after.salt,
             route_revision: old.route_revision != new.route_revision,
@@ -57,6 +61,7 @@ impl Step {
     pub fn extend(&mut self, next: &Step) {
         self.to = next.to;
         self.weights |= next.weights;
+        self.rules |= next.rules;
         self.policy |= next.policy;
         self.salt |= next.salt;
         self.route_revision |= next.route_revision;

@@ -60,11 +60,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         from_revision: step.from,
         revision: step.to,
         digest,
-        weights: if step.weights {
-            route.weights
-        } else {
-            Vec::new()
-        },
+        rules: step.rules.then_some(v1::Rules { rules: route.rules }),
         policy: route.policy.filter(|_| step.policy),
         salt: step.salt.then_some(route.salt),
         route_revision: if step.route_revision {
@@ -79,6 +75,10 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         },
         ..v1::ViewDelta::default()
     };
+    if step.weights {
+        delta.weights = route.weights;
+        delta.bucket_order = route.bucket_order;
+    }
     for name in &step.groups {
         match view.groups.binary_search_by(|(group, _)| group.cmp(name)) {
             Ok(at) => delta.groups.push(v1::Group {
@@ -139,7 +139,7 @@ mod tests {
     use trimtab_registry::name::{GroupName, ServiceName};
     use trimtab_registry::policy::RoutePolicy;
     use trimtab_registry::revision::Revision;
-    use trimtab_registry::route::{Route, Weights};
+    use trimtab_registry::route::Route;
 
     fn sample() -> ServiceView {
         let group = GroupName::parse("v1").expect("valid");
@@ -147,11 +147,7 @@ mod tests {
             service: ServiceName::parse("catalog").expect("valid"),
             group_of: None,
             revision: Revision(300),
-            route: Arc::new(Route {
-                weights: Weights::whole(group.clone()),
-                policy: RoutePolicy::default(),
-                salt: Revision(0),
-            }),
+            route: Arc::new(Route::whole(group.clone(), RoutePolicy::default())),
             fallback_route: None,
             route_revision: Revision(299),
             first_registration_at_ms: None,

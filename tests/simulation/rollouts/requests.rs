@@ -109,6 +109,7 @@ fn switch((service, group): Release, change: Change) -> Command {
         expected: None,
         min_ready: None,
         policy: None,
+        rules: None,
     }];
     Command::Shift(Shift { shifts, change })
 }

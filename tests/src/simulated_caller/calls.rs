@@ -54,7 +54,7 @@ impl Caller {
         if attempts.choice.is_none() {
             service
                 .picker
-                .count_if_unreachable(&attempts.affinity, || now);
+                .count_if_unreachable(None, &attempts.affinity, || now);
         }
         let (choice, tried) = (&mut attempts.choice, &attempts.tried);
         let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);

@@ -40,6 +40,10 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "RoutePolicy.warm_up",
         r#"rename = "warm_up_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),
+    (
+        "RoutePolicy.slow_start",
+        r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
+    ),
     // It is a revision, so it stays a number.
     ("Route.salt", ""),
     // It is empty in a decoded view.
@@ -48,6 +52,9 @@ const EXCEPTIONS: &[(&str, &str)] = &[
 
 /// Enums whose values are written with hyphens, as the flags of the command line take them.
 pub(super) const KEBAB_CASE: &[&str] = &["Balancing"];
+
+/// Messages that the HTTP API also reads, in the same JSON.
+const READ: &[&str] = &["NamedValue", "Rule"];
 
 /// Makes all types of the package derive `Serialize`.
 pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
@@ -64,6 +71,10 @@ pub(super) fn derive(builder: Builder, descriptors: &FileDescriptorSet) -> Build
 
     let path = |name: &str| format!(".{PACKAGE}.{name}");
     let mut builder = builder.type_attribute(format!(".{PACKAGE}"), "#[derive(serde::Serialize)]");
+    for name in READ {
+        let derive = "#[derive(serde::Deserialize)] #[serde(deny_unknown_fields)]";
+        builder = builder.type_attribute(path(name), derive);
+    }
     for (name, attribute) in attributes.types {
         builder = builder.type_attribute(path(&name), format!("#[serde({attribute})]"));
     }

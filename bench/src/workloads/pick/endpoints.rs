@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use http::request::Parts;
 use trimtab_client_core::balance::endpoint::{Connection, Endpoint};
 use trimtab_client_core::balance::endpoint_set::EndpointSet;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
@@ -39,7 +40,18 @@ impl Endpoints {
     /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and
     /// 1 % of the calls.
     pub(crate) fn canary(count: usize, balancing: Balancing) -> Result<Self, Error> {
-        let view = ReceivedView::decode(&trimtab_proto::view::encode(canary(count, balancing)))?;
+        Self::with_rules(count, balancing, Vec::new())
+    }
+
+    /// Like [`Endpoints::canary`], with rules in the route.
+    pub(crate) fn with_rules(
+        count: usize,
+        balancing: Balancing,
+        rules: Vec<wire::Rule>,
+    ) -> Result<Self, Error> {
+        let mut view = canary(count, balancing);
+        view.route.get_or_insert_default().rules = rules;
+        let view = ReceivedView::decode(&trimtab_proto::view::encode(view))?;
         let caller = CallerInfo {
             id: "bench".into(),
             secret: 0,
@@ -66,6 +78,18 @@ impl Endpoints {
     pub(crate) fn pick(&self, affinity: &Affinity) -> *const u8 {
         let (picker, now) = (self.picker.load(), Instant::now());
         let picked = pick(&picker, &mut None, &[], affinity, now, &mut rand::rng());
+        picked.map_or(std::ptr::null(), |(endpoint, _)| {
+            Arc::as_ptr(endpoint).cast()
+        })
+    }
+
+    /// Like [`Endpoints::pick`], after the rules were tried for `request`.
+    #[allow(dead_code, reason = "only one of the two programs measures it")]
+    pub(crate) fn pick_for(&self, request: &Parts) -> *const u8 {
+        let (picker, now) = (self.picker.load(), Instant::now());
+        let (picker, _) = picker.for_request(Some(request));
+        let affinity = Affinity::default();
+        let picked = pick(picker, &mut None, &[], &affinity, now, &mut rand::rng());
         picked.map_or(std::ptr::null(), |(endpoint, _)| {
             Arc::as_ptr(endpoint).cast()
         })
@@ -158,6 +182,7 @@ fn canary(count: usize, balancing: Balancing) -> wire::View {
             weights: weights.collect(),
             policy: Some(wire::RoutePolicy::from(&policy)),
             salt: 7,
+            ..wire::Route::default()
         }),
         instances: instances.collect(),
         ..wire::View::default()

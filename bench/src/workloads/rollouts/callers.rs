@@ -89,6 +89,7 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
                 instance_id: failed.id.clone(),
                 errors: 1,
                 client_errors: 0,
+                by_rule: false,
             });
         }
         send(&requests, Kind::LoadReports(reports)).await?;

@@ -15,6 +15,7 @@ use crate::output::instance::status_cell;
 use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::route::route_line;
+use crate::output::rules;
 use crate::output::table::{
     BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, with_command, wrapped,
 };
@@ -32,6 +33,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         status.route_revision
     );
     let mut text = wrapped(&format!("{}:", status.service), PLAIN, &route);
+    text.push_str(&rules::lines(status.route()));
     if let Some(unusual) = route::unusual(status.route()) {
         text.push_str(&wrapped("policy:", PLAIN, &unusual));
     }
@@ -135,12 +137,17 @@ fn call_notes(groups: &[&GroupStatus]) -> String {
         let calls = format_count(group.unreachable);
         (group.unreachable > 0).then(|| format!("{} {calls}", group.name))
     });
+    let direct = list(|group| {
+        let calls = format_count(group.direct_calls);
+        (group.direct_calls > 0).then(|| format!("{} {calls}", group.name))
+    });
     let estimated = list(|group| group.latency_estimate.map(|_| group.name.clone()));
     let unknown = list(|group| {
         let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
         (group.calls > 0 && !is_known).then(|| group.name.clone())
     });
     let notes = [
+        ("calls by rule or by name, not in OBSERVED", direct),
         ("client errors, such as 4xx or NOT_FOUND", client_errors),
         ("calls that found the group unreachable", unreachable),
         ("~ is a mean, estimated from the calls in flight", estimated),

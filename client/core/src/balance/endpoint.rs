@@ -61,6 +61,24 @@ pub struct Endpoint<C> {
     pub(crate) metrics: Option<CallCounters>,
 }
 
+impl<C> Endpoint<C> {
+    /// The same endpoint, with calls that count in `group_load`.
+    pub(crate) fn counting_in(&self, group_load: Arc<GroupLoad>) -> Self {
+        Self {
+            id: Arc::clone(&self.id),
+            id_hash: self.id_hash,
+            group: Arc::clone(&self.group),
+            zone: Arc::clone(&self.zone),
+            status: self.status,
+            metadata: Arc::clone(&self.metadata),
+            tls_identity: self.tls_identity.clone(),
+            connection: Arc::clone(&self.connection),
+            group_load,
+            metrics: self.metrics.clone(),
+        }
+    }
+}
+
 impl<C: Connection> Endpoint<C> {
     /// The state of the connection, and the load and results of its calls.
     pub fn stats(&self) -> &Arc<EndpointStats> {

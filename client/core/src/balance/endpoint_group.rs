@@ -89,6 +89,10 @@ impl<T> EndpointGroup<T> {
             .map(|candidate| Arc::clone(&candidate.zone));
         let zones: Vec<Arc<str>> = zones.filter(|_| config.zone.is_some()).collect();
         let mut endpoints = group.into_active();
+        // Only now, so that a slow start causes no panic and moves no keys.
+        for (_, candidate) in &mut endpoints {
+            candidate.capacity *= candidate.slow_start_step;
+        }
         let weights = match config.zone {
             Some(zone) => LocalityWeights::by_zone(zone, zones.into_iter(), &mut endpoints),
             None => LocalityWeights::by_capacity(&endpoints),

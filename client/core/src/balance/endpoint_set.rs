@@ -10,10 +10,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::balance::endpoint::{Connection, Endpoint};
 use crate::balance::endpoint_stats::ConnectionState;
 use crate::balance::fallback::{Candidate, CandidateGroup, Fallback};
+use crate::balance::hash_buckets::rank;
 use crate::balance::outlier_detection::{Host, OutlierDetector};
 use crate::balance::picker::{Picker, PickerConfig, PickerSource};
 use crate::balance::picker_state::PickerState;
 use crate::balance::retained_endpoints::RetainedEndpoints;
+use crate::balance::slow_start::SlowStart;
 use crate::balance::subset::{Health, SubsetSelector};
 use crate::balance::unreachable::UnreachableGroups;
 use crate::balance::warm_up::WarmUp;
@@ -23,6 +25,7 @@ use crate::metrics::{CallCounters, EndpointSetMetrics};
 use crate::view::{Group, Instance, InstanceStatus, View};
 
 mod report;
+mod rule_groups;
 
 /// Endpoints of one service by instance id, each with a connection.
 #[derive(Debug)]
@@ -41,9 +44,12 @@ pub struct EndpointSet<C> {
     subset: SubsetSelector,
     outliers: OutlierDetector,
     warm_up: WarmUp,
+    slow_start: SlowStart,
     /// The weight of each group in the newest picker, in basis points.
     weights: Vec<(Arc<str>, u32)>,
     picker_state: PickerState,
+    /// The state of the picker of each group that a rule names.
+    rule_states: BTreeMap<Arc<str>, PickerState>,
     unreachable: UnreachableGroups,
     metrics: EndpointSetMetrics,
     /// The fallback state of the newest picker. It is kept to log changes.
@@ -64,8 +70,10 @@ impl<C: Connection> EndpointSet<C> {
             subset: SubsetSelector::new(&caller.id),
             outliers: OutlierDetector::new(now),
             warm_up: WarmUp::default(),
+            slow_start: SlowStart::default(),
             weights: Vec::new(),
             picker_state: PickerState::default(),
+            rule_states: BTreeMap::new(),
             unreachable: UnreachableGroups::default(),
             metrics: EndpointSetMetrics::new(loads.service()),
             fallback: None,
@@ -141,7 +149,11 @@ impl<C: Connection> EndpointSet<C> {
             self.set_endpoints(view, now, &mut connect);
         }
         let has_ejections = self.detect_outliers(now, rng);
-        released || has_ejections || self.warm_up.weights(&self.view, now) != self.weights
+        let has_stepped = self.slow_start.advance(now);
+        released
+            || has_ejections
+            || has_stepped
+            || self.warm_up.weights(&self.view, now) != self.weights
     }
 
     /// The time of the next call to [`EndpointSet::tick`]. Call it earlier if a connection changes
@@ -149,6 +161,7 @@ impl<C: Connection> EndpointSet<C> {
     pub fn next_tick(&self, now: Instant) -> Instant {
         let release = self.retained.next_release().into_iter();
         let times = release.chain(self.warm_up.next_step(now));
+        let times = times.chain(self.slow_start.next_step());
         times.fold(self.outliers.next_check(), Instant::min)
     }
 
@@ -163,18 +176,21 @@ impl<C: Connection> EndpointSet<C> {
             candidates: self.candidates(group),
         });
         let groups = groups.collect();
-        let policy = &self.view.policy;
-        let zone = &self.caller.zone;
+        let (view, caller) = (Arc::clone(&self.view), Arc::clone(&self.caller));
+        let (policy, zone) = (&view.policy, &caller.zone);
         let config = PickerConfig {
             fallback: policy.fallback,
             balancing: policy.balancing,
             zone: (policy.prefer_zone && !zone.is_empty()).then_some(zone),
+            bucket_order: &view.bucket_order,
         };
         let picker = Picker::new(groups, &config, &mut self.picker_state, rng);
-        let (groups, weights) = (&picker.fallback().unreachable, &self.weights);
+        let picker = picker.with_rule_groups(self.rule_pickers(&config, rng));
+        let (groups, mut weights) = (&picker.fallback().unreachable, self.weights.clone());
+        weights.sort_by_cached_key(|(group, _)| rank(&view.bucket_order, group));
         let counter = self
             .unreachable
-            .update(groups, weights, &self.loads, now, rng);
+            .update(groups, &weights, &self.loads, now, rng);
         let picker = picker.with_unreachable(counter).with_source(PickerSource {
             view: Arc::clone(&self.view),
             endpoints: self.endpoints.values().map(Arc::clone).collect(),
@@ -196,6 +212,7 @@ impl<C: Connection> EndpointSet<C> {
                 id_hash: endpoint.id_hash,
                 zone: Arc::clone(&endpoint.zone),
                 capacity: instance.capacity.max(1),
+                slow_start_step: self.slow_start.step(&instance.id),
                 is_ready: instance.status == InstanceStatus::Ready,
                 is_ejected: endpoint.is_ejected(),
                 state: endpoint.connection.state(),
@@ -261,6 +278,7 @@ impl<C: Connection> EndpointSet<C> {
         mut connect: impl FnMut(&Arc<str>, Option<&Arc<str>>) -> Arc<C>,
     ) {
         self.warm_up.apply_view(&self.view, &view, now);
+        self.slow_start.apply_view(&self.view, &view, now);
         self.view = view;
         let mut former = std::mem::take(&mut self.endpoints);
         let mut spare = self.spare_connections();

@@ -28,6 +28,8 @@ pub(crate) struct Candidate<T> {
     pub(crate) zone: Arc<str>,
     /// At least 1.
     pub(crate) capacity: u32,
+    /// The part of its capacity that gets calls, from 1 to [`STEPS`](super::slow_start::STEPS).
+    pub(crate) slow_start_step: u32,
     /// Whether the instance is READY. Otherwise it is SUSPECT, or retained after a view dropped it.
     pub(crate) is_ready: bool,
     pub(crate) is_ejected: bool,

@@ -1,8 +1,10 @@
 //! Maps the hash buckets of sticky calls to groups.
 
+use std::sync::Arc;
+
 use crate::sticky::{BUCKETS, Bucket};
 
-/// Intervals of buckets, in the order of the groups' names.
+/// Intervals of buckets, in the route's order of buckets.
 #[derive(Debug, Default)]
 pub(crate) struct HashBuckets {
     /// The end of each interval, exclusive, and the position of its group among the groups that
@@ -41,6 +43,13 @@ impl HashBuckets {
             .get(self.intervals.partition_point(is_before))?;
         Some(*group)
     }
+}
+
+/// The place of a group in the route's order of buckets. A group that is not in `order` comes last:
+/// during a warm-up it can still have calls.
+pub(crate) fn rank(order: &[Arc<str>], group: &str) -> usize {
+    let position = order.iter().position(|name| **name == *group);
+    position.unwrap_or(order.len())
 }
 
 /// Divides `begin..end` by weight. Returns the end of each part with its group.

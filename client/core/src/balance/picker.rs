@@ -6,12 +6,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use http::request;
 use rand::{Rng, RngExt};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::balance::endpoint_group::{EndpointGroup, Locality};
 use crate::balance::fallback::{CandidateGroup, Fallback, FallbackLevel, weights_by_capacity};
-use crate::balance::hash_buckets::HashBuckets;
+use crate::balance::hash_buckets::{HashBuckets, rank};
 use crate::balance::picker_state::PickerState;
 use crate::balance::unreachable::UnreachableCounter;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
@@ -30,6 +31,8 @@ pub struct Picker<T> {
     fallback: Fallback,
     /// `None` while all groups with weight can be reached.
     unreachable: Option<UnreachableCounter>,
+    /// For each group that a rule names: a picker with only that group.
+    rule_groups: Box<[(Arc<str>, Picker<T>)]>,
     source: PickerSource<T>,
 }
 
@@ -50,6 +53,8 @@ pub(crate) struct PickerConfig<'a> {
     pub(crate) balancing: Balancing,
     /// The caller's zone, if endpoints there are preferred.
     pub(crate) zone: Option<&'a str>,
+    /// See [`View::bucket_order`].
+    pub(crate) bucket_order: &'a [Arc<str>],
 }
 
 impl<T> Default for Picker<T> {
@@ -60,6 +65,7 @@ impl<T> Default for Picker<T> {
             buckets: HashBuckets::default(),
             fallback: Fallback::default(),
             unreachable: None,
+            rule_groups: Box::default(),
             source: PickerSource::default(),
         }
     }
@@ -74,10 +80,13 @@ impl<T> Picker<T> {
         rng: &mut impl Rng,
     ) -> Self {
         let fallback = Fallback::new(&groups, config.fallback);
-        let route: Vec<(u32, bool)> = groups
+        let route: Vec<(usize, u32, bool)> = groups
             .iter()
             .filter(|group| group.weight > 0)
-            .map(|group| (group.weight, fallback.uses(group)))
+            .map(|group| {
+                let rank = rank(config.bucket_order, &group.name);
+                (rank, group.weight, fallback.uses(group))
+            })
             .collect();
         let mut active = groups;
         active.retain(|group| fallback.uses(group));
@@ -88,7 +97,7 @@ impl<T> Picker<T> {
             }
             _ => {
                 let weights = weights_by_capacity(&active);
-                let buckets = hash_buckets(weights.iter().map(|weight| (*weight, true)));
+                let buckets = hash_buckets(weights.iter().map(|weight| (0, *weight, true)));
                 (weights, buckets)
             }
         };
@@ -108,6 +117,7 @@ impl<T> Picker<T> {
             buckets,
             fallback,
             unreachable: None,
+            rule_groups: Box::default(),
             source: PickerSource::default(),
         }
     }
@@ -123,11 +133,48 @@ impl<T> Picker<T> {
         }
     }
 
+    pub(crate) fn with_rule_groups(self, rule_groups: Box<[(Arc<str>, Self)]>) -> Self {
+        Self {
+            rule_groups,
+            ..self
+        }
+    }
+
+    /// The picker for a call, and the text of the rule that selected it. A rule selects a picker
+    /// that has only its group, so retries stay there. Calls without a request match no rule.
+    #[inline]
+    pub fn for_request(&self, request: Option<&request::Parts>) -> (&Self, Option<&str>) {
+        let request = request.filter(|_| !self.rule_groups.is_empty());
+        let by_rule = request.and_then(|request| self.by_rule(request));
+        by_rule.map_or((self, None), |(picker, rule)| (picker, Some(rule)))
+    }
+
+    fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
+        let rule = self.source.view.rules.find(request)?;
+        let picker = self.of_rule_group(&rule.group)?;
+        let falls_back = rule.fallback && picker.fallback.level == FallbackLevel::Nothing;
+        (!falls_back).then_some((picker, &rule.text))
+    }
+
+    /// The picker for the calls that rules send to a group.
+    pub(crate) fn of_rule_group(&self, group: &str) -> Option<&Self> {
+        let mut pickers = self.rule_groups.iter();
+        let (_, picker) = pickers.find(|(name, _)| **name == *group)?;
+        Some(picker)
+    }
+
     /// Counts a call for the load report, if the weights give it to a group that cannot be reached.
     /// Call it once for each call, before the first pick. `now` is called only while there is such
     /// a group.
-    pub fn count_if_unreachable(&self, affinity: &Affinity, now: impl FnOnce() -> Instant) {
-        if let Some(unreachable) = &self.unreachable {
+    pub fn count_if_unreachable(
+        &self,
+        request: Option<&request::Parts>,
+        affinity: &Affinity,
+        now: impl FnOnce() -> Instant,
+    ) {
+        if let Some(unreachable) = &self.unreachable
+            && let (_, None) = self.for_request(request)
+        {
             unreachable.count(self.bucket(affinity), now());
         }
     }
@@ -261,15 +308,18 @@ impl<T> Default for PickerSource<T> {
     }
 }
 
-/// `groups` has the weight of each group, and whether it takes calls.
-fn hash_buckets(groups: impl Iterator<Item = (u32, bool)>) -> HashBuckets {
+/// `groups` has the rank of each group in the order of buckets, its weight, and whether it takes
+/// calls.
+fn hash_buckets(groups: impl Iterator<Item = (usize, u32, bool)>) -> HashBuckets {
     let mut positions = 0..;
-    let groups: Vec<(u32, Option<usize>)> = groups
-        .map(|(weight, takes_calls)| {
+    let mut ranked: Vec<(usize, (u32, Option<usize>))> = groups
+        .map(|(rank, weight, takes_calls)| {
             let position = takes_calls.then(|| positions.next());
-            (weight, position.flatten())
+            (rank, (weight, position.flatten()))
         })
         .collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    let groups: Vec<_> = ranked.into_iter().map(|(_, group)| group).collect();
     HashBuckets::new(&groups)
 }
 

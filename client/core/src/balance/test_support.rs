@@ -92,6 +92,7 @@ fn candidate(group: &'static str, number: usize, state: ConnectionState) -> Cand
             stats,
         },
         capacity: 100,
+        slow_start_step: super::slow_start::STEPS,
         is_ready: true,
         is_ejected: false,
         state,
@@ -124,6 +125,7 @@ pub(crate) fn config(balancing: Balancing) -> PickerConfig<'static> {
         fallback: crate::policy::FallbackPolicy::Standby,
         balancing,
         zone: None,
+        bucket_order: &[],
     }
 }
 

@@ -43,7 +43,7 @@ struct UnreachableGroup {
 
 impl UnreachableGroups {
     /// Sets the groups that cannot be reached. Returns the counter for the next picker, if there
-    /// are any.
+    /// are any. `weights` are in the order of buckets.
     pub(crate) fn update(
         &mut self,
         unreachable: &[Arc<str>],

@@ -52,9 +52,12 @@ pub(crate) struct Errors {
 pub(crate) struct GroupReport {
     /// Empty for calls that found no instance.
     pub(crate) group: Arc<str>,
+    /// Whether rules routed these calls.
+    pub(crate) by_rule: bool,
     pub(crate) counts: Counts,
     /// The time since the last call started or ended. `None`: no call yet.
     pub(crate) last_call_age: Option<Duration>,
+    /// All calls in flight to the group, whatever routed them.
     pub(crate) in_flight: u32,
 }
 
@@ -180,8 +183,8 @@ impl GroupLoad {
         state.waits.forget_old(now);
     }
 
-    /// Takes the counts since the last report.
-    pub(super) fn report(&self, group: &Arc<str>, now: Instant) -> GroupReport {
+    /// Takes the counts since the last report. It does not set `in_flight`.
+    pub(super) fn report(&self, group: &Arc<str>, by_rule: bool, now: Instant) -> GroupReport {
         let mut state = self.state();
         state.has_changed = false;
         let last_call = state.last_call;
@@ -189,7 +192,8 @@ impl GroupLoad {
             group: Arc::clone(group),
             counts: std::mem::take(&mut state.counts),
             last_call_age: last_call.map(|last| now.saturating_duration_since(last)),
-            in_flight: state.in_flight,
+            by_rule,
+            in_flight: 0,
         }
     }
 

@@ -63,7 +63,9 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         (merged.revision, merged.digest) = (delta.revision, delta.digest);
         if !delta.weights.is_empty() {
             merged.weights = delta.weights;
+            merged.bucket_order = delta.bucket_order;
         }
+        merged.rules = delta.rules.or(merged.rules.take());
         merged.policy = delta.policy.or(merged.policy);
         merged.salt = delta.salt.or(merged.salt);
         merged.route_revision = delta.route_revision.max(merged.route_revision);

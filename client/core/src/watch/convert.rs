@@ -9,8 +9,9 @@ use trimtab_proto::v1 as wire;
 
 use crate::policy::{
     BASE_EJECTION_MAX, Balancing, CONSECUTIVE_FAILURES_MAX, FallbackPolicy, OutlierPolicy, Policy,
-    SUBSET_SIZE_MAX, WARM_UP_MAX,
+    SLOW_START_MAX, SUBSET_SIZE_MAX, WARM_UP_MAX,
 };
+use crate::rules::Rules;
 use crate::view::{Group, GroupState, Instance, InstanceStatus, View};
 
 /// The maximum weight and capacity in the protocol. Larger values are clamped, so that sums do not
@@ -31,12 +32,18 @@ pub(super) fn view_from_wire(
         let name = group.name.as_str().into();
         group_entry(&mut groups, name).state = state_from_wire(group.state());
     }
+    for rule in &message.route().rules {
+        group_entry(&mut groups, rule.group.as_str().into());
+    }
     let route = message.route.as_ref();
     for weight in route.iter().flat_map(|route| &route.weights) {
         let name = weight.group.as_str().into();
         group_entry(&mut groups, name).weight = weight.basis_points.min(PARTS_MAX);
     }
+    let order = message.route().bucket_order.iter();
     View {
+        rules: Rules::from_wire(&message.route().rules),
+        bucket_order: order.map(|group| group.as_str().into()).collect(),
         revision: message.revision,
         groups: groups.into_values().collect(),
         policy: Policy::from(&route.and_then(|route| route.policy).unwrap_or_default()),
@@ -75,6 +82,7 @@ impl From<&wire::RoutePolicy> for Policy {
             prefer_zone: policy.prefer_zone,
             subset_size: NonZeroU32::new(policy.subset_size.min(SUBSET_SIZE_MAX)),
             warm_up: duration_from_wire(policy.warm_up).min(WARM_UP_MAX),
+            slow_start: duration_from_wire(policy.slow_start).min(SLOW_START_MAX),
             outliers: outliers_from_wire(&policy.outliers.unwrap_or_default()),
         }
     }
@@ -130,6 +138,7 @@ impl From<&Policy> for wire::RoutePolicy {
             prefer_zone: policy.prefer_zone,
             subset_size: policy.subset_size.map_or(0, NonZeroU32::get),
             warm_up: Some(duration(policy.warm_up)),
+            slow_start: Some(duration(policy.slow_start)),
             outliers: Some(wire::OutlierPolicy {
                 disabled: !outliers.enabled,
                 consecutive_failures: outliers.consecutive_failures,
@@ -228,6 +237,7 @@ mod tests {
             prefer_zone: true,
             subset_size: NonZeroU32::new(7),
             warm_up: Duration::from_millis(1_500),
+            slow_start: Duration::from_millis(2_500),
             outliers: OutlierPolicy {
                 enabled: false,
                 consecutive_failures: 3,

@@ -114,6 +114,10 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     let route = head.route.get_or_insert_default();
     if !delta.weights.is_empty() {
         route.weights.clone_from(&delta.weights);
+        route.bucket_order.clone_from(&delta.bucket_order);
+    }
+    if let Some(all) = &delta.rules {
+        route.rules.clone_from(&all.rules);
     }
     if let Some(policy) = &delta.policy {
         route.policy = Some(*policy);
@@ -230,7 +234,7 @@ mod tests {
             route: Some(wire::Route {
                 weights: vec![weight("v1", 10_000)],
                 policy: Some(wire::RoutePolicy::default()),
-                salt: 0,
+                ..wire::Route::default()
             }),
             route_revision: 3,
             groups: vec![

@@ -17,6 +17,7 @@ use crate::model::limits::{
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
+use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::{Position, Revision};
 use crate::model::route::Route;
@@ -395,7 +396,10 @@ fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64
         return;
     }
     let new = NewRoute {
-        route: Arc::new(Route::first(instance.group().clone())),
+        route: Arc::new(Route::whole(
+            instance.group().clone(),
+            RoutePolicy::default(),
+        )),
         kind: ChangeKind::Created,
         restored: None,
     };

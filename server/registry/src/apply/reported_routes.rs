@@ -61,7 +61,7 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
         },
         Some(_) => false,
     };
-    let weighted = || known.weights.iter().map(|(name, _)| name);
+    let route = known.route(known.revision);
     // The group itself is removed with its last instance.
     let was_torn_down = |name: &GroupName| {
         service.other_changes().any(|change| {
@@ -70,8 +70,8 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
     };
     let is_retiring =
         |name| service.group(name).is_some_and(|group| group.retiring) || was_torn_down(name);
-    let groups: BTreeSet<_> = service.groups.keys().chain(weighted()).collect();
-    replaces && groups.len() <= GROUPS_MAX && !weighted().any(is_retiring)
+    let groups: BTreeSet<_> = service.groups.keys().chain(route.groups()).collect();
+    replaces && groups.len() <= GROUPS_MAX && !route.groups().any(is_retiring)
 }
 
 /// Makes a reported route the first route of the service. Removes the replaced
@@ -88,7 +88,8 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
     for group in service.groups.values_mut() {
         group.had_weight = false;
     }
-    for (name, _) in known.weights.iter() {
+    let route = Arc::new(known.route(at));
+    for name in route.groups() {
         let group = service.groups.entry(name.clone());
         group.or_insert_with_key(|name| Group::new(name.clone(), at));
     }
@@ -98,13 +99,14 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
         first_registration_at_ms: known.first_registration_at_ms,
     };
     let new = NewRoute {
-        route: Arc::new(Route::recovered(at, known.weights.clone(), known.policy)),
+        route: Arc::clone(&route),
         kind,
         restored: None,
     };
     service.set_route(at, new, &change);
     // Remove groups without instances that only an older report named.
-    (service.groups).retain(|_, group| group.instances > 0 || group.had_weight);
+    let is_named = |name: &GroupName| route.groups().any(|named| named == name);
+    (service.groups).retain(|name, group| group.instances > 0 || is_named(name));
 }
 
 impl Service {
@@ -130,6 +132,8 @@ impl Service {
                 weights: route.weights.clone(),
                 policy: route.policy,
                 first_registration_at_ms: None,
+                rules: route.rules.clone(),
+                bucket_order: route.bucket_order.clone(),
             }));
         }
     }

@@ -1,15 +1,18 @@
 //! Plans a rollback: finds the earlier route to restore. It changes nothing.
 
+mod whole_route;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use self::whole_route::{at_revision, before_last_change};
 use crate::apply::shift::{Planned, unknown_group};
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::GroupName;
-use crate::model::rejection::{Gone, NoWayBack, Rejection, percent};
+use crate::model::rejection::{NoWayBack, Rejection, percent};
 use crate::model::revision::Revision;
 use crate::model::route::shares;
 use crate::model::route::{Route, Weights};
@@ -45,13 +48,18 @@ pub(crate) fn plan(
         let told = shortages.map(|shortage| shortage.to_string());
         told.collect::<Vec<_>>()
     };
-    let mut rolled_back = Vec::new();
+    let (mut rolled_back, mut named) = (Vec::new(), None);
     let mut earlier = match &asked.undo {
         Undo::Group(group) => {
             rolled_back = to_take_back(service, group.as_ref());
-            match already_undone(service, current, group.as_ref()) {
-                None => without_group(at, service, current, group.as_ref())?,
-                Some(told) if rolled_back.is_empty() => {
+            named = group.as_ref();
+            if named.is_none() {
+                check_no_newer_rule(service, current, &rolled_back)?;
+            }
+            let has_rules = named.is_some_and(|name| current.rules.names(name));
+            match already_undone(service, current, named) {
+                None => without_group(at, service, current, named)?,
+                Some(told) if rolled_back.is_empty() && !has_rules => {
                     return Ok(Planned {
                         new: None,
                         rolled_back,
@@ -74,6 +82,8 @@ pub(crate) fn plan(
     }
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
+    let stays = |name: &GroupName| Some(name) != named && !rolled_back.contains(name);
+    let route = Arc::new(route.keep_rules(stays));
     Ok(Planned {
         new: Some(NewRoute {
             route,
@@ -113,8 +123,37 @@ fn same_weights(service: &Service, current: &Route, groups: &[GroupName]) -> Ear
     Earlier {
         route: Arc::new(current.clone()),
         origin: service.origin(),
-        warnings: vec![warning],
+        warnings: Vec::from_iter((!groups.is_empty()).then_some(warning)),
     }
+}
+
+/// Refuses a rollback without a group if a dark group got a rule after the last raise. The operator
+/// may mean that release, and the rollback would take back the one that has the calls.
+fn check_no_newer_rule(
+    service: &Service,
+    current: &Route,
+    taken: &[GroupName],
+) -> Result<(), Rejection> {
+    let last = service.last_raise.as_ref();
+    let is_newer = |name: &&GroupName| {
+        service.group_state(name) == Some(GroupState::Dark)
+            && !taken.contains(name)
+            && last
+                .is_none_or(|last| last.undone_by.is_some() || !last.change.after.rules.names(name))
+    };
+    let Some(group) = current.rules.groups().find(is_newer) else {
+        return Ok(());
+    };
+    let name = service.name();
+    let mut choices = vec![format!(
+        "`trimtab rollback {name} {group}` (removes its rules)"
+    )];
+    choices.extend(rollbacks(service, current));
+    let why = NoWayBack::NewerRule {
+        service: name.clone(),
+        group: group.clone(),
+    };
+    Err(Rejection::NoWayBack { why, choices })
 }
 
 /// The warning that the group to take back has no traffic, and since when.
@@ -199,8 +238,8 @@ fn without_group(
     }
 }
 
-/// The route without the groups `taken`, which `raise` gave weight. It has the current policy.
-/// `None` if no other group can take the calls.
+/// The route without the groups `taken`, which `raise` gave weight. It has the current policy and
+/// rules. `None` if no other group can take the calls.
 ///
 /// The weights from before `raise` return, unless an operator has changed the other groups since.
 fn without(
@@ -240,7 +279,7 @@ fn without(
         "other groups were changed since {raise}, so the weights from before it do not return"
     );
     Some(Earlier {
-        route: Arc::new(current.next(at, weights, current.policy)),
+        route: Arc::new(current.next(at, weights)),
         origin: raise.before_origin.filter(|_| is_exact),
         warnings: (!is_exact).then_some(warning).into_iter().collect(),
     })
@@ -260,8 +299,8 @@ fn last_with_calls(service: &Service, accepts: impl Fn(&GroupName) -> bool) -> O
         .map(|group| group.name.clone())
 }
 
-/// The route with the weights from before `raise` and the current policy. The shares of groups that
-/// are gone or rolled back go to the other groups. `None` if no group is left.
+/// The route with the weights from before `raise` and the current policy and rules. The shares of
+/// groups that are gone or rolled back go to the other groups. `None` if no group is left.
 fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
     let before = raise.before.as_ref()?;
     let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
@@ -277,75 +316,8 @@ fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Opti
     });
     Some(Earlier {
         warnings: warnings.collect(),
-        route: Arc::new(before.restored(weights, current.policy)),
+        route: Arc::new(current.restored(weights, before)),
         origin: raise.before_origin,
-    })
-}
-
-// === whole routes ===
-
-fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rejection> {
-    let origin = service.origin();
-    let made = service
-        .history()
-        .find(|change| Some(change.revision) == origin);
-    let before = made.and_then(|change| {
-        if change.after.policy == current.policy {
-            Some((change.before.clone()?, change.before_origin?))
-        } else {
-            // An earlier rollback restored the weights and kept a newer policy. The policy is
-            // undone first.
-            Some((Arc::clone(&change.after), change.revision))
-        }
-    });
-    let (route, origin) = before.ok_or_else(|| {
-        let why = NoWayBack::FirstRoute(service.name().clone());
-        no_way_back(service, current, why)
-    })?;
-    exactly(service, route, origin)
-}
-
-fn at_revision(service: &Service, revision: Revision) -> Result<Earlier, Rejection> {
-    let revision_of = |change: Option<&Arc<RouteChange>>| change.map(|change| change.revision);
-    let change = service
-        .history()
-        .find(|change| change.revision == revision)
-        .ok_or_else(|| Rejection::NotInHistory {
-            service: service.name().clone(),
-            revision,
-            oldest: revision_of(service.history.front()),
-            newest: revision_of(service.history.back()),
-        })?;
-    exactly(service, Arc::clone(&change.after), change.origin())
-}
-
-/// Returns an earlier route if all its groups still exist. A newer group with
-/// the same name does not count.
-fn exactly(service: &Service, route: Arc<Route>, origin: Revision) -> Result<Earlier, Rejection> {
-    for (name, _) in route.weights.iter() {
-        let how = match service.group(name) {
-            None => Gone::Forgotten,
-            Some(group) if group.created > origin => Gone::Replaced(group.created),
-            Some(group) if group.retiring => Gone::Retiring,
-            Some(_) => continue,
-        };
-        return Err(Rejection::GroupGone {
-            service: service.name().clone(),
-            revision: origin,
-            group: name.clone(),
-            how,
-        });
-    }
-    let warnings = route.weights.iter().filter_map(|(name, _)| {
-        let rollback = service.group(name)?.rolled_back_by.as_ref()?;
-        Some(format!(
-            "group {name} gets calls again. It was taken back by {rollback}"
-        ))
-    });
-    Ok(Earlier {
-        warnings: warnings.collect(),
-        route,
-        origin: Some(origin),
     })
 }
 

@@ -143,6 +143,7 @@ impl Registry {
             expected: None,
             min_ready: None,
             policy: None,
+            rules: None,
         };
         // The start has checked earlier rollbacks of the group. A later one ends the rollout.
         let change = Change {

@@ -25,7 +25,7 @@ impl Registry {
         let names = unique(asked.shifts.iter().map(|shift| &shift.service), "shifts")?;
         let change = &asked.change;
         let request = asked.shifts.iter().map(|shift| {
-            let content = Asked::Shift(shift.target.clone(), shift.policy);
+            let content = Asked::Shift(shift.target.clone(), shift.policy, shift.rules.clone());
             (&shift.service, content)
         });
         let request: Vec<_> = request.collect();
@@ -142,7 +142,9 @@ impl Registry {
             }
             // A rollback that only marks groups does not decide between a restored route and a
             // reported one.
-            let only_marks = !plan.rolled_back.is_empty() && service.route() == Some(&new.route);
+            let keeps_weights = |route: &Arc<Route>| route.weights == new.route.weights;
+            let only_marks =
+                !plan.rolled_back.is_empty() && service.route().is_some_and(keeps_weights);
             let known_route = service.known_route.take().filter(|_| only_marks);
             let made = service.set_route(at.revision(), new, change);
             service.known_route = known_route;
@@ -150,6 +152,9 @@ impl Registry {
                 if let Some(group) = service.groups.get_mut(group) {
                     group.rolled_back_by = Some(Arc::clone(&made));
                 }
+            }
+            for group in made.before.iter().flat_map(|route| route.rules.groups()) {
+                service.remove_group_if_unused(group);
             }
             changes.push(made);
             events.push(Event::ServiceChanged((*name).clone()));

@@ -11,6 +11,7 @@ use crate::model::name::GroupName;
 use crate::model::rejection::{Missing, Rejection, percent};
 use crate::model::revision::Revision;
 use crate::model::route::{BasisPoints, Route, Weights, even_share};
+use crate::model::rule::Rule;
 use crate::model::service::{NewRoute, Service};
 
 /// The maximum number of groups that an error lists.
@@ -38,8 +39,19 @@ pub(crate) fn plan(
     check_groups(service, &asked.target, change.retry)?;
     let tallies = service.tally();
     let (weights, kind) = resolve(service, current, &asked.target, &tallies)?;
-    let route = current.next(at, weights, asked.policy.unwrap_or(current.policy));
+    let route = Route {
+        policy: asked.policy.unwrap_or(current.policy),
+        rules: asked.rules.as_ref().unwrap_or(&current.rules).clone(),
+        ..current.next(at, weights)
+    };
+    let kind = match kind {
+        ChangeKind::Policy if route.rules != current.rules => ChangeKind::Rules,
+        kind => kind,
+    };
     let mut warnings = lost_by_rounding(current, &route, &asked.target);
+    for rule in route.rules.except(&current.rules) {
+        warnings.extend(check_rule(service, rule, &tallies, change)?);
+    }
     let is_same = route.asks_the_same(current);
     if !is_same {
         let guard = CapacityGuard::new(service, current, &tallies);
@@ -69,13 +81,24 @@ pub(crate) fn unknown_group(service: &Service, group: &GroupName) -> Rejection {
     })
 }
 
-/// Checks that each group that gets weight exists, is not being torn down, and is not rolled back.
+/// Checks each group that gets weight.
 pub(crate) fn check_groups(
     service: &Service,
     target: &Target,
     retry: bool,
 ) -> Result<(), Rejection> {
-    let check = |name: &GroupName| match service.group(name) {
+    let check = |name| check_group(service, name, retry);
+    match target {
+        Target::Weights(weights) => weights.iter().try_for_each(|(group, _)| check(group)),
+        Target::SwitchTo(group) | Target::Canary { group, .. } => check(group),
+        // The groups were checked when they got their weight.
+        Target::Keep => Ok(()),
+    }
+}
+
+/// Checks that a group exists, is not being torn down, and is not rolled back.
+fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), Rejection> {
+    match service.group(name) {
         None => Err(unknown_group(service, name)),
         Some(group) if group.retiring => Err(Rejection::GroupRetiring {
             service: service.name().clone(),
@@ -89,13 +112,29 @@ pub(crate) fn check_groups(
             }),
             _ => Ok(()),
         },
-    };
-    match target {
-        Target::Weights(weights) => weights.iter().try_for_each(|(group, _)| check(group)),
-        Target::SwitchTo(group) | Target::Canary { group, .. } => check(group),
-        // The groups were checked when they got their weight.
-        Target::Keep => Ok(()),
     }
+}
+
+/// Checks the group of a new rule. Returns a warning if only `force` allows the rule.
+fn check_rule(
+    service: &Service,
+    rule: &Rule,
+    tallies: &BTreeMap<GroupName, Tally>,
+    change: &Change,
+) -> Result<Option<String>, Rejection> {
+    let group = &rule.group;
+    check_group(service, group, change.retry)?;
+    if tallies.get(group).is_some_and(|tally| tally.ready > 0) {
+        return Ok(None);
+    }
+    if !change.force {
+        return Err(Rejection::RuleWithoutInstance {
+            service: service.name().clone(),
+            group: group.clone(),
+        });
+    }
+    let warning = format!("group {group} has no ready instance for the rule `{rule}`");
+    Ok(Some(warning))
 }
 
 /// The new weights for a target, and the kind of the change.

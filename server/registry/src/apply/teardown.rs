@@ -1,4 +1,7 @@
-//! Tears down a group: its instances must stop, and the group is removed with the last one.
+//! Tears down a group: its rules end, its instances must stop, and the group is removed with the
+//! last one.
+
+use std::sync::Arc;
 
 use crate::apply::routing::expect;
 use crate::apply::shift::unknown_group;
@@ -11,7 +14,7 @@ use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::Position;
-use crate::model::service::Service;
+use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
 impl Registry {
@@ -39,10 +42,16 @@ impl Registry {
             .group(&asked.group)
             .ok_or_else(|| unknown_group(service, &asked.group))?;
         let instances = group.instances;
+        let rules = service
+            .route()
+            .into_iter()
+            .flat_map(|route| route.rules.iter());
+        let removed = rules.filter(|rule| rule.group == asked.group);
+        let removed = removed.map(|rule| format!("this removes the rule `{rule}`"));
         let torn_down = |revision| Outcome::TornDown {
             revision,
             instances,
-            warnings: Vec::new(),
+            warnings: removed.collect(),
         };
         if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
             return Ok(Done::without_events(torn_down(service.revision())));
@@ -66,6 +75,9 @@ impl Registry {
         };
         let mut events = Vec::with_capacity(2);
         let ends = service.weight(&asked.group) > 0;
+        if !ends {
+            remove_rules(service, at, asked);
+        }
         let staying: Vec<LeaseKey> = service
             .instances()
             .filter(|instance| *instance.group() == asked.group && !service.is_leaving(instance))
@@ -103,6 +115,23 @@ impl Registry {
         self.remove_if_ended(&asked.service);
         events
     }
+}
+
+/// Removes the rules of the group. That is a change of the route, if it has any.
+fn remove_rules(service: &mut Service, at: Position, asked: &Teardown) {
+    let route = service.route();
+    let Some(route) = route.filter(|route| route.rules.names(&asked.group)) else {
+        return;
+    };
+    let new = NewRoute {
+        route: Arc::new(route.keep_rules(|name| *name != asked.group)),
+        kind: ChangeKind::Rules,
+        restored: None,
+    };
+    // A teardown does not decide between a restored route and a reported one.
+    let known_route = service.known_route.take();
+    service.set_route(at.revision(), new, &asked.change);
+    service.known_route = known_route;
 }
 
 /// Refuses the teardown of a group with weight. `force` allows it for the last

@@ -10,6 +10,7 @@ use crate::model::command::{
 };
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
+use crate::model::rule::{Rule, Rules};
 use crate::model::text::Author;
 
 oneof!(Command {
@@ -45,6 +46,8 @@ message!(KnownRoute {
     4 weights: Option<Wire<Weights>> = [message, optional],
     5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
     6 first_registration_at_ms: Option<u64> = [uint64, optional],
+    7 rules: Vec<Wire<Rule>> = [message, repeated],
+    8 bucket_order: Vec<String> = [string, repeated],
 });
 
 message!(InstanceSpec {
@@ -137,6 +140,7 @@ message!(ServiceShift {
     3 expected: Option<u64> = [uint64, optional],
     4 min_ready: Option<u32> = [uint32, optional],
     5 policy: Option<Wire<crate::model::policy::RoutePolicy>> = [message, optional],
+    6 rules: Option<Wire<Rules>> = [message, optional],
 });
 
 message!(Rollback {

@@ -25,6 +25,7 @@ use crate::model::rejection::{Refusal, RefusalKind};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Rollout;
 use crate::model::route::{BasisPoints, Route, Weights};
+use crate::model::rule::{Rule, Rules};
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
 use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
@@ -130,6 +131,8 @@ message!(Route {
     1 weights: Option<Wire<Weights>> = [message, optional],
     2 policy: Option<Wire<RoutePolicy>> = [message, optional],
     3 salt: u64 = [uint64],
+    4 rules: Vec<Wire<Rule>> = [message, repeated],
+    5 bucket_order: Vec<String> = [string, repeated],
 });
 
 message!(RoutePolicy {
@@ -139,6 +142,7 @@ message!(RoutePolicy {
     4 subset_size: u32 = [uint32],
     5 warm_up: u32 = [uint32],
     6 outliers: Option<Wire<OutlierPolicy>> = [message, optional],
+    7 slow_start: u32 = [uint32],
 });
 
 enumeration!(FallbackPolicy {
@@ -291,6 +295,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Undrain => 10,
             Self::Capacity => 11,
             Self::Rollout => 12,
+            Self::Rules => 13,
         };
         ChangeKindFields {
             kind,
@@ -316,6 +321,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             10 => Self::Undrain,
             11 => Self::Capacity,
             12 => Self::Rollout,
+            13 => Self::Rules,
             _ => return Err(unknown("ChangeKind")),
         })
     }
@@ -323,7 +329,8 @@ impl Field<ChangeKindFields> for ChangeKind {
 
 required_message!(ChangeKind);
 
-/// The fields of an [`Asked`]. One of the optional fields but `policy` says what was asked.
+/// The fields of an [`Asked`]. One of the optional fields but `policy` and `rules` says what was
+/// asked.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct AskedFields {
     #[prost(message, optional, tag = 1)]
@@ -342,6 +349,8 @@ pub(crate) struct AskedFields {
     start_rollout: Option<String>,
     #[prost(uint32, optional, tag = 8)]
     steer_rollout: Option<u32>,
+    #[prost(message, optional, tag = 9)]
+    rules: Option<Wire<Rules>>,
 }
 
 impl Message for Asked {
@@ -352,7 +361,8 @@ impl Field<AskedFields> for Asked {
     fn to_wire(&self) -> AskedFields {
         let mut wire = AskedFields::default();
         match self {
-            Self::Shift(target, policy) => {
+            Self::Shift(target, policy, rules) => {
+                wire.rules = rules.to_wire();
                 wire.target = target.to_wire();
                 wire.policy = policy.to_wire();
             }
@@ -371,7 +381,8 @@ impl Field<AskedFields> for Asked {
     fn from_wire(wire: AskedFields) -> Result<Self, DecodeError> {
         if let Some(target) = wire.target {
             let policy = Field::from_wire(wire.policy)?;
-            return Ok(Self::Shift(Field::from_wire(target)?, policy));
+            let rules = Field::from_wire(wire.rules)?;
+            return Ok(Self::Shift(Field::from_wire(target)?, policy, rules));
         }
         if let Some(undo) = wire.undo {
             return Ok(Self::Rollback(Field::from_wire(undo)?));

@@ -182,6 +182,15 @@ fn check_groups(service: &Service) -> Result<(), String> {
         let (salt, groups) = (route.salt, route.weights.iter().len());
         return Err(format!("a route over {groups} groups has the salt {salt}"));
     }
+    if !routes(service).all(|route| route.is_ordered_right()) {
+        return Err("the order of buckets of a route differs from its groups".to_owned());
+    }
+    for name in service.route.iter().flat_map(|route| route.rules.groups()) {
+        let group = service.groups.get(name);
+        if group.is_none_or(|group| group.retiring || group.rolled_back_by.is_some()) {
+            return Err(format!("group {name} has a rule and cannot take its calls"));
+        }
+    }
     let weights = service.route.iter().flat_map(|route| route.weights.iter());
     for (name, _) in weights {
         match service.groups.get(name) {

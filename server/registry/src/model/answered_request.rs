@@ -8,6 +8,7 @@ use crate::model::rejection::{Refusal, percent};
 use crate::model::revision::Revision;
 use crate::model::rollout::Action;
 use crate::model::route::shares;
+use crate::model::rule::Rules;
 use crate::model::text::{Author, RequestId};
 use std::fmt;
 
@@ -15,7 +16,7 @@ use std::fmt;
 /// expected revision, guards, author and reason may differ.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
-    Shift(Target, Option<RoutePolicy>),
+    Shift(Target, Option<RoutePolicy>, Option<Rules>),
     Rollback(Undo),
     Teardown(GroupName),
     Adjust(InstanceId, Adjustment),
@@ -61,13 +62,17 @@ impl Asked {
     }
 
     /// Whether this request is carried out although `newer` was answered after it started. A
-    /// rollback must not fail because a job has just resumed the rollout.
+    /// rollback must not fail because a job has just resumed the rollout or added a rule.
     pub(crate) fn overrules(&self, newer: &Self) -> bool {
         let takes_back = matches!(
             self,
             Self::Rollback(Undo::Group(_)) | Self::SteerRollout(Action::Abort)
         );
-        takes_back && matches!(newer, Self::SteerRollout(_))
+        let is_minor = matches!(
+            newer,
+            Self::SteerRollout(_) | Self::Shift(Target::Keep, None, Some(_))
+        );
+        takes_back && is_minor
     }
 }
 
@@ -85,15 +90,16 @@ impl fmt::Display for AnsweredRequest {
 impl fmt::Display for Asked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shift(Target::Weights(weights), _) => write!(f, "weights {}", shares(weights)),
-            Self::Shift(Target::SwitchTo(group), _) => write!(f, "a switch to {group}"),
-            Self::Shift(Target::Canary { group, share }, _) => match share {
+            Self::Shift(Target::Weights(weights), ..) => write!(f, "weights {}", shares(weights)),
+            Self::Shift(Target::SwitchTo(group), ..) => write!(f, "a switch to {group}"),
+            Self::Shift(Target::Canary { group, share }, ..) => match share {
                 Share::Even => write!(f, "a canary of {group}"),
                 Share::BasisPoints(share) => {
                     write!(f, "a canary of {group} at {}%", percent(share.get()))
                 }
             },
-            Self::Shift(Target::Keep, _) => f.write_str("another policy"),
+            Self::Shift(Target::Keep, _, Some(_)) => f.write_str("other rules"),
+            Self::Shift(Target::Keep, _, None) => f.write_str("another policy"),
             Self::Rollback(Undo::Group(None)) => f.write_str("a rollback"),
             Self::Rollback(Undo::Group(Some(group))) => write!(f, "a rollback of {group}"),
             Self::Rollback(Undo::LastChange) => f.write_str("a rollback of the last change"),

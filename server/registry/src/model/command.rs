@@ -9,7 +9,8 @@ use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
 use crate::model::rollout::{Action, Finding, Move, Plan};
-use crate::model::route::{BasisPoints, Weights};
+use crate::model::route::{BasisPoints, Route, Weights};
+use crate::model::rule::Rules;
 use crate::model::text::{Author, Identity, Reason, RequestId};
 
 /// The maximum number of services in one shift, rollback or forget command.
@@ -111,6 +112,24 @@ pub struct KnownRoute {
     pub policy: RoutePolicy,
     /// See [`crate::model::view::ServiceView::first_registration_at_ms`].
     pub first_registration_at_ms: Option<u64>,
+    /// The rules.
+    pub rules: Rules,
+    /// See [`Route::bucket_order`]. It may lack groups, or have other groups.
+    pub bucket_order: Vec<GroupName>,
+}
+
+impl KnownRoute {
+    /// This route as the first route of a service at `at`. It gets a new salt, because revisions
+    /// of another cluster have no meaning here.
+    pub(crate) fn route(&self, at: Revision) -> Route {
+        Route {
+            weights: self.weights.clone(),
+            policy: self.policy,
+            salt: self.weights.salt(at),
+            rules: self.rules.clone(),
+            bucket_order: self.weights.bucket_order(&self.bucket_order),
+        }
+    }
 }
 
 /// Registers several instances with the same attributes, all or none. This costs a fraction of
@@ -213,8 +232,8 @@ pub struct Change {
     pub request_id: RequestId,
     /// Whether to override the guards that can be overridden.
     pub force: bool,
-    /// Whether a shift may give weight to groups that were rolled back. `force` does not allow
-    /// this.
+    /// Whether a shift may give weight or rules to groups that were rolled back. `force` does not
+    /// allow this.
     pub retry: bool,
     /// The registry's revision when the command started, before its first
     /// attempt. The change is refused if another request about the same route
@@ -247,6 +266,8 @@ pub struct ServiceShift {
     pub min_ready: Option<u32>,
     /// The new policy. `None`: the policy stays.
     pub policy: Option<RoutePolicy>,
+    /// All new rules. `None`: the rules stay.
+    pub rules: Option<Rules>,
 }
 
 /// The new weights of a shift.
@@ -264,7 +285,7 @@ pub enum Target {
         /// Its share.
         share: Share,
     },
-    /// The weights stay. Only the policy changes.
+    /// The weights stay. Only the policy or the rules change.
     Keep,
 }
 
@@ -304,9 +325,10 @@ pub struct RollbackTarget {
 pub enum Undo {
     /// All changes that gave a group traffic. Restores the weights of the last route in which the
     /// group had no weight, but keeps later decisions about other groups. The group is then rolled
-    /// back. The policy stays. `None`: the group that a canary, shift or switch last raised from 0.
+    /// back, and its rules are removed. The policy and other rules stay. `None`: the group that a
+    /// canary, shift or switch last raised from 0.
     Group(Option<GroupName>),
-    /// The last change of the route, even if it only changed the policy. The
+    /// The last change of the route, even if it only changed the policy or the rules. The
     /// next rollback of this kind undoes the change before that.
     LastChange,
     /// Every change after this revision. Restores the route of this revision.

@@ -31,7 +31,7 @@ pub struct Group {
     /// The weights of the other groups, scaled to the whole, after the last change of their
     /// proportions since `raise`. `None` if there was no such change.
     pub(crate) other_weights: Option<Weights>,
-    /// The rollback that took the group back. `None` again when the group gets weight.
+    /// The rollback that took the group back. `None` again when the group gets weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,

@@ -23,6 +23,8 @@ pub enum ChangeKind {
     Rollback,
     /// The policy changed. The weights stayed.
     Policy,
+    /// The rules changed. The weights stayed.
+    Rules,
     /// An instance reported the route that it knew from another cluster.
     Recovered {
         /// The id of that cluster.
@@ -75,7 +77,7 @@ pub struct RouteChange {
     /// restored this route do not count.
     pub before_origin: Option<Revision>,
     /// For a rollback: the change that first created the restored route. After
-    /// the rollback of a group, the policy can differ.
+    /// the rollback of a group, the policy and the rules can differ.
     pub restored: Option<Revision>,
 }
 
@@ -120,6 +122,7 @@ impl fmt::Display for RouteChange {
             ChangeKind::Switch => "a switch",
             ChangeKind::Rollback => "a rollback",
             ChangeKind::Policy => "a change of the policy",
+            ChangeKind::Rules => "a change of the rules",
             ChangeKind::Recovered { .. } => "a recovery",
             ChangeKind::Teardown => "a teardown",
             ChangeKind::Drain => "a drain",

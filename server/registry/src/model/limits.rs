@@ -5,6 +5,8 @@ pub const SERVICES_MAX: usize = 100_000;
 /// The maximum number of groups of a service, including groups without
 /// instances. A route cannot have more groups than this.
 pub const GROUPS_MAX: usize = 100;
+/// The maximum number of rules of a route. A caller tries all of them for each call.
+pub const RULES_MAX: usize = 16;
 /// The maximum number of instances of a service. A view with all of them and
 /// their metadata must fit into a message of 64 MiB.
 pub const INSTANCES_MAX: usize = 20_000;

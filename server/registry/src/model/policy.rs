@@ -11,6 +11,8 @@ const HOUR_MS: u32 = 3_600 * SECOND_MS;
 pub type SubsetSize = Count<0, 10_000>;
 /// The time in which callers raise a new group to its share. 0: at once.
 pub type WarmUp = Span<0, HOUR_MS>;
+/// The time in which callers raise a new instance to its share. 0: at once.
+pub type SlowStart = Span<0, HOUR_MS>;
 /// The number of consecutive failures that eject an instance.
 pub type ConsecutiveFailures = Count<1, 1_000>;
 /// The maximum percentage of a group that may be ejected at the same time.
@@ -31,6 +33,8 @@ pub struct RoutePolicy {
     pub subset_size: SubsetSize,
     /// The time in which callers raise a new group to its share.
     pub warm_up: WarmUp,
+    /// The time in which callers raise a new instance to its share.
+    pub slow_start: SlowStart,
     /// When a caller ejects an instance.
     pub outliers: OutlierPolicy,
 }

@@ -51,6 +51,18 @@ pub enum Rejection {
     #[error("{0}. Start more instances, or use --min-ready or --force")]
     TooFewReady(Box<TooFewReady>),
 
+    /// The group of a new rule has no ready instance.
+    #[error(
+        "group {group} of service {service} has no ready instance, so it cannot take the calls of a rule. \
+         Start an instance, or use --force"
+    )]
+    RuleWithoutInstance {
+        /// The service.
+        service: ServiceName,
+        /// The group.
+        group: GroupName,
+    },
+
     /// A canary needs another group that takes the rest.
     #[error(
         "group {group} cannot share the calls of service {service}: no other group with weight {}. To give {group} all calls, use `trimtab switch`",
@@ -285,6 +297,7 @@ impl Rejection {
             | Self::Superseded { .. }
             | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
             Self::TooFewReady(_)
+            | Self::RuleWithoutInstance { .. }
             | Self::NoWayBack {
                 why: NoWayBack::NoneReady { .. },
                 ..
@@ -343,6 +356,17 @@ pub enum NoWayBack {
         groups: Vec<GroupName>,
         /// A description of the change.
         change: String,
+    },
+    /// A rule gave calls to a dark group after the last raise. Either release may be meant.
+    #[error(
+        "a rule sends calls of service {service} to {group}, which has no weight: it is not clear \
+         which group to take back"
+    )]
+    NewerRule {
+        /// The service.
+        service: ServiceName,
+        /// The group of the rule.
+        group: GroupName,
     },
     /// All groups of the earlier route are gone or rolled back, and no standby group runs.
     #[error(

@@ -1,11 +1,14 @@
 //! Routes: the weights of a service's groups, their validation and their
 //! arithmetic.
 
+use std::ops::Range;
+
 use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::percent;
 use crate::model::revision::Revision;
+use crate::model::rule::Rules;
 use crate::model::validation_error::Invalid;
 
 /// All of the traffic. Weights are in parts per 10,000.
@@ -117,6 +120,23 @@ impl Weights {
         (!kept.is_empty()).then_some(Self(kept))
     }
 
+    /// The salt of a route with these weights: `shared` if several groups have weight, or 0.
+    pub(crate) fn salt(&self, shared: Revision) -> Revision {
+        match self.only() {
+            Some(_) => Revision::default(),
+            None => shared,
+        }
+    }
+
+    /// The groups in the order of `earlier`. Groups that are not in it come first, the one with
+    /// the least weight at the start.
+    pub(crate) fn bucket_order(&self, earlier: &[GroupName]) -> Vec<GroupName> {
+        let position = |name: &GroupName| earlier.iter().position(|other| other == name);
+        let mut groups: Vec<_> = self.iter().collect();
+        groups.sort_by_cached_key(|(name, weight)| (position(name), *weight));
+        groups.into_iter().map(|(name, _)| name.clone()).collect()
+    }
+
     /// The weights of some groups, scaled so that they sum to `sum`.
     fn scaled(
         &self,
@@ -139,7 +159,7 @@ impl Weights {
     }
 }
 
-/// The weights of a service's groups, and the policy. Equal routes have equal
+/// The weights of a service's groups, the rules and the policy. Equal routes have equal
 /// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
@@ -151,55 +171,72 @@ pub struct Route {
     /// revision of the change that gave weight to a second group. It stays the
     /// same while several groups have weight. 0 while one group has all weight.
     pub salt: Revision,
+    /// The rules. They have priority over the weights.
+    pub rules: Rules,
+    /// The groups with weight, in the order in which they get the buckets of sticky calls. The
+    /// group whose weight last rose from 0 is first.
+    pub bucket_order: Vec<GroupName>,
 }
 
 impl Route {
-    /// The route of a service with its first group.
-    pub(crate) fn first(group: GroupName) -> Self {
+    /// A route that gives all calls to one group, without rules.
+    pub fn whole(group: GroupName, policy: RoutePolicy) -> Self {
         Self {
+            bucket_order: vec![group.clone()],
             weights: Weights::whole(group),
-            policy: RoutePolicy::default(),
+            policy,
             salt: Revision::default(),
+            rules: Rules::default(),
         }
     }
 
-    /// The first route of a service at `at`, copied from another cluster. It gets a new salt,
-    /// because revisions of another cluster have no meaning here.
-    pub(crate) fn recovered(at: Revision, weights: Weights, policy: RoutePolicy) -> Self {
-        let is_shared = weights.only().is_none();
-        Self {
-            weights,
-            policy,
-            salt: if is_shared { at } else { Revision::default() },
-        }
+    /// Each group with weight and its buckets, from 0 to [`WHOLE`].
+    pub fn buckets(&self) -> impl Iterator<Item = (&GroupName, Range<u32>)> {
+        self.bucket_order.iter().scan(0, |end, group| {
+            let start = *end;
+            *end += self.weights.get(group);
+            Some((group, start..*end))
+        })
     }
 
-    /// The route after a change at `at` to these weights and this policy.
-    pub(crate) fn next(&self, at: Revision, weights: Weights, policy: RoutePolicy) -> Self {
-        let salt = match (self.weights.only(), weights.only()) {
-            (_, Some(_)) => Revision::default(),
-            (Some(_), None) => at,
-            (None, None) => self.salt,
+    /// The route after a change at `at` to these weights.
+    pub(crate) fn next(&self, at: Revision, weights: Weights) -> Self {
+        let salt = if self.weights.only().is_some() {
+            at
+        } else {
+            self.salt
         };
+        self.with_weights(weights, salt, &self.bucket_order)
+    }
+
+    /// This route with weights that return from `earlier`. It has the salt and the order of
+    /// `earlier`, so that keys select the same groups as then.
+    pub(crate) fn restored(&self, weights: Weights, earlier: &Self) -> Self {
+        self.with_weights(weights, earlier.salt, &earlier.bucket_order)
+    }
+
+    fn with_weights(&self, weights: Weights, salt: Revision, order: &[GroupName]) -> Self {
         Self {
+            salt: weights.salt(salt),
+            bucket_order: weights.bucket_order(order),
             weights,
-            policy,
-            salt,
+            policy: self.policy,
+            rules: self.rules.clone(),
         }
     }
 
-    /// This route with other weights and another policy. It keeps the salt, so
-    /// that keys select the same groups as before.
-    pub(crate) fn restored(&self, weights: Weights, policy: RoutePolicy) -> Self {
-        let salt = match weights.only() {
-            Some(_) => Revision::default(),
-            None => self.salt,
-        };
+    /// This route without the rules to the groups for which `keeps` is false.
+    pub(crate) fn keep_rules(&self, keeps: impl Fn(&GroupName) -> bool) -> Self {
         Self {
-            weights,
-            policy,
-            salt,
+            rules: self.rules.keep(keeps),
+            ..self.clone()
         }
+    }
+
+    /// The groups with weight, and then the group of each rule.
+    pub(crate) fn groups(&self) -> impl Iterator<Item = &GroupName> {
+        let weighted = self.weights.iter().map(|(name, _)| name);
+        weighted.chain(self.rules.groups())
     }
 
     /// The groups that have weight here and none in `other`.
@@ -214,9 +251,14 @@ impl Route {
         self.weights.only().is_some() == (self.salt == Revision::default())
     }
 
-    /// Whether the weights and the policy are equal. The salt may differ.
+    /// Whether `bucket_order` has each group with weight once, and no other group.
+    pub(crate) fn is_ordered_right(&self) -> bool {
+        self.weights.bucket_order(&self.bucket_order) == self.bucket_order
+    }
+
+    /// Whether the weights, the rules and the policy are equal. The salt may differ.
     pub(crate) fn asks_the_same(&self, other: &Self) -> bool {
-        self.weights == other.weights && self.policy == other.policy
+        self.weights == other.weights && self.rules == other.rules && self.policy == other.policy
     }
 }
 

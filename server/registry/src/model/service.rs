@@ -230,13 +230,19 @@ impl Service {
     }
 
     /// The group to remove if there is no room for another one: the oldest
-    /// group that has neither weight nor instances.
+    /// group that has no weight, no rules and no instances.
     pub(crate) fn forgettable(&self) -> Option<&GroupName> {
         self.groups
             .values()
-            .filter(|group| group.instances == 0 && self.weight(&group.name) == 0)
+            .filter(|group| group.instances == 0 && !self.is_in_route(&group.name))
             .min_by_key(|group| group.created)
             .map(|group| &group.name)
+    }
+
+    /// Whether a group has weight or a rule.
+    pub(crate) fn is_in_route(&self, group: &GroupName) -> bool {
+        let mut named = self.route.iter().flat_map(|route| route.groups());
+        named.any(|name| name == group)
     }
 
     /// Adds an instance, and its group if that is new. The caller must check
@@ -270,7 +276,9 @@ impl Service {
     /// Removes a group without instances, if it is being torn down or no operator has decided about
     /// it.
     pub(crate) fn remove_group_if_unused(&mut self, name: &GroupName) {
-        let is_new = |group: &Group| !group.had_weight && group.rolled_back_by.is_none();
+        let is_new = |group: &Group| {
+            !group.had_weight && group.rolled_back_by.is_none() && !self.is_in_route(name)
+        };
         let idle = |group: &Group| group.instances == 0 && (group.retiring || is_new(group));
         if self.groups.get(name).is_some_and(idle) {
             self.remove_group(name);
@@ -347,6 +355,10 @@ impl Service {
         for (name, _) in new.route.weights.iter() {
             if let Some(group) = self.groups.get_mut(name) {
                 group.had_weight = true;
+            }
+        }
+        for name in new.route.groups() {
+            if let Some(group) = self.groups.get_mut(name) {
                 group.rolled_back_by = None;
             }
         }
@@ -454,7 +466,7 @@ impl Service {
             return None;
         }
         let weights = newest.weights.keep(is_ready)?;
-        let route = Route::recovered(newest.revision, weights, newest.policy);
-        Some(Arc::new(route))
+        let reported = newest.route(newest.revision).keep_rules(is_ready);
+        Some(Arc::new(reported.next(newest.revision, weights)))
     }
 }

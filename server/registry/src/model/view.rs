@@ -6,7 +6,7 @@ use crate::model::group::GroupState;
 use crate::model::instances::Instances;
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::revision::Revision;
-use crate::model::route::{Route, Weights};
+use crate::model::route::Route;
 
 /// The route, groups and instances of one service at one revision. A clone only
 /// copies pointers.
@@ -44,15 +44,11 @@ pub struct ServiceView {
 
 impl ServiceView {
     /// The view for callers that use the name `GROUP.SERVICE`. It has only this
-    /// group, with all weight. Case is ignored. `None` if the group does not exist.
+    /// group, with all weight, and no rules. Case is ignored. `None` if the group does not exist.
     pub fn of_group(&self, group: &GroupName) -> Option<ServiceView> {
         let mut names = self.groups.iter().map(|(name, _)| name);
         let group = names.find(|name| name.eq_ignore_case(group))?;
-        let route = Route {
-            weights: Weights::whole(group.clone()),
-            policy: self.route.policy,
-            salt: Revision::default(),
-        };
+        let route = Route::whole(group.clone(), self.route.policy);
         Some(ServiceView {
             service: self.service.of_group(group)?,
             group_of: Some(self.service.clone()),

@@ -107,6 +107,7 @@ fn fields_keep_their_numbers_and_types() {
         include_str!("../../src/encoding/commands.rs"),
         include_str!("../../src/encoding/state.rs"),
         include_str!("../../src/encoding/rollout.rs"),
+        include_str!("../../src/encoding/rules.rs"),
     ];
     let mut fields = Vec::new();
     let mut message = "";

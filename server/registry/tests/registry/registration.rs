@@ -359,6 +359,8 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
         weights: Weights::new(pairs).unwrap(),
         policy: every_policy(),
         first_registration_at_ms: None,
+        rules: Default::default(),
+        bucket_order: Vec::new(),
     }
 }
 

@@ -337,6 +337,7 @@ pub(crate) fn to(of: &str, target: Target) -> ServiceShift {
         expected: None,
         min_ready: None,
         policy: None,
+        rules: None,
     }
 }
 
@@ -371,6 +372,7 @@ pub(crate) fn every_policy() -> RoutePolicy {
         prefer_zone: true,
         subset_size: Count::new("subset_size", 50).unwrap(),
         warm_up: Span::from_millis("warm_up", 30_000).unwrap(),
+        slow_start: Span::from_millis("slow_start", 20_000).unwrap(),
         outliers: OutlierPolicy {
             disabled: true,
             consecutive_failures: Count::new("consecutive_failures", 3).unwrap(),

@@ -115,6 +115,7 @@ impl Log {
             expected: None,
             min_ready: None,
             policy: Some(policy),
+            rules: None,
         }];
         let change = Change::default();
         self.apply(&Command::Shift(Shift { shifts, change }));

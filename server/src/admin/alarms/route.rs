@@ -1,9 +1,9 @@
-//! Alarms about groups that have weight but no ready instance (pure).
+//! Alarms about groups that have weight or a rule, but no ready instance (pure).
 
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
 use trimtab_registry::group::GroupState;
-use trimtab_registry::instance::Instance;
+use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::view::ServiceView;
 
@@ -104,6 +104,26 @@ pub(super) fn alarms(view: &ServiceView) -> Vec<Alarm> {
         (_, None) => (format!("{moved}, which is being torn down"), start),
     };
     vec![raise(message, &advice, switch)]
+}
+
+/// Names the groups without a ready instance whose rules have no fallback.
+pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
+    let rules = &view.effective_route().rules;
+    let failing = view.groups.iter().filter_map(|(group, _)| {
+        let rule = (rules.iter()).find(|rule| rule.group == *group && !rule.fallback)?;
+        let mut of_group = (view.instances.iter()).filter(|instance| instance.group() == group);
+        if of_group.any(|instance| instance.status() == Status::Ready) {
+            return None;
+        }
+        let message = format!("no instance of {group} is ready: calls of the rule `{rule}` fail");
+        Some(Alarm {
+            group: group.to_string(),
+            advice: format!("Start instances of {group}, or remove its rules"),
+            action: Some(Action::Command(format!("trimtab route {}", view.service))),
+            ..alarm(AlarmKind::GroupDown, message)
+        })
+    });
+    failing.collect()
 }
 
 /// The alarm of a service that has callers, and no route yet.

@@ -42,5 +42,8 @@ pub(in crate::admin) fn alarms(
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
         alarms.extend_from_slice(of_rollout);
     }
+    if !is_gone {
+        alarms.extend(route::failing_rules(view));
+    }
     alarms
 }

@@ -298,7 +298,8 @@ impl WatchStream {
             let known = exists && self.services.contains_key(&service);
             if let Some(present) = latest.present().filter(|_| known) {
                 let load = load::convert::load(reported).map_err(from_invalid)?;
-                loads.push((Subject::new(&present.view, called.clone()), load));
+                let subject = Subject::new(&present.view, called.clone());
+                loads.push((subject.by_rule(reported.by_rule), load));
             }
             if let Some(group) = called {
                 let calls = if known { reported.in_flight } else { 0 };
@@ -317,6 +318,7 @@ impl WatchStream {
                 let subject = Subject {
                     instance: Some(instance),
                     ..Subject::new(&present.view, Some(found.group().clone()))
+                        .by_rule(failed.by_rule)
                 };
                 loads.push((subject, load::convert::instance_load(failed)));
             }

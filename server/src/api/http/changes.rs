@@ -1,4 +1,5 @@
-//! The routes that change weights, policies and instances. `openapi.toml` describes their fields.
+//! The routes that change weights, rules, policies and instances. `openapi.toml` describes their
+//! fields.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +47,13 @@ pub(super) struct Switch {
     #[serde(default)]
     with: BTreeMap<String, String>,
     min_ready: Option<u32>,
+    expected_route_revision: Option<u64>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Rules {
+    rules: Vec<v1::Rule>,
     expected_route_revision: Option<u64>,
 }
 
@@ -103,7 +111,7 @@ pub(super) async fn canary(
         })),
         expected_route_revision: body.expected_route_revision,
         min_ready: body.min_ready,
-        policy: None,
+        ..ServiceShift::default()
     };
     send_shifts(&admin, change, vec![shift]).await
 }
@@ -124,7 +132,7 @@ pub(super) async fn shift(
         })),
         expected_route_revision: body.expected_route_revision,
         min_ready: body.min_ready,
-        policy: None,
+        ..ServiceShift::default()
     };
     send_shifts(&admin, change, vec![shift]).await
 }
@@ -161,6 +169,20 @@ pub(super) async fn policy(
         service: change.service.clone(),
         policy: Some(change.body.over(current.route().policy.unwrap_or_default())),
         expected_route_revision: expected.or(Some(current.route_revision)),
+        ..ServiceShift::default()
+    };
+    send_shifts(&admin, change, vec![shift]).await
+}
+
+pub(super) async fn rules(
+    State(admin): State<Admin>,
+    change: Change<Rules>,
+) -> Answer<ShiftResponse> {
+    let rules = change.body.rules.clone();
+    let shift = ServiceShift {
+        service: change.service.clone(),
+        rules: Some(v1::Rules { rules }),
+        expected_route_revision: change.body.expected_route_revision,
         ..ServiceShift::default()
     };
     send_shifts(&admin, change, vec![shift]).await

@@ -49,6 +49,7 @@ pub(crate) fn api(context: Context, admin: Admin) -> Router {
         .route("/shift", post(changes::shift))
         .route("/switch", post(changes::switch))
         .route("/policy", post(changes::policy))
+        .route("/rules", post(changes::rules))
         .route("/rollback", post(changes::rollback))
         .route("/teardown", post(changes::teardown))
         .route("/forget", post(changes::forget))

@@ -159,6 +159,7 @@ impl Catalog {
             target,
             expected: None,
             min_ready: None,
+            rules: None,
             policy,
         };
         self.apply(&Command::Shift(Shift {

@@ -88,6 +88,7 @@ fn take_reports<'a>(
                 instance_id: id.to_string(),
                 errors: errors.failed,
                 client_errors: errors.client,
+                by_rule: report.by_rule,
             }));
             loads.push(load_to_wire(service, &report));
         }
@@ -139,5 +140,6 @@ fn load_to_wire(service: &str, report: &GroupReport) -> wire::GroupLoad {
         last_call_age: report.last_call_age.and_then(|age| age.try_into().ok()),
         latency_buckets: counts.latencies.to_counts(),
         in_flight: report.in_flight.into(),
+        by_rule: report.by_rule,
     }
 }

@@ -13,6 +13,7 @@ pub(crate) struct Policy {
     prefer_zone: Option<bool>,
     subset_size: Option<u32>,
     warm_up_ms: Option<u64>,
+    slow_start_ms: Option<u64>,
     #[serde(default)]
     outliers: Outliers,
     pub(super) expected_route_revision: Option<u64>,
@@ -57,6 +58,7 @@ impl Policy {
             prefer_zone: self.prefer_zone.unwrap_or(current.prefer_zone),
             subset_size: self.subset_size.unwrap_or(current.subset_size),
             warm_up: millis(self.warm_up_ms).or(current.warm_up),
+            slow_start: millis(self.slow_start_ms).or(current.slow_start),
             outliers: Some(OutlierPolicy {
                 disabled: new.enabled.map_or(old.disabled, |enabled| !enabled),
                 consecutive_failures: new.consecutive_failures.unwrap_or(old.consecutive_failures),

@@ -1,0 +1,144 @@
+//! `trimtab route`: shows and changes the rules that route calls by their request.
+
+use clap::{ArgGroup, Args};
+use trimtab_admin::change::{ServiceShift, ShiftTarget};
+use trimtab_proto::v1::rule::Condition;
+use trimtab_proto::v1::{GetRouteResponse, NamedValue, Route, Rule};
+
+use crate::args::ChangeArgs;
+use crate::change;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::route::route_line;
+use crate::output::rules;
+
+pub(crate) const EXAMPLES: &str = "\
+Without a condition, the command lists the rules. The first rule that matches a call decides. Other
+calls follow the weights. A service has at most 16 rules. A rollback or teardown of a group removes
+its rules.
+
+Anyone can send a header or a cookie: a rule is no access control. DNS clients cannot obey rules.
+
+Examples:
+  trimtab route catalog
+  trimtab route catalog --header x-tester=alice --to v42 --wait
+  trimtab route catalog --header 'x-tester=qa-*' --to v42        a prefix
+  trimtab route catalog --cookie beta --to v42 --fallback        any value
+  trimtab route catalog --path-prefix /shop.Catalog/Search --to v42
+  trimtab route catalog --header x-tester=alice --remove";
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("condition").requires("action"))]
+#[command(group = ArgGroup::new("action").requires("condition"))]
+pub(crate) struct RouteArgs {
+    /// The service
+    service: String,
+
+    /// Match a header or gRPC metadata: NAME=VALUE, NAME=PREFIX*, or NAME for any value
+    #[arg(long, value_name = "MATCH", group = "condition")]
+    header: Option<String>,
+
+    /// Match a cookie: NAME=VALUE, NAME=PREFIX*, or NAME for any value
+    #[arg(long, value_name = "MATCH", group = "condition")]
+    cookie: Option<String>,
+
+    /// Match the start of the path. The path of a gRPC call is /PACKAGE.SERVICE/METHOD
+    #[arg(long, value_name = "PREFIX", group = "condition")]
+    path_prefix: Option<String>,
+
+    /// Send the calls that match to this group. It replaces a rule with the same condition
+    #[arg(long, value_name = "GROUP", group = "action")]
+    to: Option<String>,
+
+    /// Let the calls follow the weights while the group has no ready instance [default: they fail]
+    #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
+    fallback: bool,
+
+    /// Put the rule before all others [default: a new rule is the last]
+    #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
+    first: bool,
+
+    /// Give calls to a group that was rolled back. --force does not
+    #[arg(long, requires = "to", conflicts_with_all = ["remove", "clear"])]
+    retry: bool,
+
+    /// Remove the rule with this condition
+    #[arg(long, group = "action")]
+    remove: bool,
+
+    /// Remove all rules
+    #[arg(long, conflicts_with_all = ["condition", "action"])]
+    clear: bool,
+
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+pub(crate) async fn run(args: &RouteArgs, context: &Context) -> Result<(), CliError> {
+    let condition = args.condition();
+    if condition.is_none() && !args.clear {
+        let route = context.admin.route(&args.service).await?;
+        context.note_if_stale(route.possibly_stale);
+        return context.output.result(&route, shown);
+    }
+    let edit = |current: &Route| {
+        let rules = match &condition {
+            Some(condition) => args.edited(current.rules.clone(), condition),
+            None => Vec::new(),
+        };
+        if let Some(condition) = condition.as_ref().filter(|_| args.remove)
+            && rules == current.rules
+        {
+            let warning = format!("{} has no rule for `{condition}`", args.service);
+            context.output.warnings(&[warning]);
+        }
+        ServiceShift {
+            rules: Some(rules),
+            ..ServiceShift::new(&args.service, ShiftTarget::Keep)
+        }
+    };
+    change::edit(context, &args.change, &args.service, args.retry, edit).await
+}
+
+fn shown(current: &GetRouteResponse) -> String {
+    let (service, route) = (&current.service, current.route());
+    let others = if route.rules.is_empty() {
+        "no rules; all"
+    } else {
+        "other"
+    };
+    format!(
+        "{service}: route set by revision {}\n{}{others} calls follow the weights: {}\n",
+        current.route_revision,
+        rules::lines(route),
+        route_line(route)
+    )
+}
+
+impl RouteArgs {
+    fn condition(&self) -> Option<Condition> {
+        let header = self.header.as_deref().map(|text| {
+            let mut header = NamedValue::from(text);
+            header.name.make_ascii_lowercase();
+            Condition::Header(header)
+        });
+        let cookie = self.cookie.as_deref().map(NamedValue::from);
+        let path = self.path_prefix.clone().map(Condition::PathPrefix);
+        header.or(cookie.map(Condition::Cookie)).or(path)
+    }
+
+    /// The rules after the rule with this condition is set or removed.
+    fn edited(&self, mut rules: Vec<Rule>, condition: &Condition) -> Vec<Rule> {
+        let is_same = |rule: &Rule| rule.condition.as_ref() == Some(condition);
+        let position = rules.iter().position(is_same).unwrap_or(rules.len());
+        rules.retain(|rule| !is_same(rule));
+        if let Some(group) = &self.to {
+            let rule = Rule {
+                fallback: self.fallback,
+                ..Rule::new(condition.clone(), group)
+            };
+            rules.insert(if self.first { 0 } else { position }, rule);
+        }
+        rules
+    }
+}

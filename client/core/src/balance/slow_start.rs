@@ -1,0 +1,161 @@
+//! Raises the share of a new instance slowly. Each caller counts from the moment at which it saw
+//! the instance READY.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::view::{InstanceStatus, View};
+
+/// The number of steps in which a share is raised.
+pub(crate) const STEPS: u32 = 10;
+
+/// The instances that do not have their full share yet.
+#[derive(Debug, Default)]
+pub(crate) struct SlowStart {
+    duration: Duration,
+    /// By instance id.
+    starting: BTreeMap<Arc<str>, Start>,
+}
+
+#[derive(Debug)]
+struct Start {
+    at: Instant,
+    /// From 1 to below [`STEPS`].
+    step: u32,
+}
+
+impl SlowStart {
+    /// Call it when the view `next` replaces `current`. The instances of the first view start at
+    /// their full share, because their age is not known.
+    pub(crate) fn apply_view(&mut self, current: &View, next: &View, now: Instant) {
+        self.duration = next.policy.slow_start;
+        if self.duration.is_zero() || current.groups.is_empty() {
+            self.starting.clear();
+            return;
+        }
+        let known: BTreeSet<(&str, &str)> = current
+            .instances()
+            .filter(|instance| instance.status.takes_calls())
+            .map(|instance| (&*instance.id, &*instance.address))
+            .collect();
+        let mut former = std::mem::take(&mut self.starting);
+        for instance in next.instances() {
+            let is_new = instance.status == InstanceStatus::Ready
+                && !known.contains(&(&*instance.id, &*instance.address));
+            let start = is_new.then_some(Start { at: now, step: 1 });
+            if let Some(start) = start.or_else(|| former.remove(&instance.id)) {
+                self.starting.insert(Arc::clone(&instance.id), start);
+            }
+        }
+    }
+
+    /// Makes the steps that are due. Returns whether there were any.
+    pub(crate) fn advance(&mut self, now: Instant) -> bool {
+        let mut has_changed = false;
+        self.starting.retain(|_, start| {
+            while start.step < STEPS && start.next_step(self.duration) <= now {
+                start.step += 1;
+                has_changed = true;
+            }
+            start.step < STEPS
+        });
+        has_changed
+    }
+
+    /// The time at which the next step is due.
+    pub(crate) fn next_step(&self) -> Option<Instant> {
+        let starting = self.starting.values();
+        starting.map(|start| start.next_step(self.duration)).min()
+    }
+
+    /// The step of an instance, from 1 to [`STEPS`] for its full share.
+    pub(crate) fn step(&self, id: &str) -> u32 {
+        self.starting.get(id).map_or(STEPS, |start| start.step)
+    }
+}
+
+impl Start {
+    fn next_step(&self, duration: Duration) -> Instant {
+        self.at + duration * self.step / STEPS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::balance::pick_endpoint::pick;
+    use crate::balance::test_support::{FakeConnection, endpoint_set, rng};
+    use crate::policy::{Balancing, Policy};
+    use crate::sticky::Affinity;
+    use crate::view::{Group, GroupState, Instance};
+    use InstanceStatus::{Ready, Starting, Suspect};
+
+    const DURATION: Duration = Duration::from_secs(100);
+
+    fn view(balancing: Balancing, instances: &[(&str, InstanceStatus)]) -> Arc<View> {
+        let instance = |(id, status): &(&str, InstanceStatus)| Instance {
+            id: (*id).into(),
+            address: format!("{id}:80").into(),
+            zone: "".into(),
+            capacity: 100,
+            metadata: Arc::default(),
+            status: *status,
+            tls_identity: None,
+        };
+        Arc::new(View {
+            revision: 1,
+            groups: vec![Group {
+                name: "v1".into(),
+                state: GroupState::Active,
+                weight: 10_000,
+                instances: instances.iter().map(instance).collect(),
+            }],
+            policy: Policy {
+                balancing,
+                slow_start: DURATION,
+                ..Policy::default()
+            },
+            ..View::default()
+        })
+    }
+
+    #[test]
+    fn share_of_a_new_instance_rises_in_ten_steps() {
+        for balancing in [Balancing::RoundRobin, Balancing::LeastLoaded] {
+            let (begun, rng) = (Instant::now(), &mut rng());
+            let mut set = endpoint_set("", begun);
+            for status in [Starting, Ready] {
+                let view = view(balancing, &[("new", status), ("old", Ready)]);
+                set.apply_view(view, Some(1), begun, FakeConnection::connected);
+            }
+            for step in 1..=STEPS {
+                let now = begun + DURATION * (step - 1) / STEPS;
+                assert_eq!(set.tick(now, FakeConnection::connected, rng), step > 1);
+                let picker = set.picker(now, rng);
+                let to_new = (0..4_000).filter(|_| {
+                    let picked = pick(&picker, &mut None, &[], &Affinity::default(), now, rng);
+                    &*picked.unwrap().0.id == "new"
+                });
+                let share = to_new.count() as f64 / 4_000.0;
+                let expected = f64::from(step) / f64::from(step + STEPS);
+                assert!(
+                    (share - expected).abs() < 0.03,
+                    "{balancing} {step} {share}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn instances_of_the_first_view_and_those_that_were_suspect_start_at_once() {
+        let of = |status| view(Balancing::RoundRobin, &[("a", status)]);
+        let mut slow_start = SlowStart::default();
+        slow_start.apply_view(&View::default(), &of(Ready), Instant::now());
+        slow_start.apply_view(&of(Suspect), &of(Ready), Instant::now());
+        assert_eq!(
+            (slow_start.step("a"), slow_start.next_step()),
+            (STEPS, None)
+        );
+    }
+}

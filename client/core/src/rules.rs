@@ -1,0 +1,119 @@
+//! Finds the rule of a route that matches a request. `tests/vectors/rules.json` has examples.
+
+use std::cell::LazyCell;
+use std::sync::Arc;
+
+use http::header::{COOKIE, HeaderMap, HeaderName, HeaderValue};
+use http::request;
+use trimtab_proto::v1 as wire;
+use wire::named_value::Value;
+
+/// The rules of a route, in order.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Rules(Vec<Rule>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Rule {
+    condition: Condition,
+    pub(crate) group: Arc<str>,
+    /// Whether calls follow the weights while the group cannot be reached.
+    pub(crate) fallback: bool,
+    /// The rule as operators write it.
+    pub(crate) text: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Condition {
+    Header(HeaderName, Value),
+    Cookie(String, Value),
+    PathPrefix(String),
+}
+
+// === impl Rules ===
+
+impl Rules {
+    /// Leaves out rules with a condition that only a newer registry knows.
+    pub(crate) fn from_wire(rules: &[wire::Rule]) -> Self {
+        let known = rules.iter().filter_map(|rule| {
+            Some(Rule {
+                condition: Condition::from_wire(rule.condition.clone()?)?,
+                group: rule.group.as_str().into(),
+                fallback: rule.fallback,
+                text: rule.to_string(),
+            })
+        });
+        Self(known.collect())
+    }
+
+    /// Whether a rule sends calls to this group.
+    pub(crate) fn names(&self, group: &str) -> bool {
+        self.0.iter().any(|rule| *rule.group == *group)
+    }
+
+    /// The first rule that matches.
+    pub(crate) fn find(&self, request: &request::Parts) -> Option<&Rule> {
+        // Cookies can be long, so they are read once for all rules.
+        let by_cookie = LazyCell::new(|| self.first_by_cookie(&request.headers));
+        let mut rules = self.0.iter().enumerate();
+        let found = rules.find(|(position, rule)| match &rule.condition {
+            Condition::Header(name, value) => header_matches(&request.headers, name, value),
+            Condition::Cookie(..) => *by_cookie == Some(*position),
+            Condition::PathPrefix(prefix) => request.uri.path().starts_with(prefix.as_str()),
+        });
+        found.map(|(_, rule)| rule)
+    }
+
+    /// The position of the first rule that matches a cookie.
+    fn first_by_cookie(&self, headers: &HeaderMap) -> Option<usize> {
+        let lines = headers.get_all(COOKIE).into_iter();
+        let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        let positions = cookies.filter_map(|cookie| {
+            let cookie = cookie.trim_ascii();
+            let equals = cookie.iter().position(|byte| *byte == b'=')?;
+            let (name, value) = (&cookie[..equals], &cookie[equals + 1..]);
+            self.0.iter().position(|rule| match &rule.condition {
+                Condition::Cookie(wanted, expected) => {
+                    wanted.as_bytes() == name && value_matches(expected, value)
+                }
+                _ => false,
+            })
+        });
+        positions.min()
+    }
+}
+
+// === impl Condition ===
+
+impl Condition {
+    fn from_wire(condition: wire::rule::Condition) -> Option<Self> {
+        Some(match condition {
+            wire::rule::Condition::Header(header) => {
+                Self::Header(header.name.parse().ok()?, header.value?)
+            }
+            wire::rule::Condition::Cookie(cookie) => Self::Cookie(cookie.name, cookie.value?),
+            wire::rule::Condition::PathPrefix(prefix) => Self::PathPrefix(prefix),
+        })
+    }
+}
+
+/// Joins the values of a repeated header with commas, as gRPC and Envoy do.
+fn header_matches(headers: &HeaderMap, name: &HeaderName, expected: &Value) -> bool {
+    let values = headers.get_all(name);
+    let mut each = values.iter().map(HeaderValue::as_bytes);
+    match (each.next(), each.next()) {
+        (None, _) => false,
+        (Some(only), None) => value_matches(expected, only),
+        (Some(_), Some(_)) => {
+            let all: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
+            value_matches(expected, &all.join(&b','))
+        }
+    }
+}
+
+fn value_matches(expected: &Value, value: &[u8]) -> bool {
+    match expected {
+        Value::Exact(text) => value == text.as_bytes(),
+        Value::Prefix(text) => value.starts_with(text.as_bytes()),
+        Value::Present(_) => true,
+    }
+}

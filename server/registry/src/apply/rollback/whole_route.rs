@@ -1,0 +1,93 @@
+//! Finds an earlier route in the history, for a rollback that names no group.
+
+use std::sync::Arc;
+
+use super::{Earlier, no_way_back};
+use crate::model::history::RouteChange;
+use crate::model::name::GroupName;
+use crate::model::rejection::{Gone, NoWayBack, Rejection};
+use crate::model::revision::Revision;
+use crate::model::route::Route;
+use crate::model::service::Service;
+
+pub(super) fn before_last_change(service: &Service, current: &Route) -> Result<Earlier, Rejection> {
+    let mut origin = service.origin();
+    for change in service.history() {
+        if Some(change.revision) != origin {
+            continue;
+        }
+        let after = &change.after;
+        let rules = (after.rules).keep(|name| may_get_rules(service, name, change.revision));
+        if after.policy != current.policy || rules != current.rules {
+            // An earlier rollback restored the weights, and kept a newer policy or newer rules.
+            // These are undone first.
+            return exactly(service, after, change.revision);
+        }
+        let Some((before, before_origin)) = change.before.as_ref().zip(change.before_origin) else {
+            break;
+        };
+        let earlier = exactly(service, before, before_origin)?;
+        if before.rules == after.rules || *earlier.route != *current {
+            return Ok(earlier);
+        }
+        // The change was only about rules that cannot return, so nothing of it is left to undo.
+        origin = Some(before_origin);
+    }
+    let why = NoWayBack::FirstRoute(service.name().clone());
+    Err(no_way_back(service, current, why))
+}
+
+pub(super) fn at_revision(service: &Service, revision: Revision) -> Result<Earlier, Rejection> {
+    let revision_of = |change: Option<&Arc<RouteChange>>| change.map(|change| change.revision);
+    let change = service
+        .history()
+        .find(|change| change.revision == revision)
+        .ok_or_else(|| Rejection::NotInHistory {
+            service: service.name().clone(),
+            revision,
+            oldest: revision_of(service.history.front()),
+            newest: revision_of(service.history.back()),
+        })?;
+    exactly(service, &change.after, change.origin())
+}
+
+/// Returns an earlier route if all its groups with weight still exist. A newer group with
+/// the same name does not count. Rules that cannot return are left out.
+fn exactly(service: &Service, route: &Route, origin: Revision) -> Result<Earlier, Rejection> {
+    for (name, _) in route.weights.iter() {
+        let how = match service.group(name) {
+            None => Gone::Forgotten,
+            Some(group) if group.created > origin => Gone::Replaced(group.created),
+            Some(group) if group.retiring => Gone::Retiring,
+            Some(_) => continue,
+        };
+        return Err(Rejection::GroupGone {
+            service: service.name().clone(),
+            revision: origin,
+            group: name.clone(),
+            how,
+        });
+    }
+    let warnings = route.weights.iter().filter_map(|(name, _)| {
+        let rollback = service.group(name)?.rolled_back_by.as_ref()?;
+        Some(format!(
+            "group {name} gets calls again. It was taken back by {rollback}"
+        ))
+    });
+    let restored = route.keep_rules(|name| may_get_rules(service, name, origin));
+    let left_out = route.rules.except(&restored.rules).map(|rule| {
+        format!("the rule `{rule}` does not return: its group was rolled back or is gone")
+    });
+    Ok(Earlier {
+        warnings: warnings.chain(left_out).collect(),
+        route: Arc::new(restored),
+        origin: Some(origin),
+    })
+}
+
+/// Whether the rules of a group may return from the route that the change `origin` created.
+fn may_get_rules(service: &Service, name: &GroupName, origin: Revision) -> bool {
+    service.group(name).is_some_and(|group| {
+        group.created <= origin && !group.retiring && group.rolled_back_by.is_none()
+    })
+}
