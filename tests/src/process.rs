@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
@@ -163,6 +163,16 @@ impl Process {
     pub fn terminate(mut self) -> Option<i32> {
         self.signal(Signal::TERM);
         self.wait().code()
+    }
+
+    /// Writes a line to the program's stdin.
+    ///
+    /// # Panics
+    /// When the stdin is closed.
+    pub fn send_line(&self, line: &str) {
+        let mut stdin = self.stdin.as_ref().expect("an open stdin");
+        let sent = stdin.write_all(format!("{line}\n").as_bytes());
+        sent.unwrap_or_else(|error| panic!("writing to {}: {error}", self.name));
     }
 
     /// Closes the program's stdin.

@@ -1,9 +1,11 @@
-//! The callers of the service. Each kind calls at a steady rate, and is a column of the conformance
-//! table.
+//! The callers of the service. Each kind is a column of the conformance table. A [`Caller`] calls
+//! at a steady rate, and a [`probe::Probe`] on demand.
 
 mod dns;
 pub(crate) mod edge;
+pub(crate) mod grpcurl;
 mod ours;
+pub(crate) mod probe;
 pub(crate) mod program;
 
 use std::fmt;
@@ -14,6 +16,7 @@ use crate::calls::Calls;
 use crate::installs::Installs;
 use crate::instances::Instances;
 use crate::registry::Registry;
+use crate::table::Column;
 
 /// Calls per second of each kind of caller.
 const RATE: u32 = 300;
@@ -33,6 +36,8 @@ pub(crate) enum Kind {
     Grpcio,
     /// gRPC for Node.js, written in JavaScript.
     GrpcJs,
+    /// gRPC for Go, in `grpcurl`. It has only a probe.
+    GrpcGo,
     /// gRPC and HTTP/1.1 calls through an Envoy.
     Envoy,
     /// HTTP/1.1 calls to the addresses that `dig` returns.
@@ -43,7 +48,7 @@ pub(crate) enum Kind {
 pub(crate) struct Caller {
     pub(crate) kind: Kind,
     pub(crate) calls: Calls,
-    _running: Vec<Box<dyn Send>>,
+    _running: Vec<Box<dyn Send + Sync>>,
 }
 
 /// What each caller needs to start. `directory` gets its configuration and its log.
@@ -55,10 +60,20 @@ pub(crate) struct Ground<'a> {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 5] = [
+    /// The kinds that have a probe.
+    pub(crate) const CLIENTS: [Kind; 5] = [
         Kind::Crate,
         Kind::Grpcio,
         Kind::GrpcJs,
+        Kind::GrpcGo,
+        Kind::Envoy,
+    ];
+
+    pub(crate) const ALL: [Kind; 6] = [
+        Kind::Crate,
+        Kind::Grpcio,
+        Kind::GrpcJs,
+        Kind::GrpcGo,
         Kind::Envoy,
         Kind::Dns,
     ];
@@ -70,6 +85,7 @@ impl fmt::Display for Kind {
             Kind::Crate => "trimtab-client",
             Kind::Grpcio => "grpcio",
             Kind::GrpcJs => "grpc-js",
+            Kind::GrpcGo => "grpc-go",
             Kind::Envoy => "Envoy",
             Kind::Dns => "DNS",
         })
@@ -79,10 +95,11 @@ impl fmt::Display for Kind {
 impl Caller {
     pub(crate) fn start(kind: Kind, ground: &Ground<'_>) -> Self {
         let calls = Calls::default();
-        let running: Vec<Box<dyn Send>> = match kind {
+        let running: Vec<Box<dyn Send + Sync>> = match kind {
             Kind::Crate => vec![Box::new(ours::start(&ground.registry.endpoints(), &calls))],
             Kind::Grpcio => vec![Box::new(program::grpcio(ground, &calls))],
             Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &calls))],
+            Kind::GrpcGo => panic!("grpc-go has only a probe"),
             Kind::Envoy => {
                 let edge = Edge::start(ground, "edge");
                 // Each protocol gets half of the calls.
@@ -97,5 +114,11 @@ impl Caller {
             calls,
             _running: running,
         }
+    }
+}
+
+impl Column for Caller {
+    fn kind(&self) -> Kind {
+        self.kind
     }
 }

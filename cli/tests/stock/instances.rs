@@ -62,6 +62,11 @@ impl Instances {
         });
     }
 
+    /// Replaces the faults of an instance, for example by `--fail 100%`. Does not wait for it.
+    pub(crate) fn set_faults(&self, id: &str, flags: &str) {
+        self.running[id].send_line(flags);
+    }
+
     /// Kills an instance (SIGKILL).
     pub(crate) fn kill(&mut self, id: &str) {
         self.running.remove(id).expect("a running instance").kill();

@@ -2,9 +2,9 @@
 //! client crate of Trimtab runs beside them.
 //!
 //! `cli/tests/stock/install` installs the clients. If one is missing, this program reports it and
-//! skips all scenarios. The scenario `conformance` prints the table in docs/xds.md.
+//! skips all scenarios. Scenarios add rows to the table in docs/xds.md. `TRIMTAB_BLESS=1` writes it.
 //!
-//! `cargo test -p trimtab --test stock [NAME]` runs the scenarios whose names contain NAME.
+//! `cargo test --workspace --test stock [NAME]` runs the scenarios whose names contain NAME.
 
 #![allow(
     clippy::expect_used,
@@ -22,6 +22,7 @@ mod calls;
 mod console;
 mod installs;
 mod instances;
+mod page;
 mod registry;
 mod runner;
 mod scenarios;

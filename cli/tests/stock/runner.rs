@@ -10,6 +10,7 @@ use trimtab_tests::time_limit;
 
 use crate::installs::Installs;
 use crate::scenarios::{ALL, Scenario};
+use crate::{page, table};
 
 /// Runs the scenarios whose names contain one of the arguments. Supports `--list`, `--exact` and
 /// `--ignored`. Other flags of test programs have no effect.
@@ -55,11 +56,15 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         .iter()
         .filter(|scenario| !play(scenario, &installs))
         .count();
+    let problems = page::check(&table::rows(), failed == 0 && chosen.len() == ALL.len());
+    for problem in &problems {
+        println!("{problem}");
+    }
     println!(
         "\nstock clients: {} passed, {failed} failed",
         chosen.len() - failed
     );
-    if failed == 0 {
+    if failed == 0 && problems.is_empty() {
         ExitCode::SUCCESS
     } else {
         ExitCode::FAILURE

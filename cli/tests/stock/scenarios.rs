@@ -1,5 +1,6 @@
 //! The list of all scenarios.
 
+mod by_name;
 mod conformance;
 mod faults;
 mod older;
@@ -29,6 +30,10 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "conformance",
         play: conformance::play,
+    },
+    Scenario {
+        name: "dark_release_is_called_by_its_name",
+        play: by_name::play,
     },
     Scenario {
         name: "a_refusal_is_shown_to_the_operator",

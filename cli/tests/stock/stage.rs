@@ -28,7 +28,15 @@ pub(crate) struct Stage {
 impl Stage {
     /// Starts three replicas, without instances and callers.
     pub(crate) fn new(directory: &Path) -> Self {
-        let registry = Registry::start(3, directory);
+        Stage::with(Registry::start(3, directory), directory)
+    }
+
+    /// Starts one replica, without instances and callers.
+    pub(crate) fn single(directory: &Path) -> Self {
+        Stage::with(Registry::start(1, directory), directory)
+    }
+
+    fn with(registry: Registry, directory: &Path) -> Self {
         Stage {
             callers: Vec::new(),
             instances: Instances::new(&registry, directory),

@@ -1,8 +1,18 @@
-//! The conformance table. It has a row for each check, and a column for each kind of caller.
+//! The conformance table of docs/xds.md. It has a row for each check, and a column for each kind of
+//! caller. All scenarios add their rows to the same table.
 
-use std::fmt::Write;
+use std::collections::HashMap;
+use std::fmt;
+use std::thread;
+
+use parking_lot::Mutex;
 
 use crate::callers::Kind;
+
+const CANNOT: &str = "cannot: ";
+const NOT_TESTED: &str = "not tested";
+
+static ROWS: Mutex<Vec<Row>> = Mutex::new(Vec::new());
 
 /// The result of one check for one kind of caller.
 #[derive(Debug, Clone)]
@@ -11,57 +21,99 @@ pub(crate) struct Cell {
     held: bool,
 }
 
-/// The results of all checks.
-#[derive(Debug, Default)]
-pub(crate) struct Table {
-    rows: Vec<(String, Vec<Cell>)>,
+/// The results of one check, in the order of [`Kind::ALL`].
+#[derive(Debug, Clone)]
+pub(crate) struct Row {
+    pub(crate) what: String,
+    cells: Vec<Cell>,
+}
+
+/// A caller whose results have a column.
+pub(crate) trait Column: Sync {
+    fn kind(&self) -> Kind;
+}
+
+/// Adds a row. Runs `judge` for all callers at the same time. Other columns are "not tested".
+pub(crate) fn row<C: Column>(what: &str, callers: &[C], judge: impl Fn(&C) -> Cell + Sync) {
+    let judged: HashMap<Kind, Cell> = thread::scope(|scope| {
+        let judge = &judge;
+        let started = callers
+            .iter()
+            .map(|caller| scope.spawn(move || (caller.kind(), judge(caller))));
+        let threads: Vec<_> = started.collect();
+        let ended = threads.into_iter().map(|thread| thread.join());
+        ended.map(|cell| cell.expect(what)).collect()
+    });
+    let cell = |kind| judged.get(kind).cloned().unwrap_or_else(Cell::not_tested);
+    let row = Row {
+        what: what.to_owned(),
+        cells: Kind::ALL.iter().map(cell).collect(),
+    };
+    // Printed at once, to show progress.
+    println!("  {row}");
+    ROWS.lock().push(row);
+}
+
+/// The rows that the scenarios have added.
+pub(crate) fn rows() -> Vec<Row> {
+    ROWS.lock().clone()
 }
 
 impl Cell {
-    /// Creates a cell. `held`: whether the check passed.
+    /// A measured result. `held`: whether the check passed.
     pub(crate) fn judged(text: String, held: bool) -> Self {
         Cell { text, held }
     }
 
-    /// The cell of a kind of caller that does not take part in the check.
-    pub(crate) fn left_out() -> Self {
-        Cell::judged("–".into(), true)
+    /// The client lacks the feature.
+    pub(crate) fn cannot(reason: &str) -> Self {
+        Cell::judged(format!("{CANNOT}{reason}"), true)
+    }
+
+    pub(crate) fn not_tested() -> Self {
+        Cell::judged(NOT_TESTED.to_owned(), true)
     }
 }
 
-impl Table {
-    pub(crate) fn row(&mut self, what: &str, cells: Vec<Cell>) {
-        // Printed at once, to show progress.
-        println!("  {}", line(what, &cells));
-        self.rows.push((what.to_owned(), cells));
+impl Row {
+    /// Reads a line of a table in Markdown.
+    pub(crate) fn parse(line: &str) -> Option<Row> {
+        let mut texts = line.strip_prefix("| ")?.strip_suffix(" |")?.split(" | ");
+        let what = texts.next()?.to_owned();
+        let cells = texts.map(|text| Cell::judged(text.to_owned(), true));
+        let cells = cells.collect();
+        Some(Row { what, cells })
     }
 
-    /// The table in Markdown, as in docs/xds.md.
-    pub(crate) fn markdown(&self) -> String {
-        let kinds: Vec<String> = Kind::ALL.iter().map(Kind::to_string).collect();
-        let mut text = format!("| | {} |\n", kinds.join(" | "));
-        let _ = writeln!(text, "|---|{}", "---|".repeat(kinds.len()));
-        for (what, cells) in &self.rows {
-            let _ = writeln!(text, "{}", line(what, cells));
-        }
-        text
-    }
-
-    /// Whether all checks passed.
+    /// Whether the check passed for all callers.
     pub(crate) fn holds(&self) -> bool {
-        self.rows
-            .iter()
-            .all(|(_, cells)| cells.iter().all(|cell| cell.held))
+        self.cells.iter().all(|cell| cell.held)
+    }
+
+    /// The cells that are the same in each run: those without a measured result.
+    pub(crate) fn marks(&self) -> Vec<Option<&str>> {
+        let is_mark = |text: &&str| text.starts_with(CANNOT) || *text == NOT_TESTED;
+        let texts = self.cells.iter().map(|cell| cell.text.as_str());
+        texts.map(|text| Some(text).filter(is_mark)).collect()
     }
 }
 
-fn line(what: &str, cells: &[Cell]) -> String {
-    let cells = cells.iter().map(|cell| {
-        if cell.held {
-            cell.text.clone()
-        } else {
-            format!("**WRONG: {}**", cell.text)
+impl fmt::Display for Row {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "| {} |", self.what)?;
+        for Cell { text, held } in &self.cells {
+            if *held {
+                write!(formatter, " {text} |")?;
+            } else {
+                write!(formatter, " **WRONG: {text}** |")?;
+            }
         }
-    });
-    format!("| {what} | {} |", cells.collect::<Vec<_>>().join(" | "))
+        Ok(())
+    }
+}
+
+impl Column for Kind {
+    fn kind(&self) -> Kind {
+        *self
+    }
 }

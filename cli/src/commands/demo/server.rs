@@ -55,6 +55,10 @@ pub(super) struct ServerArgs {
     #[arg(long, default_value = "127.0.0.1:0", value_name = "IP:PORT")]
     listen: SocketAddr,
 
+    /// The zone it runs in
+    #[arg(long)]
+    zone: Option<String>,
+
     #[command(flatten)]
     handling: Handling,
 
@@ -112,7 +116,10 @@ async fn serve(
                 drained.clone().cancelled_owned(),
             ),
     );
-    let registration = client.register(&args.service, &args.group, &address);
+    let mut registration = client.register(&args.service, &args.group, &address);
+    if let Some(zone) = &args.zone {
+        registration = registration.zone(zone);
+    }
     let registration = registration.id(&args.id).start();
     let Some(registration) = stopping.run_until_cancelled(registration).await else {
         return Ok(());

@@ -19,8 +19,13 @@ pub(crate) struct Edge {
 impl Edge {
     /// Starts an Envoy, and waits until it accepts connections.
     pub(crate) fn start(ground: &Ground<'_>, name: &str) -> Self {
+        Edge::start_with(ground, name, &[SERVICE])
+    }
+
+    /// As [`Edge::start`], with these further arguments of `trimtab xds bootstrap`.
+    pub(crate) fn start_with(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address().to_string();
-        let process = run(ground, name, &address);
+        let process = run(ground, name, &address, flags);
         wait_until("the edge to listen", || TcpStream::connect(&address).ok());
         Edge {
             address,
@@ -39,16 +44,9 @@ impl Edge {
 }
 
 /// Starts an Envoy that listens on `address`. Does not wait for it.
-pub(crate) fn run(ground: &Ground<'_>, name: &str, address: &str) -> Process {
-    let arguments = [
-        "xds",
-        "bootstrap",
-        "--for",
-        "envoy",
-        "--listen",
-        address,
-        SERVICE,
-    ];
+pub(crate) fn run(ground: &Ground<'_>, name: &str, address: &str, flags: &[&str]) -> Process {
+    let arguments = ["xds", "bootstrap", "--for", "envoy", "--listen", address];
+    let arguments = [&arguments, flags].concat();
     let path = ground.directory.join(format!("{name}.json"));
     std::fs::write(&path, ground.registry.print(&arguments)).expect("written");
     let mut envoy = command(&ground.installs.envoy);

@@ -1,27 +1,37 @@
-//! A caller that uses the client crate of Trimtab.
+//! Callers that use the client crate of Trimtab.
 
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
+use http::{HeaderName, Uri};
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::time::{MissedTickBehavior, interval};
-use trimtab_client::Client;
-use trimtab_proto::demo::v1::GetItemRequest;
+use tonic::body::Body;
+use tonic::metadata::MetadataMap;
+use tonic::{Response, Status};
+use tower::ServiceExt;
+use trimtab_client::sticky::StickyKey;
+use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
+use trimtab_tests::eventually::PATIENCE;
 
 use crate::callers::RATE;
+use crate::callers::probe::{Request, Setup};
 use crate::calls::{Call, Calls, now};
 use crate::instances::SERVICE;
+use crate::registry::Registry;
+
+/// A probe uses the value of this header as the [`StickyKey`] of the call.
+const STICKY_KEY_HEADER: &str = "test-sticky-key";
 
 /// A running caller. It stops when this is dropped.
 pub(crate) struct Ours(Option<Runtime>);
 
 /// Starts a caller that adds its calls to `calls`.
 pub(crate) fn start(endpoints: &str, calls: &Calls) -> Ours {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(1)
-        .enable_all()
-        .build()
-        .expect("a runtime");
+    let runtime = runtime();
     runtime.spawn(call_steadily(endpoints.to_owned(), calls.clone()));
     Ours(Some(runtime))
 }
@@ -38,24 +48,93 @@ async fn call_steadily(endpoints: String, calls: Calls) {
         tokio::spawn(async move {
             let began = now();
             let answer = client.get_item(GetItemRequest::default()).await;
-            calls.note(match answer {
-                Ok(answer) => {
-                    let item = answer.into_inner();
-                    Call {
-                        began,
-                        release: Some(item.group),
-                        instance: Some(item.instance_id),
-                        error: None,
-                    }
-                }
-                Err(status) => Call {
-                    began,
-                    release: None,
-                    instance: None,
-                    error: Some(status.to_string()),
-                },
-            });
+            calls.note(ended(began, &answer));
         });
+    }
+}
+
+fn runtime() -> Runtime {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.worker_threads(1).enable_all().build();
+    runtime.expect("a runtime")
+}
+
+fn ended(began: f64, answer: &Result<Response<GetItemResponse>, Status>) -> Call {
+    let headers: &MetadataMap = match answer {
+        Ok(response) => response.metadata(),
+        Err(status) => status.metadata(),
+    };
+    let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.to_owned());
+    Call {
+        began,
+        release: header("demo-release"),
+        instance: header("demo-instance"),
+        error: answer.as_ref().err().map(Status::to_string),
+    }
+}
+
+/// The client of a probe.
+pub(crate) struct OnDemand {
+    balancer: Balancer,
+    sender: Sender<Call>,
+    ends: Mutex<Receiver<Call>>,
+    runtime: Runtime,
+}
+
+impl OnDemand {
+    pub(crate) fn start(registry: &Registry, setup: &Setup<'_>) -> Self {
+        let runtime = runtime();
+        let mut builder = Client::builder();
+        if !setup.zone.is_empty() {
+            builder = builder.zone(setup.zone);
+        }
+        if registry.tls.is_dir() {
+            builder = builder.tls_dir(&registry.tls);
+        }
+        let balancer = runtime.block_on(async {
+            let client = builder.build(&registry.endpoints()).expect("a client");
+            let service = client.service(setup.target).allow_missing();
+            service.await.expect("a balancer")
+        });
+        let (sender, ends) = channel();
+        OnDemand {
+            balancer,
+            sender,
+            ends: Mutex::new(ends),
+            runtime,
+        }
+    }
+
+    pub(crate) fn begin(&self, request: &Request) {
+        let request = request.clone();
+        let rewrite = move |mut sent: http::Request<Body>| {
+            for (name, value) in &request.headers {
+                if name == STICKY_KEY_HEADER {
+                    sent.extensions_mut().insert(StickyKey::new(value));
+                }
+                let name: HeaderName = name.parse().expect("a name");
+                let value = value.parse().expect("a value");
+                sent.headers_mut().append(name, value);
+            }
+            if let Some(path) = &request.path {
+                *sent.uri_mut() = path.parse::<Uri>().expect("a path");
+            }
+            sent
+        };
+        let mut catalog = CatalogClient::new(self.balancer.clone().map_request(rewrite));
+        let sender = self.sender.clone();
+        self.runtime.spawn(async move {
+            let began = now();
+            let answer = catalog.get_item(GetItemRequest::default()).await;
+            // This fails if the scenario has ended.
+            let _ = sender.send(ended(began, &answer));
+        });
+    }
+
+    /// Waits until any call has ended.
+    pub(crate) fn next_end(&self) -> Call {
+        let ended = self.ends.lock().recv_timeout(PATIENCE);
+        ended.expect("the end of a call")
     }
 }
 

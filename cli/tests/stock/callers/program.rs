@@ -1,13 +1,15 @@
 //! Callers that run as separate programs. Those in Python and JavaScript print a line of JSON for
 //! each call.
 
-use std::path::Path;
+use std::path::PathBuf;
 use std::process::Command;
 
 use trimtab_tests::process::{Process, command};
 
+use crate::callers::grpcurl::Grpcurl;
+use crate::callers::probe::{Request, Setup};
 use crate::callers::{Ground, RATE};
-use crate::calls::Calls;
+use crate::calls::{Call, Calls};
 use crate::instances::SERVICE;
 
 /// The Python caller of `trimtab demo`.
@@ -18,10 +20,8 @@ const IMPATIENT: &str = concat!(
 );
 const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.js");
 
-const PROTO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../proto");
-
 /// The environment variable with the path of gRPC's bootstrap file.
-const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
+pub(super) const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
 
 /// Starts a Python caller that connects to the registry over xDS.
 pub(crate) fn grpcio(ground: &Ground<'_>, calls: &Calls) -> Process {
@@ -38,24 +38,10 @@ pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> P
     start(ground, &xds_client.replace('/', "-"), node, calls)
 }
 
-/// Makes one call through grpc-go. Returns the output of `grpcurl`, which contains the response
-/// headers.
-pub(crate) fn grpc_go(ground: &Ground<'_>) -> String {
-    // This version of grpc-go accepts one server address, not a list.
-    let server = ground.registry.xds();
-    let bootstrap = bootstrap(ground, "grpc-go", &["--servers", &server]);
-    let mut grpcurl = command(&ground.installs.grpcurl);
-    grpcurl.args(["-v", "-plaintext", "-import-path", PROTO]);
-    grpcurl.args(["-proto", "trimtab/demo/v1/catalog_service.proto"]);
-    grpcurl.args([
-        &format!("xds:///{SERVICE}"),
-        "trimtab.demo.v1.Catalog/GetItem",
-    ]);
-    grpcurl.env(BOOTSTRAP_VARIABLE, bootstrap);
-    let ended = grpcurl.output().expect("grpcurl starts");
-    let errors = String::from_utf8_lossy(&ended.stderr);
-    assert!(ended.status.success(), "{errors}");
-    String::from_utf8_lossy(&ended.stdout).into_owned()
+/// Makes one call through grpc-go 1.44.
+pub(crate) fn old_grpc_go(ground: &Ground<'_>) -> Call {
+    let program = &ground.installs.old_grpcurl;
+    Grpcurl::new(program, ground, "old-grpc-go", &Setup::default()).call(&Request::default())
 }
 
 /// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for
@@ -89,8 +75,8 @@ fn start(ground: &Ground<'_>, name: &str, mut program: Command, calls: &Calls) -
 }
 
 /// Writes the output of `trimtab xds bootstrap` to a file, and returns its path.
-fn bootstrap(ground: &Ground<'_>, name: &str, arguments: &[&str]) -> std::path::PathBuf {
-    let path = Path::new(ground.directory).join(format!("{name}-bootstrap.json"));
+pub(super) fn bootstrap(ground: &Ground<'_>, name: &str, arguments: &[&str]) -> PathBuf {
+    let path = ground.directory.join(format!("{name}-bootstrap.json"));
     let text = ground
         .registry
         .print(&[&["xds", "bootstrap"], arguments].concat());

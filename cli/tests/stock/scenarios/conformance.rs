@@ -14,7 +14,16 @@ use crate::callers::{Caller, Kind};
 use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::stage::{Stage, soon};
-use crate::table::{Cell, Table};
+use crate::table::{self, Cell};
+
+/// The kinds that can call at a steady rate.
+const STEADY: [Kind; 5] = [
+    Kind::Crate,
+    Kind::Grpcio,
+    Kind::GrpcJs,
+    Kind::Envoy,
+    Kind::Dns,
+];
 
 /// The number of switches, and the number of releases that are added and torn down.
 const TIMES: usize = 20;
@@ -32,42 +41,39 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     ] {
         stage.add(group, id);
     }
-    stage.call(&Kind::ALL, installs);
-    let mut table = Table::default();
-    shares(&stage, &mut table);
+    stage.call(&STEADY, installs);
+    shares(&stage);
     // Stop the DNS caller. With it, the drain of each release would wait 5 seconds for the TTL of
     // earlier answers.
     stage.silence(Kind::Dns);
-    switches(&stage, &mut table);
-    releases_come_and_go(&mut stage, &mut table);
+    switches(&stage);
+    releases_come_and_go(&mut stage);
     stage.call(&[Kind::Dns], installs);
-    capacity(&stage, &mut table);
-    draining(&stage, &mut table);
-    a_release_dies(&mut stage, &mut table);
-    replicas_die(&mut stage, &mut table);
-    println!("\n{}", table.markdown());
-    assert!(table.holds(), "a check failed: see WRONG in the table");
+    capacity(&stage);
+    draining(&stage);
+    a_release_dies(&mut stage);
+    replicas_die(&mut stage);
 }
 
 /// Release v2 gets 1%, 5%, 50% and then 100% of the calls.
-fn shares(stage: &Stage, table: &mut Table) {
+fn shares(stage: &Stage) {
     for percent in [1, 5, 50, 100] {
         stage
             .console
             .weights(&[("v1", 100 - percent), ("v2", percent)]);
         let since = soon();
         let share = f64::from(percent) / 100.0;
-        let cells = each(stage, |caller| {
+        let what = &format!("calls to a release with {percent} %");
+        table::row(what, &stage.callers, |caller| {
             let calls = enough(caller, since, share);
             share_cell(&calls, share, |call| call.is_to("v2"))
         });
-        table.row(&format!("calls to a release with {percent} %"), cells);
     }
 }
 
 /// Switches between v1 and v2. Each switch starts as soon as all callers have applied the switch
 /// before it.
-fn switches(stage: &Stage, table: &mut Table) {
+fn switches(stage: &Stage) {
     let began = now();
     let mut latest: HashMap<Kind, f64> = HashMap::new();
     for time in 0..TIMES {
@@ -80,24 +86,18 @@ fn switches(stage: &Stage, table: &mut Table) {
             *latest = latest.max(last);
         }
     }
-    table.row(
-        &format!("failed in {TIMES} switches"),
-        failures(stage, began),
-    );
+    failures(&format!("failed in {TIMES} switches"), stage, began);
     // A client may apply a change after its ack. There is no limit for this delay, so the check
     // always passes.
-    let cells = each(stage, |caller| {
+    let what = "last call to the old release after all have confirmed, at worst";
+    table::row(what, &stage.callers, |caller| {
         Cell::judged(format!("{:.0} ms", latest[&caller.kind] * 1_000.0), true)
     });
-    table.row(
-        "last call to the old release after all have confirmed, at worst",
-        cells,
-    );
 }
 
 /// Each new release starts without weight, gets half of the calls, loses them again, and is torn
 /// down.
-fn releases_come_and_go(stage: &mut Stage, table: &mut Table) {
+fn releases_come_and_go(stage: &mut Stage) {
     stage.console.switch("v1");
     let began = now();
     for time in 1..=TIMES {
@@ -108,34 +108,31 @@ fn releases_come_and_go(stage: &mut Stage, table: &mut Table) {
         stage.console.tear_down(&group);
         stage.instances.left(&id);
     }
-    table.row(
+    failures(
         &format!("failed while {TIMES} releases came and went"),
-        failures(stage, began),
+        stage,
+        began,
     );
 }
 
 /// Release v1 has two instances. One gets three times the capacity of the other.
-fn capacity(stage: &Stage, table: &mut Table) {
+fn capacity(stage: &Stage) {
     // By default, the client crate prefers the less loaded instance. Then the shares differ from
     // the capacity.
     stage.console.take_turns();
     stage.console.adjust("v1-1", Adjustment::Capacity(300));
     let since = soon();
-    let cells = stage.callers.iter().map(|caller| {
+    let what = "calls to an instance with 3 of 4 parts of the capacity";
+    table::row(what, &stage.callers, |caller| {
         let calls = enough(caller, since, 0.75);
         share_cell(&calls, 0.75, |call| {
             call.instance.as_deref() == Some("v1-1")
         })
     });
-    let cells = cells.collect();
-    table.row(
-        "calls to an instance with 3 of 4 parts of the capacity",
-        cells,
-    );
     stage.console.adjust("v1-1", Adjustment::Capacity(0));
 }
 
-fn draining(stage: &Stage, table: &mut Table) {
+fn draining(stage: &Stage) {
     let began = now();
     stage.console.adjust("v1-1", Adjustment::Drain(None));
     for caller in &stage.callers {
@@ -143,24 +140,24 @@ fn draining(stage: &Stage, table: &mut Table) {
             call.instance.as_deref() == Some("v1-2")
         });
     }
-    table.row("failed while an instance drained", failures(stage, began));
+    failures("failed while an instance drained", stage, began);
     stage.console.adjust("v1-1", Adjustment::Undrain);
 }
 
 /// Kills all instances of a release that gets half of the calls.
-fn a_release_dies(stage: &mut Stage, table: &mut Table) {
+fn a_release_dies(stage: &mut Stage) {
     stage.console.weights(&[("v1", 50), ("v2", 50)]);
     let began = now();
     stage.instances.kill("v2-1");
     stage.instances.kill("v2-2");
-    let cells = each(stage, |caller| {
+    let what = "failed when all of a release with 50 % was killed";
+    table::row(what, &stage.callers, |caller| {
         let last = stage.turned(caller, began, "to call only running instances", |call| {
             call.error.is_none()
         });
         let failed = caller.calls.failures_since(began).len();
         Cell::judged(format!("{failed} in {last:.1} s"), true)
     });
-    table.row("failed when all of a release with 50 % was killed", cells);
     // The new instances have the ids of the killed ones, as after a restart by a supervisor. With
     // new ids, less than half of the release would be READY for a moment. Then xDS and DNS would
     // also return the killed instances.
@@ -170,16 +167,17 @@ fn a_release_dies(stage: &mut Stage, table: &mut Table) {
 
 /// Kills the leader, then a second replica, then all replicas. Switches the release after the first
 /// kill, and after the restart of all replicas.
-fn replicas_die(stage: &mut Stage, table: &mut Table) {
+fn replicas_die(stage: &mut Stage) {
     let all = stage.registry.ids();
     let leader = stage.console.leader();
     let began = now();
     stage.registry.kill(leader);
     stage.console.switch("v2");
     follow(stage, "v2");
-    table.row(
+    failures(
         "failed when the leader was killed and a release switched",
-        failures(stage, began),
+        stage,
+        began,
     );
 
     let began = now();
@@ -189,7 +187,7 @@ fn replicas_die(stage: &mut Stage, table: &mut Table) {
         .expect("three replicas");
     stage.registry.kill(second);
     sleep(WITHOUT);
-    table.row("failed without a quorum", failures(stage, began));
+    failures("failed without a quorum", stage, began);
 
     let began = now();
     for id in &all {
@@ -199,9 +197,10 @@ fn replicas_die(stage: &mut Stage, table: &mut Table) {
     stage.registry.start_those(&all);
     stage.console.switch("v1");
     follow(stage, "v1");
-    table.row(
+    failures(
         "failed when the whole registry was gone, came back and switched",
-        failures(stage, began),
+        stage,
+        began,
     );
 }
 
@@ -241,8 +240,8 @@ fn share_cell(calls: &[Call], share: f64, is_hit: impl Fn(&Call) -> bool) -> Cel
 }
 
 /// Checks that no call has failed since `began`. The cells contain the number of failed calls.
-fn failures(stage: &Stage, began: f64) -> Vec<Cell> {
-    each(stage, |caller| {
+fn failures(what: &str, stage: &Stage, began: f64) {
+    table::row(what, &stage.callers, |caller| {
         let failed = caller.calls.failures_since(began);
         let all = caller.calls.since(began).len();
         let first = failed.iter().find_map(|call| call.error.as_ref());
@@ -250,15 +249,5 @@ fn failures(stage: &Stage, began: f64) -> Vec<Cell> {
         let reason = reason.unwrap_or_default();
         let text = format!("{} of {all}{reason}", failed.len());
         Cell::judged(text, failed.is_empty())
-    })
-}
-
-/// Returns a cell for each kind of caller, also for the kinds that are stopped.
-fn each(stage: &Stage, judge: impl Fn(&Caller) -> Cell) -> Vec<Cell> {
-    let cells = Kind::ALL.iter().map(|kind| {
-        let mut callers = stage.callers.iter();
-        let caller = callers.find(|caller| caller.kind == *kind);
-        caller.map_or_else(Cell::left_out, &judge)
     });
-    cells.collect()
 }

@@ -39,10 +39,9 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         println!("  {client}: {hits} of {CALLS} to v2");
         assert!(is_plausible(hits as u64, CALLS as u64, 0.5), "{client}");
     }
-    let answers = (0..CALLS_OF_GO).map(|_| program::grpc_go(&ground));
-    let hits = answers
-        .filter(|answer| answer.contains("demo-release: v2"))
-        .count() as u64;
+    let answers = (0..CALLS_OF_GO).map(|_| program::old_grpc_go(&ground));
+    let answers = answers.inspect(|answer| assert_eq!(answer.error, None));
+    let hits = answers.filter(|answer| answer.is_to("v2")).count() as u64;
     println!("  grpc-go: {hits} of {CALLS_OF_GO} to v2");
     assert!(is_plausible(hits, CALLS_OF_GO, 0.5));
 }

@@ -8,6 +8,7 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::callers::{Ground, edge};
 use crate::installs::Installs;
+use crate::instances::SERVICE;
 use crate::stage::Stage;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
@@ -21,7 +22,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         instances: &stage.instances,
         directory,
     };
-    let _envoy = edge::run(&ground, "edge", &address);
+    let _envoy = edge::run(&ground, "edge", &address, &[SERVICE]);
     let refusal = wait_until("the refusal in the status", || {
         let callers = stage.console.status()?.stock_callers.into_iter();
         callers

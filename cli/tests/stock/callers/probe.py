@@ -1,0 +1,41 @@
+"""Begins a gRPC call for each line of JSON on stdin. Prints a line of JSON for each completed call.
+
+usage: probe.py TARGET [AUTHORITY]
+
+The lines are `Request` of probe.rs, and `Call` of calls.rs.
+"""
+
+import json
+import sys
+import time
+
+import grpc.experimental
+
+METHOD = "/trimtab.demo.v1.Catalog/GetItem"
+CALL_SECONDS_MAX = 30
+
+target, *authority = sys.argv[1:]
+credentials = grpc.experimental.insecure_channel_credentials()
+if target.startswith("xds:"):
+    credentials = grpc.xds_channel_credentials(credentials)
+channel = grpc.secure_channel(target, credentials, [("grpc.default_authority", name) for name in authority])
+
+
+def begin(request):
+    began = time.time()
+
+    def ended(call):
+        headers = dict(call.initial_metadata() or ()) | dict(call.trailing_metadata() or ())
+        error = None if call.code() == grpc.StatusCode.OK else f"{call.code().name}: {call.details()}"
+        names = {"release": headers.get("demo-release"), "instance": headers.get("demo-instance")}
+        # One write, because calls end on several threads.
+        sys.stdout.write(json.dumps({"began": began, "error": error} | names) + "\n")
+        sys.stdout.flush()
+
+    method = channel.unary_unary(request["path"] or METHOD)
+    metadata = [tuple(header) for header in request["headers"]]
+    method.future(b"", metadata=metadata, timeout=CALL_SECONDS_MAX).add_done_callback(ended)
+
+
+for line in sys.stdin:
+    begin(json.loads(line))

@@ -1,0 +1,172 @@
+//! A caller that calls only when a scenario asks for it. It calls by gRPC, also through Envoy.
+
+use std::collections::VecDeque;
+use std::iter;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde::Serialize;
+use trimtab_tests::process::{Process, command, log_file};
+
+use crate::callers::grpcurl::Grpcurl;
+use crate::callers::ours::OnDemand;
+use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap};
+use crate::callers::{Edge, Ground, Kind};
+use crate::calls::Call;
+use crate::instances::SERVICE;
+use crate::table::Column;
+
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/probe.py");
+const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/probe.js");
+
+/// The settings of a probe.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Setup<'a> {
+    /// `SERVICE` or `GROUP.SERVICE`. Through Envoy, it is the authority.
+    pub(crate) target: &'a str,
+    /// The zone of the caller. Empty: it has none.
+    pub(crate) zone: &'a str,
+    /// Further arguments of `trimtab xds bootstrap --for envoy`.
+    pub(crate) envoy_flags: &'a [&'a str],
+}
+
+/// What a probe sends.
+#[derive(Debug, Clone, Default, Serialize)]
+pub(crate) struct Request {
+    pub(crate) headers: Vec<(String, String)>,
+    /// `None`: the method `GetItem`.
+    pub(crate) path: Option<String>,
+}
+
+/// A running probe. It stops when this is dropped.
+pub(crate) struct Probe {
+    pub(crate) kind: Kind,
+    client: Client,
+    edge: Option<Edge>,
+}
+
+enum Client {
+    Ours(OnDemand),
+    /// Reads a line of JSON for each request, and prints one for each completed call.
+    Program(Process),
+    Grpcurl(Grpcurl),
+}
+
+impl Default for Setup<'_> {
+    fn default() -> Self {
+        Setup {
+            target: SERVICE,
+            zone: "",
+            envoy_flags: &[],
+        }
+    }
+}
+
+impl Request {
+    pub(crate) fn with_header(name: &str, value: &str) -> Self {
+        Request {
+            headers: vec![(name.to_owned(), value.to_owned())],
+            path: None,
+        }
+    }
+}
+
+impl Probe {
+    /// Starts a probe. A gRPC client connects to the registry with its first call.
+    pub(crate) fn start(kind: Kind, ground: &Ground<'_>, setup: &Setup<'_>) -> Self {
+        static STARTED: AtomicUsize = AtomicUsize::new(0);
+        let name = format!("{kind}-{}", STARTED.fetch_add(1, Ordering::Relaxed));
+        let zone = ["--zone", setup.zone];
+        let target = format!("xds:///{}", setup.target);
+        let start = |mut program: Command, bootstrap: Option<PathBuf>| {
+            program.envs(bootstrap.map(|path| (BOOTSTRAP_VARIABLE, path)));
+            program.stderr(log_file(&name, ground.directory));
+            Client::Program(Process::start_with_lines(&name, program))
+        };
+        let mut python = command(&ground.installs.python);
+        let mut edge = None;
+        let client = match kind {
+            Kind::Crate => Client::Ours(OnDemand::start(ground.registry, setup)),
+            Kind::Grpcio => {
+                python.args([PYTHON, &target]);
+                start(python, Some(bootstrap(ground, &name, &zone)))
+            }
+            Kind::GrpcJs => {
+                let mut node = command(&ground.installs.node);
+                node.args([JAVA_SCRIPT, &target]);
+                node.env("NODE_PATH", &ground.installs.node_path);
+                start(node, Some(bootstrap(ground, &name, &zone)))
+            }
+            Kind::GrpcGo => {
+                let program = &ground.installs.grpcurl;
+                Client::Grpcurl(Grpcurl::new(program, ground, &name, setup))
+            }
+            Kind::Envoy => {
+                let flags = [&zone, setup.envoy_flags].concat();
+                let edge = edge.insert(Edge::start_with(ground, &name, &flags));
+                python.args([PYTHON, edge.address(), setup.target]);
+                start(python, None)
+            }
+            Kind::Dns => panic!("DNS has no probe"),
+        };
+        Probe { kind, client, edge }
+    }
+
+    pub(crate) fn start_each(kinds: &[Kind], ground: &Ground<'_>, setup: &Setup<'_>) -> Vec<Self> {
+        let start = |kind: &Kind| Probe::start(*kind, ground, setup);
+        kinds.iter().map(start).collect()
+    }
+
+    /// The Envoy of a probe of that kind.
+    pub(crate) fn edge(&self) -> &Edge {
+        self.edge.as_ref().expect("a probe with Envoy")
+    }
+
+    pub(crate) fn call(&self, request: &Request) -> Call {
+        self.begin(request)()
+    }
+
+    /// Makes calls one after another.
+    pub(crate) fn calls(&self, count: usize, request: &Request) -> Vec<Call> {
+        self.concurrent_calls(count, 1, request)
+    }
+
+    /// Makes calls, of which `at_once` are in flight. Returns them in the order of their ends.
+    pub(crate) fn concurrent_calls(
+        &self,
+        count: usize,
+        at_once: usize,
+        request: &Request,
+    ) -> Vec<Call> {
+        let mut begun = iter::repeat_with(|| self.begin(request)).take(count);
+        let mut in_flight: VecDeque<_> = begun.by_ref().take(at_once).collect();
+        let mut calls = Vec::new();
+        while let Some(next_end) = in_flight.pop_front() {
+            calls.push(next_end());
+            in_flight.extend(begun.next());
+        }
+        calls
+    }
+
+    /// Begins a call. The result waits until any call has ended.
+    fn begin<'a>(&'a self, request: &'a Request) -> Box<dyn FnOnce() -> Call + 'a> {
+        match &self.client {
+            Client::Ours(ours) => {
+                ours.begin(request);
+                Box::new(|| ours.next_end())
+            }
+            Client::Program(program) => {
+                program.send_line(&serde_json::to_string(request).expect("JSON"));
+                Box::new(|| serde_json::from_str(&program.line()).expect("a call"))
+            }
+            Client::Grpcurl(grpcurl) => Box::new(|| grpcurl.call(request)),
+        }
+    }
+}
+
+impl Column for Probe {
+    fn kind(&self) -> Kind {
+        self.kind
+    }
+}

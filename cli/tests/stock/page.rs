@@ -1,0 +1,57 @@
+//! Compares the conformance table with its copy in docs/xds.md. With `TRIMTAB_BLESS=1`, it writes
+//! the copy.
+
+use std::fs;
+
+use crate::callers::Kind;
+use crate::table::Row;
+
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/xds.md");
+
+/// Returns a message for each row that failed, or that differs from the page. `is_whole`: all
+/// scenarios have passed, so the page must have exactly these rows.
+pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
+    let failed = rows.iter().filter(|row| !row.holds());
+    let mut problems: Vec<String> = failed.map(|row| format!("failed: {row}")).collect();
+    if !problems.is_empty() {
+        return problems;
+    }
+    let page = fs::read_to_string(PAGE).expect("docs/xds.md");
+    let head = head();
+    let (before, rest) = page.split_once(&head).expect("the table in docs/xds.md");
+    let (table, after) = rest.split_once("\n\n").expect("a line after the table");
+    let printed: Vec<Row> = table.lines().filter_map(Row::parse).collect();
+
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
+        // Rows keep their place on the page, because scenarios end in any order.
+        let kept = printed.iter().filter_map(|old| {
+            let unless_whole = (!is_whole).then_some(old);
+            find(rows, old).or(unless_whole)
+        });
+        let added = rows.iter().filter(|row| find(&printed, row).is_none());
+        let table: String = kept.chain(added).map(|row| format!("{row}\n")).collect();
+        fs::write(PAGE, [before, &head, &table, "\n", after].concat()).expect("written");
+        return problems;
+    }
+    for row in rows {
+        let agrees = find(&printed, row).map_or(!is_whole, |old| old.marks() == row.marks());
+        if !agrees {
+            problems.push(format!("not in docs/xds.md (set TRIMTAB_BLESS=1): {row}"));
+        }
+    }
+    let stale = printed
+        .iter()
+        .filter(|old| is_whole && find(rows, old).is_none());
+    problems.extend(stale.map(|old| format!("only in docs/xds.md (set TRIMTAB_BLESS=1): {old}")));
+    problems
+}
+
+/// The first two lines of the table.
+fn head() -> String {
+    let kinds = Kind::ALL.map(|kind| kind.to_string()).join(" | ");
+    format!("| | {kinds} |\n|---|{}\n", "---|".repeat(Kind::ALL.len()))
+}
+
+fn find<'a>(rows: &'a [Row], like: &Row) -> Option<&'a Row> {
+    rows.iter().find(|row| row.what == like.what)
+}

@@ -1,0 +1,28 @@
+//! Each client calls a dark release by its name, `GROUP.SERVICE`.
+
+use std::path::Path;
+
+use crate::callers::Kind;
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::installs::Installs;
+use crate::stage::Stage;
+use crate::table::{self, Cell};
+
+const CALLS: usize = 10;
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    stage.add("v1", "v1-1");
+    stage.add("v2", "v2-1");
+    let setup = Setup {
+        target: "v2.catalog",
+        ..Setup::default()
+    };
+    let kinds = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::GrpcGo];
+    let probes = Probe::start_each(&kinds, &stage.ground(installs), &setup);
+    table::row("calls to a dark release by its name", &probes, |probe| {
+        let calls = probe.calls(CALLS, &Request::default());
+        let hits = calls.iter().filter(|call| call.is_to("v2")).count();
+        Cell::judged(format!("{hits} of {CALLS}"), hits == CALLS)
+    });
+}
