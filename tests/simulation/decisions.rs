@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use trimtab_registry::command::{Change, Command, ServiceShift, Shift, Target, Undo};
+use trimtab_registry::group::GroupState;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::revision::Position;
 use trimtab_registry::route::Weights;
@@ -37,6 +38,10 @@ pub(crate) fn check(
             if is_marked && new.weight(&group.name) > 0 {
                 return Err("a group that is rolled back has weight");
             }
+            let has_rule = (new.route()).is_some_and(|route| route.rules.names(&group.name));
+            if has_rule && (is_marked || group.retiring) {
+                return Err("a group that is rolled back or torn down has a rule");
+            }
             // `rollouts/checks.rs` checks when a canary may get weight.
             let is_canary = |registry: &Registry| {
                 let newest = registry.rollouts().of(new.name()).next();
@@ -56,9 +61,9 @@ pub(crate) fn check(
             }
         }
         if let Some(Undo::Group(Some(group))) = undo {
-            if new
-                .group(group)
-                .is_some_and(|group| group.rolled_back_by.is_none())
+            // A standby group only loses its rules.
+            if old.group_state(group) != Some(GroupState::Standby)
+                && (new.group(group)).is_some_and(|group| group.rolled_back_by.is_none())
             {
                 return Err("a rollback did not mark its group");
             }

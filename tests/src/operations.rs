@@ -4,6 +4,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{
     Adjustment, ChangeOptions, InstanceAdjustment, ServiceShift, ShiftTarget,
 };
+use trimtab_proto::v1::Rule;
 
 use crate::cluster::Cluster;
 
@@ -33,6 +34,24 @@ impl Cluster {
             .revision;
         wait_for_acks(&operator, service, revision).await;
         revision
+    }
+
+    /// Replaces the rules of a service, and waits until all callers use them.
+    ///
+    /// # Panics
+    /// When the registry refuses the change.
+    pub async fn set_rules(&self, service: &str, rules: Vec<Rule>) {
+        let shifts = [ServiceShift {
+            rules: Some(rules),
+            ..ServiceShift::new(service, ShiftTarget::Keep)
+        }];
+        let options = ChangeOptions {
+            force: true,
+            ..ChangeOptions::default()
+        };
+        let operator = self.operator();
+        let changed = operator.shift(&shifts, &options).await;
+        wait_for_acks(&operator, service, changed.expect("changed").revision).await;
     }
 
     /// Drains or undrains an instance, or sets its capacity, and waits until all callers use the

@@ -288,7 +288,10 @@ mod tests {
         use GroupState::{Dark, Retiring, Standby};
         let to = |group: &str| {
             Some(Outcome::Rerouted {
-                to: route(&[(group, 10_000)]),
+                to: Route {
+                    bucket_order: vec![group.to_owned()],
+                    ..route(&[(group, 10_000)])
+                },
             })
         };
         assert_eq!(result(&catalog()), None);

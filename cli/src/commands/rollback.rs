@@ -16,8 +16,9 @@ groups were changed since, they keep their proportions instead. The policy stays
 command takes back the group that the last canary, shift or switch raised from 0%. It is safe to
 repeat.
 
-The group is then rolled back: it gets no fallback calls, and canary, shift and switch refuse it
-without --retry. --step and --to mark no group. --to also undoes a rollback that was a mistake.
+The group is then rolled back: its rules are removed, it gets no fallback calls, and canary, shift,
+switch and route refuse it without --retry. --step and --to mark no group. --to also undoes a
+rollback that was a mistake, but the rules of the group do not return.
 
 A rollback of the canary of a rollout aborts that rollout, for all of its services. Any other
 rollback takes the rollout over: it ends, and the weights are those of the rollback.

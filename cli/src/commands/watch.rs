@@ -84,9 +84,11 @@ fn view_line(view: &ServiceView) -> String {
             )
         })
         .collect();
+    let rules = view.route().rules.iter();
+    let rules: String = rules.map(|rule| format!("; rule {rule}")).collect();
     let policy = route::unusual(view.route());
     format!(
-        "{}  {}: {}; {}{}\n",
+        "{}  {}: {}; {}{rules}{}\n",
         view.revision,
         view.service,
         route_line(view.route()),

@@ -147,6 +147,7 @@ fn concurrent_changes_of_different_settings_all_hold() {
         ["--prefer-zone", "on"],
         ["--subset", "50"],
         ["--warm-up", "30s"],
+        ["--slow-start", "20s"],
         ["--ejection", "10s"],
     ];
     let asked =
@@ -159,6 +160,7 @@ fn concurrent_changes_of_different_settings_all_hold() {
     assert_eq!(policy["prefer_zone"], true);
     assert_eq!(policy["subset_size"], 50);
     assert_eq!(policy["warm_up_ms"], 30_000.0);
+    assert_eq!(policy["slow_start_ms"], 20_000.0);
     assert_eq!(policy["outliers"]["base_ejection_ms"], 10_000.0);
 }
 

@@ -39,6 +39,7 @@ mod process;
 mod read_commands;
 mod rollback;
 mod rollout;
+mod route;
 mod security;
 mod serve;
 mod snapshot;

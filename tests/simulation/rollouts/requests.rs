@@ -1,10 +1,11 @@
-//! An operator starts, steers, replaces and rolls back rollouts.
+//! An operator starts, steers, replaces and rolls back rollouts, and sets rules meanwhile.
 
 use trimtab_registry::command::{
     Change, Command, NewCanary, Rollback, RollbackTarget, ServiceShift, Shift, StartRollout,
     SteerRollout, Target, Undo,
 };
 use trimtab_registry::rollout::{Action, Plan, State};
+use trimtab_registry::rule::{Condition, Rule, Rules};
 use trimtab_server::raft::entry::encode_command;
 
 use super::{Release, release, without_answer};
@@ -73,6 +74,7 @@ impl World {
             (_, 5 | 6) => steer(Action::Pause),
             (_, 7 | 8) => steer(Action::Promote),
             (_, 9) => steer(Action::PromoteAll),
+            (_, 10..14) => set_rule((service, group), change),
             _ => return None,
         })
     }
@@ -110,6 +112,23 @@ fn switch((service, group): Release, change: Change) -> Command {
         min_ready: None,
         policy: None,
         rules: None,
+    }];
+    Command::Shift(Shift { shifts, change })
+}
+
+fn set_rule((service, group): Release, change: Change) -> Command {
+    let rule = Rule {
+        condition: Condition::PathPrefix("/beta/".to_owned()),
+        group,
+        fallback: false,
+    };
+    let shifts = vec![ServiceShift {
+        service,
+        target: Target::Keep,
+        expected: None,
+        min_ready: None,
+        policy: None,
+        rules: Some(Rules::new(vec![rule]).expect("a valid rule")),
     }];
     Command::Shift(Shift { shifts, change })
 }

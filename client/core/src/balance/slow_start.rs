@@ -131,7 +131,7 @@ mod tests {
             }
             for step in 1..=STEPS {
                 let now = begun + DURATION * (step - 1) / STEPS;
-                assert_eq!(set.tick(now, FakeConnection::connected, rng), step > 1);
+                assert!(set.tick(now, FakeConnection::connected, rng), "{step}");
                 let picker = set.picker(now, rng);
                 let to_new = (0..4_000).filter(|_| {
                     let picked = pick(&picker, &mut None, &[], &Affinity::default(), now, rng);

@@ -13,6 +13,7 @@ use trimtab_registry::rollout::{Action, Move};
 
 use crate::properties::reborn;
 use crate::rollout::{start, steer};
+use crate::rules::every_rule;
 use crate::snapshot::{encode, full_world};
 use crate::world::*;
 
@@ -27,6 +28,7 @@ fn commands() -> Vec<Command> {
     guarded.expected = Some(Revision(300));
     guarded.min_ready = Some(5);
     guarded.policy = Some(every_policy());
+    guarded.rules = Some(every_rule());
     let shifts = vec![
         guarded,
         to("cart", switch("v2")),

@@ -54,13 +54,20 @@ pub(crate) fn check_invariants(registry: &Registry) {
             assert!(weight > 0 && group.had_weight && !group.retiring);
             assert_eq!(group.rolled_back_by, None);
         }
+        for name in view.route.rules.groups() {
+            let group = service.group(name).unwrap();
+            assert!(!group.retiring && group.rolled_back_by.is_none());
+        }
+        let last_bucket = view.route.buckets().last().map(|(_, range)| range.end);
+        assert_eq!(last_bucket, Some(WHOLE));
         let newest = service.history().next().unwrap();
         assert_eq!(newest.after, view.route);
         assert_eq!(newest.revision, view.route_revision);
         for (name, tally) in service.tally() {
             let group = service.group(&name).unwrap();
             assert_eq!(group.instances, tally.instances);
-            let is_decided = group.had_weight || group.rolled_back_by.is_some();
+            let is_decided =
+                group.had_weight || group.rolled_back_by.is_some() || view.route.rules.names(&name);
             assert!(tally.instances > 0 || (is_decided && !group.retiring));
         }
     }
@@ -111,6 +118,7 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
             assert_eq!(new[name].revision, at);
         }
     }
+    check_marks(before, &world.registry, command);
     let mut expected = leases(before);
     for event in &world.events {
         match event {
@@ -144,6 +152,21 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
                 assert_eq!(change.revision, at);
                 assert_eq!(new[change.service.as_str()].route_revision, at);
             }
+        }
+    }
+}
+
+/// Checks that only a retry gives a rule to a group that was rolled back.
+fn check_marks(before: &Registry, now: &Registry, command: &Command) {
+    if matches!(command, Command::Shift(asked) if asked.change.retry) {
+        return;
+    }
+    for old in before.services() {
+        let Some(view) = now.view(old.name()) else {
+            continue;
+        };
+        for group in old.groups().filter(|group| group.rolled_back_by.is_some()) {
+            assert!(!view.route.rules.names(&group.name), "{}", group.name);
         }
     }
 }

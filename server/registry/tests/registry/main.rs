@@ -24,6 +24,7 @@ mod revocation;
 mod rollback;
 mod rollout;
 mod rollout_events;
+mod rules;
 mod shift;
 mod snapshot;
 mod steps;

@@ -17,6 +17,7 @@ use trimtab_registry::route::{BasisPoints, WHOLE, Weights};
 use trimtab_registry::state::Registry;
 
 use crate::rollout::{asked, decided, steering};
+use crate::rules::set_rules;
 use crate::world::*;
 pub(crate) const SERVICES: [&str; 2] = ["s0", "s1"];
 pub(crate) const GROUPS: [&str; 3] = ["g0", "g1", "g2"];
@@ -58,6 +59,7 @@ pub(crate) enum Step {
         undo: Undone,
         change: Change,
     },
+    Rules(&'static str, Vec<&'static str>, Change),
     Teardown(&'static str, &'static str, Change),
     Adjust(&'static str, &'static str, Adjustment),
     StartRollout(Vec<&'static str>, &'static str, bool, Change),
@@ -220,6 +222,8 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         3 => expire_leases,
         5 => shift,
         3 => rollback,
+        3 => (select(&SERVICES), proptest::sample::subsequence(&GROUPS, 0..=2), changes())
+            .prop_map(|(of, groups, change)| Step::Rules(of, groups, change)),
         5 => rollout_steps(),
         1 => (select(&SERVICES), select(&GROUPS), changes())
             .prop_map(|(of, name, change)| Step::Teardown(of, name, change)),
@@ -346,6 +350,7 @@ impl Step {
                 let targets = targets.collect();
                 Command::Rollback(trimtab_registry::command::Rollback { targets, change })
             }
+            Step::Rules(of, groups, change) => set_rules(of, &groups, change),
             Step::Teardown(of, name, change) => teardown(of, name, change),
             Step::Adjust(of, id, adjustment) => adjust(of, id, adjustment),
             Step::StartRollout(of, name, replace, change) => {

@@ -1,0 +1,242 @@
+//! Rules: their validation, their guards, and that they end with their group. The order of buckets.
+
+use trimtab_registry::command::{Change, Command, KnownRoute, ServiceShift, Target};
+use trimtab_registry::history::ChangeKind;
+use trimtab_registry::outcome::Effect;
+use trimtab_registry::rejection::{RefusalKind, Rejection};
+use trimtab_registry::rollout::{Action, Move};
+use trimtab_registry::rule::{Condition, Rule, Rules, ValueMatch};
+
+use crate::properties::reborn;
+use crate::registration::{known, register_knowing};
+use crate::rollout::steer;
+use crate::world::*;
+
+/// One rule for each group: the header `x-GROUP` selects it.
+pub(crate) fn rules_to(groups: &[&str]) -> Rules {
+    let rule = |name: &&str| Rule {
+        condition: Condition::Header(format!("x-{name}"), ValueMatch::Present),
+        group: group(name),
+        fallback: false,
+    };
+    Rules::new(groups.iter().map(rule).collect()).unwrap()
+}
+
+/// Rules with each kind of condition.
+pub(crate) fn every_rule() -> Rules {
+    let conditions = [
+        Condition::Header("x-tester".into(), ValueMatch::Exact("alice".into())),
+        Condition::Header("x-tester".into(), ValueMatch::Present),
+        Condition::Cookie("user".into(), ValueMatch::Prefix("qa-".into())),
+        Condition::PathPrefix("/beta/".into()),
+    ];
+    Rules::new(conditions.map(with_fallback).into()).unwrap()
+}
+
+fn with_fallback(condition: Condition) -> Rule {
+    Rule {
+        condition,
+        group: group("v2"),
+        fallback: true,
+    }
+}
+
+pub(crate) fn set_rules(of: &str, groups: &[&str], change: Change) -> Command {
+    let asked = ServiceShift {
+        rules: Some(rules_to(groups)),
+        ..to(of, Target::Keep)
+    };
+    shift(vec![asked], change)
+}
+
+fn take_back(name: &str) -> Command {
+    rollback("s", Undo::Group(Some(group(name))))
+}
+
+impl World {
+    /// Service "s" with the groups v1, v2 and v3, and a rule to each of `groups`.
+    fn with_rules(groups: &[&str]) -> Self {
+        let mut world = Self::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+        world.ask(&set_rules("s", groups, change())).unwrap();
+        world
+    }
+
+    /// The groups of the rules, in the format "v2 v3".
+    fn rules(&self) -> String {
+        let view = self.registry.view(&service("s")).unwrap();
+        let groups = view.route.rules.groups().map(ToString::to_string);
+        groups.collect::<Vec<_>>().join(" ")
+    }
+
+    /// The buckets, in the format "v2=0..2000 v1=2000..10000".
+    fn buckets(&self) -> String {
+        let view = self.registry.view(&service("s")).unwrap();
+        let buckets = view.route.buckets();
+        let shown = buckets.map(|(name, range)| format!("{name}={range:?}"));
+        shown.collect::<Vec<_>>().join(" ")
+    }
+}
+
+#[test]
+fn condition_that_clients_would_not_match_alike_is_refused() {
+    let header = |name: &str| Condition::Header(name.into(), ValueMatch::Present);
+    let value = |text: &str| Condition::Header("x".into(), ValueMatch::Exact(text.into()));
+    let cookie = |text: &str| Condition::Cookie("c".into(), ValueMatch::Prefix(text.into()));
+    for (condition, said) in [
+        (header(""), "a name of 1 to 64"),
+        (header(":path"), "a name of 1 to 64"),
+        (header("X-Tester"), "lower case"),
+        (header("x-trace-bin"), "all clients can match"),
+        (header("grpc-timeout"), "all clients can match"),
+        (header("upgrade"), "all clients can match"),
+        (value(""), "1 to 256 printable"),
+        (value("a\n"), "1 to 256 printable"),
+        (value("ä"), "1 to 256 printable"),
+        (value(&"a".repeat(257)), "1 to 256 printable"),
+        (value("a "), "at either end"),
+        (value("a*"), "does not end with '*'"),
+        (cookie("a;b"), "without ';'"),
+        (Condition::PathPrefix("beta".into()), "must start with /"),
+        (Condition::PathPrefix("/a?b".into()), "without '?'"),
+    ] {
+        let refused = Rules::new(vec![with_fallback(condition)]).unwrap_err();
+        assert!(refused.to_string().contains(said), "{refused}");
+    }
+    let many = |count| (0..count).map(|number| with_fallback(header(&format!("x{number}"))));
+    assert!(Rules::new(many(16).collect()).is_ok());
+    assert!(Rules::new(many(17).collect()).is_err());
+    assert!(Rules::new(many(1).chain(many(1)).collect()).is_err());
+}
+
+#[test]
+fn rules_are_a_change_of_the_route_and_stay_while_the_weights_change() {
+    let mut world = World::with_rules(&["v3"]);
+    let repeated = world.routed(&set_rules("s", &["v3"], change())).unwrap();
+    assert_eq!(repeated.effect, Effect::Unchanged);
+    let routed = world.routed(&set_rules("s", &["v2", "v3"], change()));
+    assert_eq!(routed.unwrap().changes[0].kind, ChangeKind::Rules);
+    assert_eq!(world.groups("s"), "v1:ACTIVE v2:DARK v3:DARK");
+    world.shift(switch("v2")).unwrap();
+    assert_eq!(world.rules(), "v2 v3");
+    world.step_back().unwrap();
+    world.step_back().unwrap();
+    assert_eq!(world.rules(), "v3");
+    let view = world.registry.view(&service("s")).unwrap();
+    assert!(view.of_group(&group("v1")).unwrap().route.rules.is_empty());
+}
+
+#[test]
+fn new_rule_needs_a_ready_instance_and_an_old_one_keeps_its_group() {
+    let mut world = World::with_rules(&["v2"]);
+    let unknown = world.refused(&set_rules("s", &["v9"], forced()));
+    assert_eq!(unknown.kind(), RefusalKind::NotFound);
+    world.ask(&deregister(world.lease("s", "v2-0"))).unwrap();
+    world.ask(&set_rules("s", &["v3", "v2"], change())).unwrap();
+    assert_eq!(reborn(&world.registry), world.registry);
+    world.ask(&set_rules("s", &[], change())).unwrap();
+    assert_eq!(world.groups("s"), "v1:ACTIVE v3:DARK");
+
+    world.ask(&suspect(vec![world.lease("s", "v3-0")])).unwrap();
+    let refused = world.refused(&set_rules("s", &["v3"], change()));
+    assert_eq!(refused.kind(), RefusalKind::NotReady);
+    let routed = world.routed(&set_rules("s", &["v3"], forced())).unwrap();
+    assert!(routed.warnings[0].contains("no ready instance"));
+}
+
+#[test]
+fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
+    let mut world = World::with_rules(&["v1", "v2", "v3"]);
+    world.ask(&take_back("v3")).unwrap();
+    assert_eq!(world.rules(), "v1 v2");
+    world.shift(canary("v2", 1_000)).unwrap();
+    world.rollback().unwrap();
+    assert_eq!(world.rules(), "v1");
+
+    let refused = world.refused(&set_rules("s", &["v1", "v2"], forced()));
+    assert!(matches!(refused, Rejection::RolledBack { .. }));
+    world
+        .ask(&set_rules("s", &["v1", "v2"], retried()))
+        .unwrap();
+    world.shift(switch("v2")).unwrap();
+    world.ask(&take_back("v1")).unwrap();
+    assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:ROLLED_BACK");
+    assert_eq!(world.rules(), "v2");
+}
+
+#[test]
+fn rollback_without_a_group_does_not_take_back_the_release_before_a_tested_one() {
+    let mut world = World::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    world.shift(switch("v2")).unwrap();
+    world.ask(&set_rules("s", &["v3"], change())).unwrap();
+    let refused = world.refused(&rollback("s", Undo::Group(None))).to_string();
+    for command in ["trimtab rollback s v3", "trimtab rollback s v2"] {
+        assert!(refused.contains(command), "{refused}");
+    }
+}
+
+#[test]
+fn restored_route_has_no_rule_to_a_group_that_was_rolled_back_or_torn_down() {
+    for end in [take_back("v2"), teardown("s", "v2", change())] {
+        let mut world = World::with_rules(&["v3"]);
+        world.ask(&set_rules("s", &["v2", "v3"], change())).unwrap();
+        let with_both = world.route_revision("s");
+        world.ask(&end).unwrap();
+        assert_eq!(world.rules(), "v3");
+        assert!(world.route_revision("s") > with_both);
+        let routed = world.routed(&rollback("s", Undo::Since(with_both)));
+        assert!(routed.unwrap().warnings[0].contains("does not return"));
+        assert_eq!(world.rules(), "v3");
+        // The next change that can be undone is the rule to v3.
+        world.step_back().unwrap();
+        assert_eq!(world.rules(), "");
+    }
+}
+
+#[test]
+fn rules_change_during_a_rollout_and_end_with_its_canary() {
+    for is_aborted in [true, false] {
+        let mut world = World::rolling_out();
+        let rollout = world.rollout();
+        world.ask(&set_rules("s", &["v2", "v3"], change())).unwrap();
+        assert_eq!(world.rollout(), rollout);
+        world.ask(&world.move_to(Move::Advance)).unwrap();
+        assert_eq!(world.rules(), "v2 v3");
+        let end = if is_aborted {
+            steer(Action::Abort)
+        } else {
+            world.move_to(Move::RollBack)
+        };
+        world.ask(&end).unwrap();
+        assert_eq!(world.rules(), "v3");
+    }
+}
+
+#[test]
+fn reported_route_brings_its_rules_and_its_order_of_buckets() {
+    let reported = KnownRoute {
+        rules: rules_to(&["v3"]),
+        bucket_order: vec![group("v2"), group("v9"), group("v1")],
+        ..known(7, 900, &[("v1", 2_000), ("v2", 8_000)])
+    };
+    let mut world = World::default();
+    world.ask(&register_knowing("v1", "a", reported)).unwrap();
+    assert_eq!(world.rules(), "v3");
+    assert_eq!(world.buckets(), "v2=0..8000 v1=8000..10000");
+    assert_eq!(reborn(&world.registry), world.registry);
+}
+
+#[test]
+fn newest_release_has_the_lowest_buckets_whatever_its_name() {
+    for (old, new) in [("v1", "v2"), ("v2", "v10")] {
+        let mut world = World::with(&[(old, 1), (new, 1), ("v3", 1)]);
+        world.shift(canary(new, 2_000)).unwrap();
+        assert_eq!(world.buckets(), format!("{new}=0..2000 {old}=2000..10000"));
+        world.shift(canary(new, 9_000)).unwrap();
+        let before = world.buckets();
+        assert_eq!(before, format!("{new}=0..9000 {old}=9000..10000"));
+        world.shift(canary("v3", 100)).unwrap();
+        assert!(world.buckets().starts_with(&format!("v3=0..100 {new}=")));
+        world.rollback().unwrap();
+        assert_eq!(world.buckets(), before);
+    }
+}
