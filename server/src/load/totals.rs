@@ -17,12 +17,15 @@ const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 /// Time between two marks. The earlier calls of a series are those since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
 
+/// Minimum time between two checkpoints. A window lacks at most the reports of this time.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
+
 /// The totals of one group, instance or identity.
 #[derive(Debug, Default)]
 pub(super) struct Series {
     totals: CallTotals,
-    /// The totals at the start of each recent second that had a report, the oldest first.
-    checkpoints: VecDeque<(u64, CallTotals)>,
+    /// The totals before recent reports, with their times, the oldest first.
+    checkpoints: VecDeque<(Duration, CallTotals)>,
     /// The totals at two earlier times, the older first.
     marks: [Mark; 2],
     last_call: Option<Duration>,
@@ -48,14 +51,13 @@ impl Series {
             };
             self.marks = [self.marks[1], mark];
         }
-        let second = now.as_secs();
         if self
             .checkpoints
             .back()
-            .is_none_or(|(last, _)| *last < second)
+            .is_none_or(|(last, _)| *last + CHECKPOINT_INTERVAL <= now)
         {
             self.checkpoints.retain(|(at, _)| is_in_window(*at, now));
-            self.checkpoints.push_back((second, self.totals.clone()));
+            self.checkpoints.push_back((now, self.totals.clone()));
         }
         add(&mut self.totals, load);
     }
@@ -94,8 +96,8 @@ impl Series {
     }
 }
 
-fn is_in_window(second: u64, now: Duration) -> bool {
-    second + LOAD_WINDOW.as_secs() > now.as_secs()
+fn is_in_window(at: Duration, now: Duration) -> bool {
+    at + LOAD_WINDOW > now
 }
 
 fn add(totals: &mut CallTotals, load: &Load) {
@@ -164,9 +166,21 @@ mod tests {
             series.add(Duration::from_millis(100 * tenth), &failed(1));
         }
         assert_eq!(series.totals.calls, 1_000);
-        assert_eq!(series.checkpoints.len(), 10);
-        assert_eq!(series.recent_errors(Duration::from_secs(99)), 100);
-        assert_eq!(series.recent_errors(Duration::from_secs(109)), 0);
+        assert_eq!(series.checkpoints.len(), 34);
+        assert_eq!(series.recent_errors(Duration::from_secs(100)), 97);
+        assert_eq!(series.recent_errors(Duration::from_secs(110)), 0);
+    }
+
+    #[test]
+    fn window_has_ten_reports_of_a_caller_at_any_time() {
+        let mut series = Series::default();
+        for tenth in 0..300 {
+            let now = Duration::from_millis(100 * tenth);
+            if tenth % 10 == 7 {
+                series.add(now, &failed(1));
+            }
+            assert!(tenth < 100 || series.recent_errors(now) == 10, "{now:?}");
+        }
     }
 
     #[test]
