@@ -378,7 +378,7 @@ impl Node {
             acceptor,
             context.clone(),
             admin,
-            api,
+            routes::main_port(api),
             closing.clone(),
         ));
         Ok(Node {

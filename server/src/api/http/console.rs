@@ -1,9 +1,10 @@
 //! Serves the files of `server/console`, which are part of the binary.
 
-use axum::response::{Html, IntoResponse};
-use http::Uri;
-use http::header::CONTENT_TYPE;
+use axum::response::{Html, IntoResponse, Response};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use http::{HeaderMap, StatusCode, Uri};
 use tonic::Status;
+use trimtab_proto::checksum;
 
 use crate::admission::http_error::HttpError;
 
@@ -56,7 +57,7 @@ pub(super) async fn page() -> Html<&'static str> {
     Html(include_str!("../../../console/index.html"))
 }
 
-pub(super) async fn asset(uri: Uri) -> Result<impl IntoResponse, HttpError> {
+pub(super) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {
     let wanted = uri.path().strip_prefix("/assets/");
     let found = ASSETS.iter().find(|(name, _)| Some(*name) == wanted);
     let (name, content) = found.ok_or_else(|| Status::not_found("there is no such file"))?;
@@ -65,5 +66,21 @@ pub(super) async fn asset(uri: Uri) -> Result<impl IntoResponse, HttpError> {
         Some("svg") => "image/svg+xml",
         _ => "text/javascript; charset=utf-8",
     };
-    Ok(([(CONTENT_TYPE, content_type)], *content))
+    // The browser asks each time, because an upgrade changes the files.
+    let tag = format!("\"{:016x}\"", checksum(content.as_bytes()));
+    let headers = [
+        (CONTENT_TYPE, content_type),
+        (CACHE_CONTROL, "no-cache"),
+        (ETAG, &tag),
+    ];
+    Ok(
+        if request
+            .get(IF_NONE_MATCH)
+            .is_some_and(|known| *known == tag)
+        {
+            (StatusCode::NOT_MODIFIED, headers).into_response()
+        } else {
+            (headers, *content).into_response()
+        },
+    )
 }

@@ -88,6 +88,16 @@ pub(crate) fn api(context: Context, admin: Admin) -> Router {
         })
 }
 
+/// The HTTP routes of the main port.
+pub(crate) fn main_port(api: Router) -> Router {
+    let elsewhere = async || {
+        let message = "only the port of `trimtab serve --http` has this path";
+        HttpError::from(Status::not_found(message))
+    };
+    let paths = ["/livez", "/readyz", "/metrics"].into_iter();
+    paths.fold(api, |routes, path| routes.route(path, get(elsewhere)))
+}
+
 /// All routes of the HTTP port but `/livez`. `hosts` are the names that browsers may use.
 pub(crate) fn http_port(api: Router, metrics: Metrics, hosts: Vec<String>) -> Router {
     // Probes and scrapes use any name, and a refusal would cause a restart or hide an outage.
@@ -127,7 +137,9 @@ async fn guard(
         (REFERRER_POLICY, "same-origin"),
         (CACHE_CONTROL, "no-store"),
     ] {
-        headers.insert(name, HeaderValue::from_static(value));
+        headers
+            .entry(name)
+            .or_insert(HeaderValue::from_static(value));
     }
     if context.possibly_stale() {
         headers.insert(STALE_HEADER, HeaderValue::from_static("true"));

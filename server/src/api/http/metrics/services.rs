@@ -273,10 +273,9 @@ fn of_group(service: &DescribeResponse, group: &GroupStatus) -> Labels {
 fn buckets(counts: &[u64]) -> Vec<(f64, u64)> {
     let count = |index: usize| counts.get(index).copied().unwrap_or(0);
     let buckets = (0..=BOUNDS_US.len()).step_by(2).map(|first| {
-        // The encoder writes the largest number as +Inf.
         let bound = BOUNDS_US
             .get(first + 1)
-            .map_or(f64::MAX, |micros| *micros as f64 / 1e6);
+            .map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
         (bound, count(first).wrapping_add(count(first + 1)))
     });
     buckets.collect()
