@@ -19,9 +19,10 @@ metadata: { name: trimtab }
 spec:
   # Each replica has a name of its own: trimtab-1.trimtab:7070. Give callers and instances all three names.
   clusterIP: None
+  # A replica becomes ready only after it has reached the others by these names.
   publishNotReadyAddresses: true
   selector: { app: trimtab }
-  ports: [{ name: grpc, port: 7070 }, { name: xds, port: 7080 }, { name: metrics, port: 7090 }]
+  ports: [{ name: grpc, port: 7070 }, { name: xds, port: 7080 }, { name: http, port: 7090 }]
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -53,12 +54,15 @@ spec:
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
             - { name: TRIMTAB_LISTEN, value: "0.0.0.0:7070" }
             - { name: TRIMTAB_XDS, value: "0.0.0.0:7080" }
-            - { name: TRIMTAB_METRICS, value: "0.0.0.0:7090" }
+            - { name: TRIMTAB_HTTP, value: "0.0.0.0:7090" }
+            - { name: TRIMTAB_HTTP_HOSTS, value: trimtab }
             - name: TRIMTAB_PEERS
               value: 1=trimtab-1.trimtab:7070,2=trimtab-2.trimtab:7070,3=trimtab-3.trimtab:7070
             - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
             - { name: TRIMTAB_TLS, value: /tls }
-          readinessProbe: { tcpSocket: { port: 7070 } }
+          # Neither probe needs a certificate or a quorum.
+          readinessProbe: { httpGet: { scheme: HTTPS, port: 7090, path: /readyz }, periodSeconds: 5, timeoutSeconds: 3 }
+          livenessProbe: { httpGet: { scheme: HTTPS, port: 7090, path: /livez }, timeoutSeconds: 5, failureThreshold: 6 }
           securityContext: { allowPrivilegeEscalation: false, readOnlyRootFilesystem: true }
           volumeMounts:
             - { name: data, mountPath: /var/lib/trimtab }

@@ -1,0 +1,132 @@
+# Tests of alerts.yaml. Run them with: promtool test rules alerts.test.yaml
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+
+tests:
+  - name: a healthy cluster has no alert, also if services without alarms are omitted
+    interval: 1m
+    input_series:
+      - { series: 'up{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'up{job="services",instance="web-1"}', values: 0x10 }
+      - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_leads{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_caught_up{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_halted{job="trimtab",instance="r1"}', values: 0x10 }
+      - { series: 'trimtab_services{job="trimtab",instance="r1"}', values: 100000x10 }
+      - { series: 'trimtab_omitted_services{job="trimtab",instance="r1"}', values: 99000x10 }
+      - { series: 'trimtab_survey_timestamp_seconds{job="trimtab",instance="r1"}', values: -200+60x10 }
+      - { series: 'trimtab_term{job="trimtab",instance="r1"}', values: 2 2 3x8 }
+    promql_expr_test:
+      - { expr: ALERTS, eval_time: 10m, exp_samples: [] }
+
+  - name: an alarm of a service is one alert, and old data counts only while there is no leader
+    interval: 1m
+    input_series:
+      - { series: 'trimtab_leads{job="trimtab",instance="r1"}', values: 1x5 0x5 }
+      - { series: 'trimtab_alarms{job="trimtab",instance="r3",kind="no_leader",severity="critical"}', values: 1x10 }
+      - { series: 'trimtab_halted{job="trimtab",instance="r4"}', values: 1x10 }
+      - series: trimtab_service_alarms{job="trimtab",instance="r1",service="pay",group="v2",kind="release_fails",severity="error"}
+        values: 1 1 1 1 stale
+      - series: trimtab_service_alarms{job="trimtab",instance="r2",service="pay",group="v2",kind="release_fails",severity="error"}
+        values: 1 1 1 1 stale
+      - series: trimtab_service_alarms{job="trimtab",instance="r3",service="cart",kind="service_down",severity="critical"}
+        values: 1x10
+      - series: trimtab_service_alarms{job="trimtab",instance="r4",service="cart",kind="service_down",severity="critical"}
+        values: 1x10
+    alert_rule_test:
+      - { alertname: TrimtabServiceHasAlarm, eval_time: 0m }
+      - alertname: TrimtabServiceHasAlarm
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: trimtab, service: pay, group: v2, kind: release_fails, severity: error }
+            exp_annotations: { summary: pay v2 has the alarm release_fails, command: trimtab status pay }
+      - { alertname: TrimtabServiceHasAlarm, eval_time: 5m }
+      - alertname: TrimtabServiceHasAlarm
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { job: trimtab, service: cart, kind: service_down, severity: critical }
+            exp_annotations: { summary: cart has the alarm service_down, command: trimtab status cart }
+
+  - name: a rollback is reported for 15 minutes, and a pause after an hour
+    interval: 1m
+    input_series:
+      - { series: 'trimtab_rollout_state{job="trimtab",instance="r1",service="pay",group="v2",state="rolled_back"}', values: 1x70 }
+      - { series: 'trimtab_service_last_change_timestamp_seconds{job="trimtab",instance="r1",service="pay"}', values: 0x70 }
+      - { series: 'trimtab_rollout_state{job="trimtab",instance="r1",service="cart",group="v8",state="paused"}', values: 1x70 }
+    alert_rule_test:
+      - alertname: TrimtabRolloutWasRolledBack
+        eval_time: 14m
+        exp_alerts:
+          - exp_labels: { job: trimtab, service: pay, group: v2, severity: warning }
+            exp_annotations: { summary: pay v2 was rolled back, command: trimtab rollout status pay }
+      - { alertname: TrimtabRolloutWasRolledBack, eval_time: 16m }
+      - { alertname: TrimtabRolloutWaits, eval_time: 59m }
+      - alertname: TrimtabRolloutWaits
+        eval_time: 61m
+        exp_alerts:
+          - exp_labels: { job: trimtab, service: cart, group: v8, state: paused, severity: warning }
+            exp_annotations:
+              summary: The rollout of cart v8 has been paused for an hour
+              command: trimtab rollout status cart
+
+  - name: no data is an alert
+    interval: 1m
+    input_series: []
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{ labels: '{alertname="TrimtabHasNoMetrics"}', value: 1 }]
+
+  - name: an old survey, a missing survey, and a second cluster that is down
+    interval: 1m
+    input_series:
+      - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_leads{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_services{job="trimtab",instance="r1"}', values: 10x10 }
+      - { series: 'trimtab_survey_timestamp_seconds{job="trimtab",instance="r1"}', values: 0x10 }
+      - { series: 'trimtab_caught_up{job="trimtab",instance="r2"}', values: 1x10 }
+      - { series: 'up{job="trimtab-west",instance="w1"}', values: 0x10 }
+    promql_expr_test:
+      - expr: count by (alertname, job, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="TrimtabSurveyIsOld",job="trimtab",instance="r1"}', value: 1 }
+          - { labels: '{alertname="TrimtabSurveyIsOld",job="trimtab",instance="r2"}', value: 1 }
+          - { labels: '{alertname="TrimtabHasNoLeader",job="trimtab-west"}', value: 1 }
+          - { labels: '{alertname="TrimtabReplicaIsDown",job="trimtab-west",instance="w1"}', value: 1 }
+
+  - name: each problem of a replica has its alert
+    interval: 1m
+    input_series:
+      - { series: 'trimtab_build_info{job="trimtab",instance="r1"}', values: 1x10 }
+      - { series: 'trimtab_commit_index{job="trimtab",instance="r1"}', values: 5000x10 }
+      - { series: 'trimtab_applied_index{job="trimtab",instance="r1"}', values: 4990x10 }
+      - { series: 'trimtab_applied_index{job="trimtab",instance="r2"}', values: 3000x10 }
+      - { series: 'trimtab_halted{job="trimtab",instance="r2"}', values: 1x10 }
+      - { series: 'trimtab_caught_up{job="trimtab",instance="r3"}', values: 0x10 }
+      - { series: 'trimtab_alarms{job="trimtab",instance="r1",kind="overloaded",severity="error"}', values: 1x10 }
+      - { series: 'trimtab_term{job="trimtab",instance="r1"}', values: 1+1x10 }
+      - { series: 'trimtab_disk_free_bytes{job="trimtab",instance="r1"}', values: 1000000000x10 }
+      - { series: 'trimtab_disk_free_bytes{job="trimtab",instance="r2"}', values: 1000000x10 }
+      - { series: 'trimtab_connections{job="trimtab",instance="r1"}', values: 950x10 }
+      - { series: 'trimtab_connections_max{job="trimtab",instance="r1"}', values: 1000x10 }
+      - { series: 'trimtab_certificate_ends_seconds{job="trimtab",instance="r1",of="replica"}', values: 500000x10 }
+      - { series: 'trimtab_certificate_ends_seconds{job="trimtab",instance="r1",of="ca"}', values: 700000x10 }
+      - { series: 'trimtab_ending_certificates{job="trimtab",instance="r1"}', values: 2x10 }
+      - { series: 'trimtab_delayed_removals{job="trimtab",instance="r1"}', values: 40x10 }
+      - { series: 'trimtab_refusing_callers{job="trimtab",instance="r1"}', values: 3x10 }
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{alertname="TrimtabReplicaIsBehind",instance="r2"}', value: 1 }
+          - { labels: '{alertname="TrimtabReplicaIsNotInUse",instance="r2"}', value: 1 }
+          - { labels: '{alertname="TrimtabReplicaIsNotInUse",instance="r3"}', value: 1 }
+          - { labels: '{alertname="TrimtabRegistryHasAlarm",instance="r1"}', value: 1 }
+          - { labels: '{alertname="TrimtabElectsOften"}', value: 1 }
+          - { labels: '{alertname="TrimtabDiskIsNearlyFull",instance="r2"}', value: 1 }
+          - { labels: '{alertname="TrimtabHasTooManyConnections",instance="r1"}', value: 1 }
+          - { labels: '{alertname="TrimtabCertificateEndsSoon",instance="r1"}', value: 1 }
+          - { labels: '{alertname="TrimtabClientsNeedCertificates"}', value: 1 }
+          - { labels: '{alertname="TrimtabKeepsSilentInstances"}', value: 1 }
+          - { labels: '{alertname="TrimtabCallersRejectRoutes"}', value: 1 }
