@@ -1,11 +1,23 @@
-// Shows alarms, each with its start and the action that it proposes.
+// Shows the health of a service, and alarms with their start and the action that they propose.
 
-/** @import { Alarm } from 'trimtab-api' */
+/** @import { Tone } from './parts.js' */
+/** @import { Alarm, DescribeResponse } from 'trimtab-api' */
 import { proposal } from './actions.js';
 import { actionButton } from './dialog.js';
 import { h } from './dom.js';
 import { label, sentence, timeOfDay } from './format.js';
-import { ago, command, icon } from './parts.js';
+import { ago, badge, command, icon } from './parts.js';
+import { isFailing } from './rollout.js';
+
+/** @type {Record<string, Tone>} */
+const HEALTH_TONES = { down: 'bad', degraded: 'bad', starting: 'info', healthy: 'good' };
+
+/** @param {DescribeResponse} service */
+export function healthBadge({ health, rollout }) {
+  // A failing canary has no alarm while its rollout judges it.
+  if (health === 'healthy' && rollout && isFailing(rollout)) return badge('bad', 'Canary fails');
+  return badge(HEALTH_TONES[health] ?? 'plain', label(health));
+}
 
 /** @param {Alarm[]} alarms */
 export function alarmList(alarms) {

@@ -117,5 +117,5 @@ function newWeights(result) {
 function acksOf(service, { changes, revision }) {
   const changed = changes?.length || revision === undefined ? (changes ?? []) : [{ service, revision }];
   const paths = new Set(changed.map((change) => `${servicePath(change.service)}/acks?revision=${change.revision}`));
-  return paths.size > 0 ? new Polled(200, () => Promise.all([...paths].map(get))) : undefined;
+  return paths.size > 0 ? new Polled(300, () => Promise.all([...paths].map(get))) : undefined;
 }

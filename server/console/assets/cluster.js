@@ -23,7 +23,7 @@ function content(status) {
   const title = status.leader_id ? `Replica ${status.leader_id} is the leader` : 'The cluster has no leader';
   return [
     h('div.page-head', {}, h('div', {}, h('h1', {}, title), h('p.muted', {}, quorum(status)))),
-    status.alarms.length > 0 && h('div.card', {}, alarmList(status.alarms)),
+    status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
     h('div.replicas', {}, status.replicas.map(replicaCard)),
     endingCertificates(status),
     changes(status),
@@ -43,7 +43,7 @@ function quorum({ has_quorum, replicas, answered_by }) {
  */
 function condition(replica) {
   const { reachable, error, halted, lag, role } = replica;
-  if (!reachable) return [badge('bad', 'Down'), `It does not answer: ${error}`];
+  if (!reachable) return [badge('bad', 'Down'), error || 'It does not answer'];
   if (error || halted) return [badge('bad', 'Halted'), error || halted];
   const name = replica.is_learner ? 'Learner' : label(role);
   const behind = `It is ${count(lag)} ${lag === 1 ? 'entry' : 'entries'} behind`;

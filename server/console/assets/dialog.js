@@ -17,7 +17,7 @@ import { session } from './session.js';
 const SHARES = [100, 500, 2500, 5000];
 /** The registry accepts 512 bytes, and one unit of this length has at most 3. */
 const REASON_LENGTH = 170;
-const OVERRIDES = /** @type {const} */ ([['retry', 'Preview with --retry'], ['force', 'Preview with --force']]);
+const OVERRIDES = /** @type {const} */ (['retry', 'force']);
 
 const dialog = /** @type {HTMLDialogElement} */ (document.getElementById('dialog'));
 /** @type {Change | undefined} */
@@ -26,6 +26,8 @@ let reason = '';
 let shareText = '';
 
 dialog.addEventListener('cancel', (event) => current?.stage === 'sending' && event.preventDefault());
+// The key that opened the dialog must not confirm it, if it is held down.
+dialog.addEventListener('keydown', (event) => event.repeat && event.key === 'Enter' && event.preventDefault());
 dialog.addEventListener('close', () => {
   // The change may have removed the button that had the focus.
   const focused = document.activeElement;
@@ -74,7 +76,7 @@ function form(change) {
     event.preventDefault();
     if (isValid && change === current) change.confirm(reason.trim());
   };
-  const outcome = isValid ? stageView(change) : notice('warn', 'Enter 0 to 100, with at most two decimals.');
+  const outcome = isValid ? stageView(change) : notice('warn', 'Enter a number from 0.01 to 100.');
   return h('form', { onsubmit },
     h('header', {}, h('h2', { id: 'dialog-title' }, action.title), h('p.muted', {}, action.effect)),
     stage !== 'made' && action.share && shareField(action.share.change, isLocked),
@@ -86,7 +88,7 @@ function form(change) {
 /** The share in the input field, in basis points. */
 function chosenShare() {
   const basisPoints = Math.round(Number(shareText) * 100);
-  return /^\d+(\.\d{1,2})?$/.test(shareText) && basisPoints <= WHOLE ? basisPoints : undefined;
+  return /^\d+(\.\d{1,2})?$/.test(shareText) && basisPoints > 0 && basisPoints <= WHOLE ? basisPoints : undefined;
 }
 
 /** @type {(withShare: (basisPoints: number) => Action, isLocked: boolean) => Child} */
@@ -163,12 +165,13 @@ function refusal({ action, overrides }, error) {
   /** @type {(text: string, chosen: Change['overrides']) => Child} */
   const choice = (text, chosen) =>
     h('button.button', { key: text, type: 'button', onclick: () => preview(action, chosen) }, text);
-  // The server names an override only if it can help.
-  const said = [error.message, ...error.hints].join(' ');
-  const offered = OVERRIDES.filter(([name]) => said.includes(`--${name}`) && !overrides.includes(name));
+  // The server names an override if it can help. One in a quoted command belongs to another change.
+  const said = [error.message, ...error.hints].join(' ').replace(/`trimtab [^`]*`/g, '');
+  const offered = OVERRIDES.filter((name) => said.includes(`--${name}`) && !overrides.includes(name));
   return notice('bad', h('strong', {}, 'Nothing was changed.'), errorText(error),
     h('div.actions', {},
-      choice('Preview again', overrides), offered.map(([name, text]) => choice(text, [...overrides, name]))));
+      choice('Preview again', overrides),
+      offered.map((name) => choice(`Preview with --${name}`, [...overrides, name]))));
 }
 
 /** @type {(result: Result, after: string) => Child} */

@@ -1,4 +1,4 @@
-// Formats numbers, times and sentences.
+// Formats numbers, times and sentences. It does not use Intl, whose start would delay the first drawing.
 
 /** @import { Route } from 'trimtab-api' */
 
@@ -7,13 +7,8 @@ export const NOTHING = '–';
 /** All calls, in basis points. */
 export const WHOLE = 10_000;
 
-const INTEGER = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
-const TWO_DIGITS = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 2 });
-const TIME = new Intl.DateTimeFormat('en-GB', { timeStyle: 'medium' });
-const DATE = new Intl.DateTimeFormat('en-GB', { dateStyle: 'medium' });
-
 /** @param {number} number */
-export const count = (number) => INTEGER.format(number);
+export const count = (number) => String(Math.round(number)).replace(/\B(?=(\d{3})+$)/g, ',');
 
 /** @type {(number: number, noun: string) => string} */
 export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 ? '' : 's'}`;
@@ -22,7 +17,7 @@ export const plural = (number, noun) => `${count(number)} ${noun}${number === 1 
 export const share = (basisPoints) => `${basisPoints / 100}%`;
 
 /** @param {number} number */
-const decimal = (number) => (number >= 10 ? count(number) : TWO_DIGITS.format(number));
+const decimal = (number) => (number >= 10 ? count(number) : String(Number(number.toPrecision(2))));
 
 /**
  * A small part is never rounded to 0%.
@@ -59,10 +54,10 @@ export function duration(ms) {
 }
 
 /** @param {number} ms Since 1970. The result is in the time zone of the browser. */
-export const timeOfDay = (ms) => TIME.format(ms);
+export const timeOfDay = (ms) => new Date(ms).toTimeString().slice(0, 8);
 
 /** @param {number} ms Since 1970. */
-export const date = (ms) => DATE.format(ms);
+export const date = (ms) => new Date(ms).toDateString().slice(4);
 
 /** @param {number} size */
 export function bytes(size) {

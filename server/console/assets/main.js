@@ -1,20 +1,19 @@
 // Starts the console: selects the page by the path, and draws it in its frame. Each link loads a new document.
 
-import { clusterPage } from './cluster.js';
 import { drawDialog } from './dialog.js';
 import { patch } from './dom.js';
 import { frame } from './frame.js';
-import { overviewPage } from './overview.js';
 import { startDrawing } from './redraw.js';
-import { servicePage } from './service/page.js';
 
-function selectPage() {
+/** Loads only the modules of this page. */
+async function selectPage() {
   const [, section, name] = location.pathname.split('/');
-  if (section === 'services' && name) return servicePage(decodeURIComponent(name));
-  return section === 'cluster' ? clusterPage() : overviewPage();
+  if (section === 'services' && name) return (await import('./service/page.js')).servicePage(decodeURIComponent(name));
+  if (section === 'cluster') return (await import('./cluster.js')).clusterPage();
+  return (await import('./overview.js')).overviewPage();
 }
 
-const page = selectPage();
+const page = await selectPage();
 const root = /** @type {HTMLElement} */ (document.getElementById('page'));
 document.title = `${page.title} · Trimtab`;
 

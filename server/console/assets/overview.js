@@ -4,18 +4,19 @@
 /** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
 import { steering } from './actions.js';
 import { parameter, setParameters } from './address.js';
-import { alarmList } from './alarms.js';
+import { alarmList, healthBadge } from './alarms.js';
 import { servicePath } from './api.js';
 import { actionButton } from './dialog.js';
 import { h } from './dom.js';
-import { count, percent, plural, rate, ratio, sentence } from './format.js';
+import { NOTHING, WHOLE, count, percent, plural, rate, ratio, sentence } from './format.js';
 import { weightBar } from './groups.js';
-import { ago, card, command, empty, facts, healthBadge, pager, searchField, table } from './parts.js';
-import { isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
+import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
+import { isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
 import { now } from './session.js';
 import { Stream } from './stream.js';
 
 const PAGE_SIZE = 50;
+const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed'];
 const TYPING_MS = 150;
 /** Further rollouts are folded, so that they do not push the services off the screen. */
 const ROLLOUTS_SHOWN = 4;
@@ -54,9 +55,11 @@ export function overviewPage() {
 function headline(overview) {
   if (!overview?.total) return h('div', {}, h('h1', {}, 'Services'));
   const { total, unhealthy, hidden, rollouts } = overview;
-  const title = unhealthy
-    ? `${count(unhealthy)} of ${plural(total, 'service')} ${unhealthy === 1 ? 'needs' : 'need'} attention`
-    : `${plural(total, 'service')}, no alarms`;
+  const failing = rollouts.filter(isFailing).length;
+  const need = (/** @type {number} */ number) => `${number === 1 ? 'needs' : 'need'} attention`;
+  let title = `No alarms in ${plural(total, 'service')}`;
+  if (unhealthy) title = `${count(unhealthy)} of ${plural(total, 'service')} ${need(unhealthy)}`;
+  else if (failing) title = `${plural(failing, 'rollout')} ${need(failing)}`;
   const live = rollouts.filter(isLive).length;
   const details = [
     live ? `${plural(live, 'rollout')} in progress` : 'No rollout in progress',
@@ -107,13 +110,23 @@ function figures({ totals, window_ms, callers }) {
   ];
 }
 
+/**
+ * The shares of the calls that the groups really get.
+ * @param {DescribeResponse} service
+ */
+function observed({ groups }) {
+  const parts = groups.flatMap(({ name, intended_basis_points: weight, observed_basis_points: part }) =>
+    (part !== null && (weight || part) ? `${name} ${percent(part / WHOLE)}` : []));
+  return parts.join(', ') || NOTHING;
+}
+
 /** @param {DescribeResponse} service */
 function problem(service) {
   const name = service.service;
   return h('article.card.problem', { key: name, 'aria-label': name },
     h('header', {},
-      h('div.titled', {}, h('h2', {}, serviceLink(name)), healthBadge(service.health)),
-      weightBar(name, service.route),
+      h('div.titled', {}, h('h2', {}, serviceLink(name)), healthBadge(service)),
+      h('div.problem-shares', {}, weightBar(name, service.route), h('p.detail', {}, 'Observed: ', observed(service))),
       facts('figures', figures(service))),
     alarmList(service.alarms));
 }
@@ -124,19 +137,21 @@ function serviceTable(services) {
     key: service.service,
     cells: [
       serviceLink(service.service),
-      healthBadge(service.health),
+      healthBadge(service),
       weightBar(service.service, service.route),
+      h('span.muted', {}, observed(service)),
       ...figures(service).map(([, value]) => value),
     ],
   }));
-  return table('Services', ['Service', 'Health', 'Weights', '>Ready', '>Callers', '>Calls', '>Failed'], rows);
+  return table('Services', COLUMNS, rows);
 }
 
 /** @param {Rollout[]} all */
 function rolloutList(all) {
   const isRecent = (/** @type {Rollout} */ { changed_at }) =>
     now() - Date.parse(changed_at ?? '') < ENDED_ROLLOUT_SHOWN_MS;
-  const rank = (/** @type {Rollout} */ rollout) => (rollout.state === 'held' ? 0 : isLive(rollout) ? 1 : 2);
+  const rank = (/** @type {Rollout} */ rollout) =>
+    [isFailing(rollout), rollout.state === 'held', isLive(rollout), true].indexOf(true);
   const items = all
     .filter((rollout) => isLive(rollout) || isRecent(rollout))
     .filter((rollout) => rollout.targets.some((target) => target.service.includes(search())))
@@ -149,14 +164,13 @@ function rolloutList(all) {
 
 /** @param {Rollout} rollout */
 function rolloutItem(rollout) {
-  const isFailing = isLive(rollout) && ['failures', 'client_errors'].includes(rollout.cause);
   return h('li', { key: rollout.id },
     h('div.rollout-text', {},
       h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout)),
       h('p', {}, rolloutState(rollout)),
-      rollout.message && h('p', { class: isFailing ? 'over' : 'muted' }, sentence(rollout.message))),
+      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, sentence(rollout.message))),
     steps(rollout),
     h('div.actions', {}, isLive(rollout)
-      ? actionButton(steering(rollout).abort, isFailing ? 'danger' : '')
+      ? actionButton(steering(rollout).abort, isFailing(rollout) ? 'danger' : '')
       : h('span.muted', {}, ago(rollout.changed_at))));
 }

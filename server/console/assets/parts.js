@@ -2,9 +2,8 @@
 
 /** @import { Child } from './dom.js' */
 /** @import { Polled } from './polled.js' */
-/** @import { ServiceHealth } from 'trimtab-api' */
 import { h } from './dom.js';
-import { count, date, duration, label, sentence, timeOfDay } from './format.js';
+import { count, date, duration, sentence, timeOfDay } from './format.js';
 import { now } from './session.js';
 
 /** @typedef {'good' | 'warn' | 'bad' | 'info' | 'plain'} Tone */
@@ -21,9 +20,6 @@ const ICONS = {
   copy: 'M5.5 5.5h8v8h-8zM10.5 3.5v-1h-8v8h1',
 };
 
-/** @type {Record<string, Tone>} */
-const HEALTH_TONES = { down: 'bad', degraded: 'bad', starting: 'info', healthy: 'good' };
-
 /** @param {keyof typeof ICONS} name */
 export function icon(name) {
   return h('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] }));
@@ -31,9 +27,6 @@ export function icon(name) {
 
 /** @type {(tone: Tone, text: string) => Child} */
 export const badge = (tone, text) => h('span.badge', { class: tone }, icon(tone), text);
-
-/** @param {ServiceHealth} health */
-export const healthBadge = (health) => badge(HEALTH_TONES[health] ?? 'plain', label(health));
 
 /** @type {(tone: Tone, ...content: Child[]) => Child} */
 export const notice = (tone, ...content) => h('div.notice', { class: tone }, icon(tone), h('div', {}, content));

@@ -48,7 +48,9 @@ export class Polled {
       this.error = ApiError.from(error);
     }
     this.#isLoading = false;
-    this.#dueAt = performance.now() + (this.error ? RETRY_MS : this.#intervalMs);
+    const pause = this.error ? RETRY_MS : this.#intervalMs;
+    this.#dueAt = performance.now() + pause;
+    setTimeout(redraw, pause);
     redraw();
   }
 }

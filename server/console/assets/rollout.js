@@ -14,7 +14,14 @@ const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'ba
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
 
 /** @param {Rollout} rollout */
-export const rolloutBadge = ({ state }) => badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
+export const isFailing = (rollout) => isLive(rollout) && ['failures', 'client_errors'].includes(rollout.cause);
+
+/** @param {Rollout} rollout */
+export function rolloutBadge(rollout) {
+  const { state } = rollout;
+  if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
+  return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
+}
 
 /** @param {Rollout} rollout */
 const shares = ({ plan }) => [...(plan?.steps_basis_points ?? []), WHOLE];

@@ -80,7 +80,7 @@ function charts(service, recording, changes, rangeMs) {
   /** @type {Scene} */
   const scene = { service, from, to, samples, shown: nearest(samples, cursor ?? to), groups, marks };
   const overlay = [
-    band(scene, from, since, 'No record'),
+    since > from && band(scene, from, samples[0].time, 'No record'),
     to - until > DELAY_MS && band(scene, until, to, 'No record'),
     partialSpans(samples).map(([start, end]) => band(scene, start, end, 'Incomplete')),
     marks.map(({ time }) => h('span.mark', { style: { left: place(scene, time) } })),

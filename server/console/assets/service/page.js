@@ -4,11 +4,11 @@
 /** @import { Page } from '../frame.js' */
 /** @import { DescribeResponse, HistoryResponse } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
-import { alarmList } from '../alarms.js';
+import { alarmList, healthBadge } from '../alarms.js';
 import { get, servicePath } from '../api.js';
 import { h } from '../dom.js';
 import { count, percent, rate, ratio, sentence } from '../format.js';
-import { empty, facts, healthBadge, warnings } from '../parts.js';
+import { empty, facts, warnings } from '../parts.js';
 import { Polled } from '../polled.js';
 import { Stream } from '../stream.js';
 import { callersTab } from './callers.js';
@@ -36,11 +36,9 @@ export function servicePage(service) {
   /** @param {DescribeResponse} status */
   const content = (status) => {
     const changes = history.poll(`${status.revision} ${status.rollout?.state}`)?.changes ?? [];
-    const missing = status.unreachable_replicas
-      .map((id) => `Replica ${id} does not answer. Its callers and calls are missing`);
     return [
       status.alarms.length > 0 && h('div.card.problem', {}, alarmList(status.alarms)),
-      warnings([...missing, ...status.warnings]),
+      warnings(status.warnings),
       trafficCard(status, changes),
       h('div.beside', {}, status.rollout && rolloutCard(status.rollout), charts(changes)),
       tabs(status, [
@@ -64,7 +62,7 @@ export function servicePage(service) {
 function head(service, status) {
   const totals = status?.totals;
   return h('div.page-head', {},
-    h('div.titled', {}, h('h1', {}, service), status && healthBadge(status.health)),
+    h('div.titled', {}, h('h1', {}, service), status && healthBadge(status)),
     totals && facts('figures.large', [
       ['Calls', rate(totals.calls, status.window_ms)],
       ['Failed', percent(ratio(totals.errors, totals.calls))],

@@ -61,12 +61,13 @@ function callers({ callers: total, callers_confirmed: confirmed }) {
 }
 
 /**
- * Each line is as wide as the intended share of its group.
+ * Each line is as wide as the observed share of its group, or as the intended one while that is unknown.
  * @param {DescribeResponse} status
  */
 function lines({ service, groups }) {
   let edge = -FULL_WIDTH / 2;
-  const paths = groups.map(({ name, intended_basis_points: weight }, index) => {
+  const paths = groups.map(({ name, intended_basis_points, observed_basis_points }, index) => {
+    const weight = observed_basis_points ?? intended_basis_points;
     const width = (FULL_WIDTH * weight) / WHOLE;
     const [start, end] = [groups.length / 2 + (edge + width / 2) / ROW_HEIGHT, index + 0.5];
     edge += width;

@@ -1,0 +1,162 @@
+// Makes changes in the console, and checks them with the command line.
+
+import assert from 'node:assert/strict';
+import { execFileSync } from 'node:child_process';
+import { after, before, test } from 'node:test';
+import { launchBrowser, live, openPage } from './browser.js';
+import { Registry, until } from './processes.js';
+
+let registry, proxy, browser;
+
+before(async () => {
+  [registry, browser] = await Promise.all([Registry.start({ tls: true }), launchBrowser()]);
+  proxy = await registry.proxy();
+});
+after(() => Promise.all([browser?.close(), registry?.stop()]));
+
+const open = (t, path, { origin, token } = proxy) => openPage(t, browser, `${origin}${path}?token=${token}`);
+const weights = async (service) => (await registry.cli('status', service)).route.weights;
+const button = (scope, name) => scope.getByRole('button', { name, exact: true });
+
+/** Registers v1, which gets all calls, and v2. */
+async function twoReleases(service, ...faults) {
+  await registry.servers(service, 'v1', 2);
+  await registry.servers(service, 'v2', 2, ...faults);
+}
+
+/** Confirms the open dialog, and closes it when the change is made. */
+async function confirm(page, name) {
+  const dialog = page.getByRole('dialog');
+  await button(dialog, name).click();
+  await dialog.getByText('The change is made.').waitFor();
+  await button(dialog, 'Close').click();
+}
+
+test('a failing release is rolled back from the overview, by keyboard alone', async (t) => {
+  await twoReleases('pay', '--fail', '50%');
+  await registry.cli('canary', 'pay', 'v2', '--share', '50%');
+  const caller = await registry.caller('pay');
+  t.after(() => caller.kill());
+  const page = await open(t, '/');
+  await page.getByRole('article', { name: 'pay' }).getByText(/^v2 fails [\d.]+% of its/).waitFor();
+  await until('the focus on the button', async () => {
+    await page.keyboard.press('Tab');
+    return (await page.evaluate(() => document.activeElement.textContent)) === 'Roll back v2';
+  });
+  await page.keyboard.press('Enter');
+
+  const dialog = page.getByRole('dialog');
+  await dialog.getByText(/After\s*v1 100%/).waitFor();
+  assert.deepEqual(await weights('pay'), { v1: 5000, v2: 5000 }, 'the preview changes nothing');
+  const reason = `it's $HOME; "bad"`;
+  await page.keyboard.type(reason);
+  const line = await dialog.locator('code', { hasText: 'bad' }).textContent();
+  const words = execFileSync('sh', ['-c', `printf '%s\\n' ${line}`], { encoding: 'utf8' }).trimEnd().split('\n');
+  assert.deepEqual(words, ['trimtab', 'rollback', 'pay', 'v2', '--reason', reason]);
+
+  await page.keyboard.press('Enter');
+  await dialog.getByText('In effect on 1 of 1 caller.').waitFor();
+  const [change] = await registry.cli('history', 'pay');
+  assert.deepEqual([change.kind, change.reason, change.after.weights], ['rollback', reason, { v1: 10_000 }]);
+  assert.match(change.identity, /operator\/admin$/);
+  await page.keyboard.press('Escape');
+  await dialog.waitFor({ state: 'hidden' });
+});
+
+test('a rollout is paused, resumed, promoted and aborted', async (t) => {
+  await twoReleases('search');
+  await registry.cli('rollout', 'start', 'search', 'v2', '--steps', '5%,25%,50%', '--step-time', '1h');
+  const page = await open(t, '/services/search');
+  const card = page.getByRole('region', { name: 'Rollout' });
+  for (const [name, shown, state, share] of [
+    ['Pause', 'v2 paused at 5%', 'paused', 500],
+    ['Resume', 'v2 at 5%, next 25%', 'progressing', 500],
+    ['Promote', 'v2 at 25%, next 50%', 'progressing', 2500],
+    ['Roll back v2', 'v2 rolled back at 25%', 'rolled_back', undefined],
+  ]) {
+    await button(card, name).click();
+    await confirm(page, name);
+    await card.getByText(shown).waitFor();
+    const { rollout, route } = await registry.cli('status', 'search');
+    assert.deepEqual([rollout.state, route.weights.v2], [state, share]);
+  }
+
+  await t.test('the group then gets calls only after an explicit --retry', async () => {
+    await button(page.getByRole('listitem', { name: 'v2' }), 'Set share').click();
+    const dialog = page.getByRole('dialog');
+    await dialog.getByText('was taken back by a rollback').waitFor();
+    assert.ok(await button(dialog, 'Set share').isDisabled());
+    await button(dialog, 'Preview with --retry').click();
+    await confirm(page, 'Set share');
+    assert.deepEqual(await weights('search'), { v1: 9900, v2: 100 });
+  });
+});
+
+test('the result of a change is that of its preview, and no more is claimed than is known', async (t) => {
+  await twoReleases('cart');
+  const page = await open(t, '/services/cart');
+  const dialog = page.getByRole('dialog');
+  const preview = async (share) => {
+    await button(page.getByRole('listitem', { name: 'v2' }), 'Set share').click();
+    await dialog.getByLabel('Share in percent').fill(share);
+    await dialog.getByText(new RegExp(`After.*v2 ${share}%`)).waitFor();
+  };
+
+  await t.test('a change after the preview refuses the confirmation', async () => {
+    await preview('12.5');
+    await registry.cli('canary', 'cart', 'v2', '--share', '3%');
+    await button(dialog, 'Set share').click();
+    await dialog.getByText('Nothing was changed.').waitFor();
+    assert.equal((await weights('cart')).v2, 300);
+    await button(dialog, 'Preview again').click();
+    await confirm(page, 'Set share');
+    assert.equal((await weights('cart')).v2, 1250);
+  });
+
+  await t.test('a lost response is an unknown outcome, and the repetition makes no second change', async () => {
+    await preview('20');
+    const loseResponse = async (route) => {
+      await route.fetch();
+      await route.abort();
+    };
+    await page.route('**/canary', loseResponse, { times: 1 });
+    await button(dialog, 'Set share').click();
+    await dialog.getByText('It is not known whether the change was made.').waitFor();
+    const history = await registry.cli('history', 'cart');
+    assert.equal(history[0].after.weights.v2, 2000);
+    await confirm(page, 'Send again');
+    assert.deepEqual(await registry.cli('history', 'cart'), history);
+  });
+
+  await t.test('success is not claimed while a caller hangs', async () => {
+    await preview('30');
+    const caller = await registry.caller('cart', '--name', 'web-3', '--rate', '5');
+    caller.child.kill('SIGSTOP');
+    await button(dialog, 'Set share').click();
+    await dialog.getByText('Waiting for callers.').waitFor();
+    assert.doesNotMatch(await dialog.textContent(), /In effect/);
+    caller.child.kill('SIGCONT');
+    await dialog.getByText('In effect on 1 of 1 caller.').waitFor();
+    await button(dialog, 'Close').click();
+    await caller.kill();
+  });
+
+  await t.test('an instance is drained and undrained', async () => {
+    for (const [name, status] of [['Drain', 'draining'], ['Undrain', 'ready']]) {
+      await button(page.getByRole('row', { name: /^v1-2/ }), name).click();
+      await confirm(page, name);
+      const { instances } = await registry.cli('status', 'cart');
+      assert.equal(instances.find(({ id }) => id === 'v1-2').status, status);
+    }
+  });
+});
+
+test('a reader sees commands instead of buttons', async (t) => {
+  await registry.servers('mail', 'v1', 1);
+  const reader = await registry.proxy('--tls', await registry.certificate('reader/ann'));
+  const page = await open(t, '/services/mail', reader);
+  await live(page);
+  await page.getByText('trimtab instance drain mail v1-1').waitFor();
+  await page.getByText('reader/ann · Read only').waitFor();
+  assert.equal(await button(page, 'Drain').count(), 0);
+});

@@ -1,0 +1,58 @@
+// Checks the probes and the proxy while replicas start and fail.
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { request, tlsOptions } from './http.js';
+import { Registry, until } from './processes.js';
+
+test('probes and the proxy follow the life of a cluster', async (t) => {
+  const registry = await Registry.start({ replicas: 3, tls: true, start: false });
+  t.after(() => registry.stop());
+  const { replicas } = registry;
+  const probe = async (replica, path) => (await request(replica.url + path, tlsOptions(registry))).status;
+  const passes = (replica, path) => until(path, async () => (await probe(replica, path)) === 200);
+  let survivor, api;
+
+  await t.test('a replica that waits for the others is live, and not ready', async () => {
+    replicas[0].spawn();
+    await passes(replicas[0], '/livez');
+    assert.equal(await probe(replicas[0], '/readyz'), 503);
+  });
+
+  await t.test('all become ready', async () => {
+    replicas.slice(1).forEach((replica) => replica.spawn());
+    for (const replica of replicas) await passes(replica, '/readyz');
+    await registry.servers('pay', 'v1', 1);
+  });
+
+  await t.test('the proxy reads and changes through another replica when its own is killed', async () => {
+    const { origin, token } = await registry.proxy();
+    api = (path, json) => request(`${origin}/api/v1/${path}`, { json, headers: { authorization: `Bearer ${token}` } });
+    const used = () => until('a session', async () => (await api('session')).body.replica_id);
+    const first = replicas[(await used()) - 1];
+    await first.kill();
+    assert.notEqual(await used(), first.id);
+    const change = { capacity: 7, request_id: 'once' };
+    await until('the change', async () => (await api('services/pay/instances/v1-1/capacity', change)).status === 200);
+    assert.equal((await registry.cli('status', 'pay')).instances[0].capacity_override, 7);
+    survivor = replicas.find((replica) => replica !== first);
+  });
+
+  await t.test('a replica without a quorum stays ready, and marks its data', async () => {
+    await Promise.all(replicas.filter((replica) => replica !== survivor).map((replica) => replica.kill()));
+    await until('old data', async () => (await api('services/pay')).body.possibly_stale);
+    assert.equal(await probe(survivor, '/readyz'), 200);
+  });
+
+  await t.test('after a restart, it is not ready until it has caught up', async () => {
+    await survivor.kill();
+    survivor.spawn();
+    await passes(survivor, '/livez');
+    const reader = tlsOptions(registry, await registry.certificate('reader/ann'));
+    const metrics = async () => (await request(`${survivor.url}/metrics`, reader)).body;
+    await until('a member', async () => (await metrics()).includes('\ntrimtab_caught_up 0\n'));
+    assert.equal(await probe(survivor, '/readyz'), 503);
+    replicas.find((replica) => replica !== survivor).spawn();
+    await passes(survivor, '/readyz');
+  });
+});

@@ -1,0 +1,57 @@
+// Sends HTTP requests with any header and any client certificate, which `fetch` cannot do.
+
+import { once } from 'node:events';
+import { readFileSync } from 'node:fs';
+import http from 'node:http';
+import https from 'node:https';
+import { join } from 'node:path';
+import { createInterface } from 'node:readline';
+import { text } from 'node:stream/consumers';
+import { PATIENCE_MS } from './processes.js';
+
+/** The TLS options of a client of `registry`. `directory` has its certificate. Without one, it is anonymous. */
+export function tlsOptions(registry, directory, { keepAlive = false } = {}) {
+  const ca = readFileSync(join(registry.directory, 'certs/operator-admin/ca.crt'));
+  const read = (name) => directory && readFileSync(join(directory, name));
+  // Without `servername`, Node would verify the name in the header Host.
+  return { agent: new https.Agent({ ca, cert: read('tls.crt'), key: read('tls.key'), servername: '', keepAlive }) };
+}
+
+/** Returns the response when its head has arrived. With `json`, the request is a POST. */
+export async function open(url, { json, headers, ...options } = {}) {
+  const sent = (url.startsWith('https:') ? https : http).request(url, {
+    method: json ? 'POST' : 'GET',
+    headers: { ...(json && { 'content-type': 'application/json' }), ...headers },
+    agent: false,
+    signal: AbortSignal.timeout(PATIENCE_MS),
+    ...options,
+  });
+  const [response] = await once(sent.end(json && JSON.stringify(json)), 'response');
+  return response;
+}
+
+/** Returns the whole response. `body` is parsed if it is JSON. */
+export async function request(url, options) {
+  const response = await open(url, options);
+  const { statusCode: status, headers } = response;
+  const body = await text(response);
+  return { status, headers, body: headers['content-type'] === 'application/json' ? JSON.parse(body) : body };
+}
+
+/** Opens a stream of server-sent events. Returns a function that waits for the next event that matches. */
+export async function events(test, url) {
+  const response = await open(url);
+  const reader = createInterface(response);
+  const lines = reader[Symbol.asyncIterator]();
+  test.after(() => response.destroy());
+  reader.on('error', () => reader.close());
+  return async (wanted, matches = () => true) => {
+    for (let name; ; ) {
+      const { value: line, done } = await lines.next();
+      if (done) throw new Error(`${url} ended before the event ${wanted}`);
+      if (line.startsWith('event: ')) name = line.slice(7);
+      const data = line.startsWith('data: ') && JSON.parse(line.slice(6));
+      if (data && name === wanted && matches(data)) return data;
+    }
+  };
+}

@@ -1,0 +1,197 @@
+// Starts real processes for a test: replicas, instances, callers and the proxy. TRIMTAB_BINARY names the program.
+
+import { execFile, spawn } from 'node:child_process';
+import { randomInt } from 'node:crypto';
+import { once } from 'node:events';
+import { mkdtempSync, rmSync } from 'node:fs';
+import { createServer } from 'node:net';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
+import { promisify } from 'node:util';
+
+export const BINARY = process.env.TRIMTAB_BINARY ?? 'trimtab';
+/** The bound of each wait. It is far above what a busy machine needs. */
+export const PATIENCE_MS = 60_000;
+const OUTPUT_KEPT = 20_000;
+const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith('TRIMTAB_')));
+
+const running = new Set();
+process.on('exit', () => running.forEach((child) => child.kill('SIGKILL')));
+for (const signal of ['SIGINT', 'SIGTERM']) process.on(signal, () => process.exit(1));
+
+/** Returns the first result of `check` that is not falsy. An exception counts as "not yet". */
+export async function until(what, check) {
+  const deadline = Date.now() + PATIENCE_MS;
+  for (let cause; ; await sleep(50)) {
+    try {
+      const result = await check();
+      if (result) return result;
+    } catch (error) {
+      cause = error;
+    }
+    if (Date.now() > deadline) throw new Error(`waited in vain for: ${what}`, { cause });
+  }
+}
+
+/**
+ * Returns free addresses on one loopback host of their own. On 127.0.0.1, an outgoing connection could take a port
+ * before a server uses it. Only Linux has other loopback hosts.
+ */
+export async function unusedAddresses(count) {
+  const random = `127.${randomInt(128, 255)}.${randomInt(256)}.${randomInt(1, 255)}`;
+  const host = process.platform === 'linux' ? random : '127.0.0.1';
+  const servers = Array.from({ length: count }, () => createServer().listen(0, host));
+  await Promise.all(servers.map((server) => once(server, 'listening')));
+  const addresses = servers.map((server) => `${host}:${server.address().port}`);
+  await Promise.all(servers.map((server) => once(server.close(), 'close')));
+  return addresses;
+}
+
+/** A running program. `stdout` has the start of its output, and `stderr` the end of its log. */
+class Program {
+  stdout = '';
+  stderr = '';
+
+  constructor(command, args, cwd) {
+    this.child = spawn(command, args, { cwd, env: ENVIRONMENT });
+    running.add(this.child);
+    this.child.stdout.on('data', (text) => this.stdout.length < OUTPUT_KEPT && (this.stdout += text));
+    this.child.stderr.on('data', (text) => (this.stderr = (this.stderr + text).slice(-OUTPUT_KEPT)));
+    this.child.on('error', (error) => (this.stderr += error.message));
+    this.ended = new Promise((resolve) => this.child.on('close', resolve)).then(() => running.delete(this.child));
+  }
+
+  /** Waits for the first JSON value that it prints. */
+  async firstJson() {
+    const first = () => JSON.parse(this.stdout.match(/^\{.*\}$|^\{[^]*?^\}/m)[0]);
+    const { value } = await until('the first output', () => (running.has(this.child) ? { value: first() } : {}));
+    if (!value) throw new Error(`${this.child.spawnargs.join(' ')} ended:\n${this.stderr}`);
+    return value;
+  }
+
+  async kill(signal = 'SIGKILL') {
+    this.child.kill(signal);
+    await this.ended;
+  }
+}
+
+/** One replica. `address` is that of gRPC, and `url` that of the HTTP port. Both stay after a restart. */
+class Replica {
+  constructor(registry, id, address, http) {
+    Object.assign(this, { registry, id, address, http, url: `${registry.tls ? 'https' : 'http'}://${http}` });
+  }
+
+  /** Starts the process with its data directory, and does not wait. */
+  spawn() {
+    const { replicas, tls, flags } = this.registry;
+    this.program = this.registry.spawn(BINARY, [
+      'serve', '--id', `${this.id}`, '--listen', this.address, '--http', this.http, '--output', 'json',
+      ...(replicas.length > 1 ? ['--peers', replicas.map(({ id, address }) => `${id}=${address}`).join(',')] : []),
+      ...(tls ? ['--tls', `certs/replica-${this.id}`] : []),
+      ...flags,
+    ]);
+  }
+
+  /** Starts the process, and waits until it is ready. */
+  async start() {
+    this.spawn();
+    await this.program.firstJson();
+  }
+
+  kill() {
+    return this.program.kill();
+  }
+}
+
+/** A registry in a temporary directory, with all processes that use it. `stop` ends them. */
+export class Registry {
+  directory = mkdtempSync(join(tmpdir(), 'trimtab-web-'));
+  replicas = [];
+  #programs = [];
+
+  /**
+   * With `tls`, the directory has `certs/`, and commands use the certificate `operator-admin`.
+   * `flags` are further arguments of `trimtab serve`. With `start: false`, the caller starts the replicas.
+   */
+  static async start({ replicas = 1, tls = false, flags = [], start = true } = {}) {
+    const registry = Object.assign(new Registry(), { tls, flags });
+    try {
+      for (let id = 1; id <= replicas; id++) {
+        registry.replicas.push(new Replica(registry, id, ...(await unusedAddresses(2))));
+      }
+      if (tls) await registry.#run(['cert', 'cluster', ...registry.replicas.map(({ http }) => http.split(':')[0])]);
+      if (start) await Promise.all(registry.replicas.map((replica) => replica.start()));
+      return registry;
+    } catch (error) {
+      await registry.stop();
+      throw error;
+    }
+  }
+
+  /** Starts any program in the directory. */
+  spawn(command, args) {
+    const program = new Program(command, args, this.directory);
+    this.#programs.push(program);
+    return program;
+  }
+
+  /** Starts a command of `trimtab` that keeps running. */
+  background(...args) {
+    return this.spawn(BINARY, [...args, ...this.#connection(args)]);
+  }
+
+  /** Runs a command of `trimtab`, and returns its JSON. It throws if the command fails. */
+  async cli(...args) {
+    const timeout = args.includes('--timeout') ? [] : ['--timeout', `${PATIENCE_MS}ms`];
+    return JSON.parse(await this.#run([...args, ...this.#connection(args), ...timeout, '--output', 'json']));
+  }
+
+  /** Issues a certificate for a role such as `reader/ann`, and returns its directory. */
+  async certificate(role) {
+    const directory = join(this.directory, 'certs', role.replace('/', '-'));
+    await this.#run(['cert', 'issue', role, '--out', directory]);
+    return directory;
+  }
+
+  /** Starts demo servers with the ids GROUP-1, GROUP-2, and so on. Waits until they are ready. */
+  async servers(service, group, instances, ...flags) {
+    const tls = this.tls ? ['--tls', await this.certificate(`service/${service}`)] : [];
+    const options = ['--instances', `${instances}`, ...tls, ...flags];
+    const program = this.background('demo', 'server', service, group, group, ...options);
+    await this.cli('wait', service, group, '--ready', `${instances}`);
+    return program;
+  }
+
+  /** Starts a demo caller, and waits for its first call. */
+  async caller(service, ...flags) {
+    const program = this.background('demo', 'caller', service, ...flags);
+    await program.firstJson();
+    return program;
+  }
+
+  /** Starts `trimtab console`. `url` has the token, and `origin` has not. */
+  async proxy(...flags) {
+    const program = this.background('console', '--no-open', '--listen', '127.0.0.1:0', '--output', 'json', ...flags);
+    const { url } = await program.firstJson();
+    return { program, url, origin: new URL(url).origin, token: new URL(url).searchParams.get('token') };
+  }
+
+  async stop() {
+    await Promise.all(this.#programs.map((program) => program.kill()));
+    rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 });
+  }
+
+  /** The global flags that `args` does not set. */
+  #connection(args) {
+    return [
+      ...(args.includes('--endpoints') ? [] : ['--endpoints', this.replicas.map(({ address }) => address).join(',')]),
+      ...(this.tls && !args.includes('--tls') ? ['--tls', 'certs/operator-admin'] : []),
+    ];
+  }
+
+  async #run(args) {
+    const options = { cwd: this.directory, env: ENVIRONMENT, maxBuffer: 2 ** 28 };
+    return (await promisify(execFile)(BINARY, args, options)).stdout;
+  }
+}
