@@ -160,3 +160,23 @@ test('a reader sees commands instead of buttons', async (t) => {
   await page.getByText('reader/ann · Read only').waitFor();
   assert.equal(await button(page, 'Drain').count(), 0);
 });
+
+test('a rule that is set by HTTP is shown, and a rollback of its group removes it', async (t) => {
+  await twoReleases('search');
+  const rule = { condition: { header: { name: 'x-tester', value: { exact: 'alice' } } }, group: 'v2', fallback: false };
+  const response = await fetch(`${proxy.origin}/api/v1/services/search/rules`, {
+    method: 'POST',
+    headers: { authorization: `Bearer ${proxy.token}`, 'content-type': 'application/json' },
+    body: JSON.stringify({ rules: [rule] }),
+  });
+  assert.equal(response.status, 200, await response.text());
+  const rules = async () => (await registry.cli('status', 'search')).route.rules;
+  assert.deepEqual(await rules(), [rule]);
+
+  const page = await open(t, '/services/search');
+  await page.getByText('header x-tester is alice → v2').waitFor();
+  await button(page, 'Roll back').click();
+  await page.getByRole('dialog').getByText(/Rules after\s*No rules/).waitFor();
+  await confirm(page, 'Roll back v2');
+  assert.deepEqual(await rules(), []);
+});

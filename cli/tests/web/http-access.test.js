@@ -23,7 +23,7 @@ const RIGHTS = {
 };
 const UNDESCRIBED = ['/', '/services/pay', '/cluster', '/assets/main.js', '/openapi.json'];
 const KINDS = { '/livez': 'probe', '/readyz': 'probe', '/metrics': 'metrics' };
-const REQUIRED_FIELDS = { group: 'v2', weights: { v1: 5000, v2: 5000 }, capacity: 7 };
+const REQUIRED_FIELDS = { rules: [], group: 'v2', weights: { v1: 5000, v2: 5000 }, capacity: 7 };
 
 let strict, lenient, proxy, clients, routes;
 

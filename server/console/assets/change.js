@@ -83,7 +83,7 @@ export class Change {
   #post(options) {
     const { service, path, body } = this.action;
     const overrides = Object.fromEntries(this.overrides.map((name) => [name, true]));
-    return post(`${servicePath(service)}/${path}`, { ...body, ...overrides, actor: 'console', ...options });
+    return post(`${servicePath(service)}/${path}`, { ...body, ...overrides, ...options });
   }
 
   /**

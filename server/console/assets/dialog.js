@@ -7,7 +7,7 @@
 import { commandLine } from './actions.js';
 import { Change } from './change.js';
 import { h, patch } from './dom.js';
-import { WHOLE, count, plural, sentence, share } from './format.js';
+import { WHOLE, count, plural, rulesText, sentence, share } from './format.js';
 import { weightBar } from './groups.js';
 import { command, facts, loadingState, notice, warnings } from './parts.js';
 import { redraw } from './redraw.js';
@@ -185,6 +185,9 @@ function resultView({ changes, rollout, instance }, after) {
       [`${after}${of}`, weightBar(change.service, change.after)],
     ];
   });
+  for (const change of routes.filter((change) => rulesText(change.before) !== rulesText(change.after))) {
+    pairs.push(['Rules before', rulesText(change.before)], [`Rules ${after.toLowerCase()}`, rulesText(change.after)]);
+  }
   if (rollout) pairs.push(['Rollout', rolloutState(rollout)]);
   if (instance !== undefined) pairs.push([after, instance ? `${instance.id} is ${instance.status}` : 'Not registered']);
   return pairs.length > 0 ? facts('result', pairs) : notice('info', 'The weights stay as they are.');

@@ -83,3 +83,20 @@ export function author({ actor, identity }) {
   const proven = identity?.replace('spiffe://trimtab/', '');
   return proven && actor ? `${proven} (${actor})` : proven || actor;
 }
+
+/**
+ * A rule in words, such as "header x-tester is alice → v42".
+ * @param {import('trimtab-api').Rule} rule
+ */
+export function ruleText({ condition, group, fallback }) {
+  const named = condition?.header ?? condition?.cookie;
+  const { exact, prefix } = named?.value ?? {};
+  const test = exact ? `is ${exact}` : prefix ? `starts with ${prefix}` : 'is present';
+  const subject = named
+    ? `${condition?.header ? 'header' : 'cookie'} ${named.name} ${test}`
+    : `path starts with ${condition?.path_prefix}`;
+  return `${subject} → ${group}${fallback ? ', or the weights if it has no ready instance' : ''}`;
+}
+
+/** @param {import('trimtab-api').Route | null} route */
+export const rulesText = (route) => route?.rules.map(ruleText).join('; ') || 'No rules';

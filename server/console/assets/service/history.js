@@ -5,7 +5,7 @@
 /** @import { HistoryResponse, RouteChange, Timeline, TimelineEntry } from 'trimtab-api' */
 import { get, servicePath } from '../api.js';
 import { h } from '../dom.js';
-import { author, label, share, timeOfDay, weights } from '../format.js';
+import { author, label, rulesText, share, timeOfDay, weights } from '../format.js';
 import { ago, empty, icon, loadingState } from '../parts.js';
 import { Polled } from '../polled.js';
 
@@ -46,6 +46,7 @@ export function historyTab(service, history) {
 /** @param {RouteChange} change */
 function subjectOf({ subject, before, after, kind }) {
   if (subject || !after) return subject ?? '';
+  if (kind === 'rules') return rulesText(after);
   return before && kind !== 'policy' ? `${weights(before)} → ${weights(after)}` : weights(after);
 }
 

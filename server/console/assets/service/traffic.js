@@ -6,7 +6,7 @@ import { rollBack, setShare } from '../actions.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
 import {
-  NOTHING, WHOLE, count, duration, label, latency, percent, plural, rate, ratio, share, weights,
+  NOTHING, WHOLE, count, duration, label, latency, percent, plural, rate, ratio, ruleText, share, weights,
 } from '../format.js';
 import { colour, groupName } from '../groups.js';
 import { card, empty, facts, notice } from '../parts.js';
@@ -30,7 +30,19 @@ export function trafficCard(status, changes) {
   return card('Traffic', h('span.muted', {}, observation(status)),
     fallback && notice('warn', `Callers use the route that instances reported: ${weights(fallback)}.`),
     lost > 0 && notice('bad', `${plural(lost, 'call')} found no instance.`),
+    groups.map((group) => directCalls(status, group)),
     h('div.flow', {}, callers(status), lines(status), h('ul.flow-groups', {}, rows)));
+}
+
+/**
+ * These calls are in the figures of the group, but not in its share.
+ * @type {(status: DescribeResponse, group: GroupStatus) => Child}
+ */
+function directCalls({ route, window_ms }, { name, direct_calls: calls }) {
+  const rules = (route?.rules ?? []).filter((rule) => rule.group === name).map(ruleText);
+  if (calls === 0 && rules.length === 0) return null;
+  const text = `Apart from its share, ${name} gets ${rate(calls, window_ms)} by rule or by name`;
+  return notice('info', `${text}${rules.length > 0 ? `: ${rules.join('; ')}` : ''}.`);
 }
 
 /**
@@ -117,10 +129,11 @@ function role({ rollout }, { name, state }) {
 }
 
 /** @type {(status: DescribeResponse, group: GroupStatus, isNewest: boolean) => Child} */
-function actions({ service, groups, rollout }, { name, state, intended_basis_points: weight }, isNewest) {
+function actions({ service, groups, rollout, route }, { name, state, intended_basis_points: weight }, isNewest) {
   // A live rollout owns the weights, and has its own buttons.
   if (groups.length < 2 || (rollout && isLive(rollout))) return null;
+  const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
   return h('div.actions', {},
-    isNewest && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
+    (isNewest || hasOnlyRules) && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
     weight < WHOLE && state !== 'retiring' && actionButton(setShare(service, name, weight || FIRST_SHARE), 'small'));
 }
