@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
-use trimtab_client::RegistrationBuilder;
+use trimtab_client::{Protocol, RegistrationBuilder};
 
 use crate::args::duration;
 
@@ -26,6 +26,11 @@ pub(crate) struct RegistrationArgs {
     /// Data for callers. Can be given several times
     #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
     metadata: Vec<(String, String)>,
+
+    /// What it speaks: http1 or http2. Envoy converts each request to it [default: the version of
+    /// each request]
+    #[arg(long, value_parser = protocol)]
+    protocol: Option<Protocol>,
 
     /// How long it stays registered without keepalives, 3s to 10m [default: 15s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -91,6 +96,9 @@ impl RegistrationArgs {
         for (key, value) in &self.metadata {
             instance = instance.metadata(key, value);
         }
+        if let Some(protocol) = self.protocol {
+            instance = instance.protocol(protocol);
+        }
         instance
     }
 }
@@ -126,6 +134,14 @@ fn is_name(value: &str, bytes_max: usize) -> bool {
         && bytes
             .iter()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(byte))
+}
+
+fn protocol(text: &str) -> Result<Protocol, &'static str> {
+    match text {
+        "http1" => Ok(Protocol::Http1),
+        "http2" => Ok(Protocol::Http2),
+        _ => Err("must be http1 or http2"),
+    }
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {

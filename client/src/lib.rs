@@ -210,7 +210,9 @@ pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
 pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
 pub use error::{AttemptError, AttemptErrors, Error};
-pub use registration::{DRAIN_TIMEOUT, Drained, Readiness, Registration, RegistrationBuilder};
+pub use registration::{
+    DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
+};
 pub use shutdown::shutdown_signal;
 
 /// Compiles the examples of `docs/rust.md`.

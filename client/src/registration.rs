@@ -52,6 +52,16 @@ pub enum Readiness {
     Ready,
 }
 
+/// The version of HTTP that an instance speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Protocol {
+    /// HTTP/1.1.
+    Http1,
+    /// HTTP/2, also for gRPC.
+    Http2,
+}
+
 /// The result of a drain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -127,6 +137,16 @@ impl RegistrationBuilder {
     pub fn metadata(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.instance.metadata.insert(key.into(), value.into());
         self
+    }
+
+    /// The version of HTTP that the instance speaks. Envoy converts each request to it. Default:
+    /// Envoy uses the version of each request.
+    pub fn protocol(self, protocol: Protocol) -> Self {
+        let name = match protocol {
+            Protocol::Http1 => "http1",
+            Protocol::Http2 => "http2",
+        };
+        self.metadata("trimtab.protocol", name)
     }
 
     /// Identifies the process that listens at the address. Default: this process.

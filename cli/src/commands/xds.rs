@@ -1,11 +1,11 @@
 //! `trimtab xds`: prints the configuration with which stock gRPC clients and Envoy follow the
 //! registry.
 
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::IpAddr;
 
 use clap::{Args, Subcommand, ValueEnum};
 
+use self::envoy::EnvoyArgs;
 use self::servers::Servers;
 use self::tls::Files;
 use crate::actor;
@@ -33,6 +33,7 @@ Examples:
   trimtab xds bootstrap --servers registry.example:7080    for Go and Java
   trimtab xds bootstrap --tls /etc/catalog/tls --servers trimtab:7080
   trimtab xds bootstrap --for envoy --listen 127.0.0.1:8080 catalog > envoy.json
+  trimtab xds bootstrap --for envoy --listen 0.0.0.0:80 --sticky-cookie release catalog
   envoy --config-path envoy.json";
 
 #[derive(Debug, Args)]
@@ -65,18 +66,8 @@ struct BootstrapArgs {
     /// The zone it runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
     zone: String,
-    /// The address that Envoy listens on. It routes by the Host of each request (catalog,
-    /// catalog.trimtab)
-    #[arg(long, value_name = "IP:PORT")]
-    listen: Option<SocketAddr>,
-    /// Where to write two files that Envoy needs with --tls. They have the paths of the certificate
-    /// [default: the directory of --tls]
-    #[arg(long, value_name = "DIR")]
-    secrets: Option<PathBuf>,
-    /// The Unix socket of Envoy's admin interface. At a TCP address, each service could make it
-    /// reachable for callers
-    #[arg(long, value_name = "SOCKET")]
-    admin: Option<PathBuf>,
+    #[command(flatten)]
+    envoy: EnvoyArgs,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
@@ -98,12 +89,11 @@ pub(crate) async fn run(
     context: &Context,
 ) -> Result<(), CliError> {
     let Verb::Bootstrap(args) = &args.verb;
-    let is_for_envoy = args.listen.is_some() || args.admin.is_some() || args.secrets.is_some();
-    if args.reader == Reader::Grpc && is_for_envoy {
-        let cause = "--listen, --admin and --secrets are only for Envoy";
+    if args.reader == Reader::Grpc && args.envoy != EnvoyArgs::default() {
+        let cause = "--listen and the other options for Envoy do not apply to gRPC clients";
         return Err(CliError::new(ExitCode::InvalidArgument, cause).hint("add --for envoy"));
     }
-    let tls = Files::of(global, args.secrets.as_deref())?;
+    let tls = Files::of(global, args.envoy.secrets.as_deref())?;
     let servers = match args.servers.as_slice() {
         [] => Servers::of_replicas(context).await?,
         named => Servers::parse(named)?,
@@ -126,7 +116,7 @@ pub(crate) async fn run(
         Reader::Grpc => grpc::bootstrap(&node, &servers.target().await?, tls.as_ref()),
         Reader::Envoy => {
             tls.as_ref().map(Files::write_secrets).transpose()?;
-            envoy::bootstrap(&node, &servers, tls.as_ref(), args)
+            envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)
         }
     };
     for service in args.services.iter().filter(|_| args.reader == Reader::Grpc) {

@@ -5,6 +5,7 @@ mod dns;
 pub(crate) mod edge;
 pub(crate) mod grpcurl;
 mod ours;
+pub(crate) mod plain;
 pub(crate) mod probe;
 pub(crate) mod program;
 

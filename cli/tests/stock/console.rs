@@ -10,7 +10,7 @@ use trimtab_admin::change::{
 use trimtab_client::Error;
 use trimtab_client::policy::{Balancing, Policy};
 use trimtab_client::registry::Replicas;
-use trimtab_proto::v1::DescribeResponse;
+use trimtab_proto::v1::{DescribeResponse, Rule};
 use trimtab_tests::eventually::{PATIENCE, wait_until};
 
 use crate::instances::SERVICE;
@@ -75,6 +75,14 @@ impl Console {
         };
         self.change(ServiceShift {
             policy: Some(policy),
+            ..ServiceShift::new(SERVICE, ShiftTarget::Keep)
+        });
+    }
+
+    /// Replaces the rules, and waits for the acks.
+    pub(crate) fn set_rules(&self, rules: Vec<Rule>) {
+        self.change(ServiceShift {
+            rules: Some(rules),
             ..ServiceShift::new(SERVICE, ShiftTarget::Keep)
         });
     }

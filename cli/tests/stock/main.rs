@@ -2,7 +2,8 @@
 //! client crate of Trimtab runs beside them.
 //!
 //! `cli/tests/stock/install` installs the clients. If one is missing, this program reports it and
-//! skips all scenarios. Scenarios add rows to the table in docs/xds.md. `TRIMTAB_BLESS=1` writes it.
+//! skips all scenarios. Scenarios add rows to the table in docs/xds.md. `TRIMTAB_BLESS=1` writes
+//! it.
 //!
 //! `cargo test --workspace --test stock [NAME]` runs the scenarios whose names contain NAME.
 

@@ -2,14 +2,18 @@
 
 mod by_name;
 mod conformance;
+mod edge_hosts;
 mod faults;
 mod older;
 mod over_tls;
+mod plain_http;
 mod protos;
 mod proxy_loop;
 mod quiet_call;
 mod refusal;
 mod reports;
+mod rules;
+mod sticky;
 mod without_quorum;
 
 use std::path::Path;
@@ -34,6 +38,22 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "dark_release_is_called_by_its_name",
         play: by_name::play,
+    },
+    Scenario {
+        name: "edge_sends_host_to_its_release_or_refuses_it",
+        play: edge_hosts::play,
+    },
+    Scenario {
+        name: "edge_passes_ordinary_http",
+        play: plain_http::play,
+    },
+    Scenario {
+        name: "rules_route_calls_of_all_clients_alike",
+        play: rules::play,
+    },
+    Scenario {
+        name: "users_stay_on_one_release",
+        play: sticky::play,
     },
     Scenario {
         name: "a_refusal_is_shown_to_the_operator",

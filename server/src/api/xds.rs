@@ -2,6 +2,7 @@
 
 mod client_errors;
 mod codec;
+mod edge_config;
 mod error;
 mod given_up;
 mod host_resolver;
@@ -10,6 +11,7 @@ mod load_reports;
 pub mod names;
 mod node_info;
 pub mod resources;
+pub mod routing;
 pub mod server;
 mod service_state;
 mod session;

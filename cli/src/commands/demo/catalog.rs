@@ -82,11 +82,18 @@ impl Instance {
     pub(super) fn into_routes(self) -> Routes {
         let instance = Arc::new(self);
         let grpc = CatalogServer::from_arc(Arc::clone(&instance));
+        let headers = instance.headers.clone();
+        let unknown = tower::service_fn(move |request: http::Request<AxumBody>| {
+            let mut response = not_found(&request);
+            response.headers_mut().extend(headers.clone());
+            std::future::ready(Ok::<_, Infallible>(response))
+        });
         let http = tower::service_fn(move |_: http::Request<AxumBody>| {
             let instance = Arc::clone(&instance);
             async move { Ok::<_, Infallible>(instance.get_root().await) }
         });
-        Routes::from(AxumRouter::new().route_service("/", http)).add_service(grpc)
+        let router = AxumRouter::new().route_service("/", http);
+        Routes::from(router.fallback_service(unknown)).add_service(grpc)
     }
 
     async fn get_root(&self) -> http::Response<AxumBody> {
@@ -124,6 +131,17 @@ impl Instance {
             Some(Fault::Hang) => std::future::pending().await,
         }
     }
+}
+
+/// The response for an unknown path or method.
+fn not_found(request: &http::Request<AxumBody>) -> http::Response<AxumBody> {
+    let content_type = request.headers().get(http::header::CONTENT_TYPE);
+    if content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        return Status::unimplemented("no such method").into_http();
+    }
+    let mut response = http::Response::new(AxumBody::empty());
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
 }
 
 #[tonic::async_trait]

@@ -1,7 +1,8 @@
 //! An Envoy as an edge proxy. Its only configuration is the output of `trimtab xds bootstrap`.
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
+use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
@@ -26,6 +27,21 @@ impl Edge {
     pub(crate) fn start_with(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address().to_string();
         let process = run(ground, name, &address, flags);
+        Edge::listening(address, process)
+    }
+
+    /// As [`Edge::start_with`], with a user's own listener, as in docs/xds/envoy.md.
+    pub(crate) fn with_own_listener(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
+        let address = unused_address();
+        let arguments = [&["xds", "bootstrap", "--for", "envoy"], flags].concat();
+        let printed = ground.registry.print(&arguments);
+        let mut bootstrap: Value = serde_json::from_str(&printed).expect("JSON");
+        bootstrap["static_resources"]["listeners"] = json!([own_listener(address)]);
+        let process = envoy(ground, name, &bootstrap.to_string());
+        Edge::listening(address.to_string(), process)
+    }
+
+    fn listening(address: String, process: Process) -> Self {
         wait_until("the edge to listen", || TcpStream::connect(&address).ok());
         Edge {
             address,
@@ -47,8 +63,33 @@ impl Edge {
 pub(crate) fn run(ground: &Ground<'_>, name: &str, address: &str, flags: &[&str]) -> Process {
     let arguments = ["xds", "bootstrap", "--for", "envoy", "--listen", address];
     let arguments = [&arguments, flags].concat();
+    envoy(ground, name, &ground.registry.print(&arguments))
+}
+
+fn own_listener(address: SocketAddr) -> Value {
+    let of_type = |name| format!("type.googleapis.com/envoy.extensions.filters.{name}");
+    let manager = json!({
+        "@type": of_type("network.http_connection_manager.v3.HttpConnectionManager"),
+        "stat_prefix": "own",
+        "rds": {
+            "route_config_name": SERVICE,
+            "config_source": { "resource_api_version": "V3", "ads": {} },
+        },
+        "http_filters": [
+            { "name": "trimtab.sticky", "typed_config": { "@type": of_type("http.lua.v3.Lua") } },
+            { "name": "router", "typed_config": { "@type": of_type("http.router.v3.Router") } },
+        ],
+    });
+    let socket = json!({ "address": address.ip(), "port_value": address.port() });
+    json!({
+        "address": { "socket_address": socket },
+        "filter_chains": [{ "filters": [{ "name": "http", "typed_config": manager }] }],
+    })
+}
+
+fn envoy(ground: &Ground<'_>, name: &str, bootstrap: &str) -> Process {
     let path = ground.directory.join(format!("{name}.json"));
-    std::fs::write(&path, ground.registry.print(&arguments)).expect("written");
+    std::fs::write(&path, bootstrap).expect("written");
     let mut envoy = command(&ground.installs.envoy);
     envoy.arg("--config-path").arg(path);
     // One worker thread, because the other clients run on the same two cores.

@@ -16,10 +16,10 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     stage.add("v2", "v2-1");
     let setup = Setup {
         target: "v2.catalog",
+        envoy_flags: &["--group-names"],
         ..Setup::default()
     };
-    let kinds = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::GrpcGo];
-    let probes = Probe::start_each(&kinds, &stage.ground(installs), &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &setup);
     table::row("calls to a dark release by its name", &probes, |probe| {
         let calls = probe.calls(CALLS, &Request::default());
         let hits = calls.iter().filter(|call| call.is_to("v2")).count();

@@ -15,17 +15,50 @@ pub const METADATA_VALUE_BYTES_MAX: usize = 512;
 /// The maximum length of all keys and values together, in bytes.
 pub const METADATA_BYTES_MAX: usize = 4_096;
 
+/// The key by which an instance says which version of HTTP it speaks.
+const PROTOCOL_KEY: &str = "trimtab.protocol";
+
+/// The version of HTTP that an instance speaks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Protocol {
+    /// HTTP/1.1: the value `http1`.
+    Http1,
+    /// HTTP/2, also for gRPC: the value `http2`.
+    Http2,
+}
+
 /// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take
 /// several times the memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Metadata(Vec<(String, String)>);
+
+// === impl Protocol ===
+
+impl Protocol {
+    /// The protocol with this name.
+    pub fn parse(name: &str) -> Option<Self> {
+        let mut all = [Self::Http1, Self::Http2].into_iter();
+        all.find(|protocol| protocol.as_str() == name)
+    }
+
+    /// Its name in metadata.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Http1 => "http1",
+            Self::Http2 => "http2",
+        }
+    }
+}
+
+// === impl Metadata ===
 
 impl Metadata {
     /// Checks sizes, counts and characters.
     ///
     /// # Errors
     /// More than 32 pairs, a key that is empty or longer than 64 bytes, a value
-    /// longer than 512 bytes, more than 4 KiB in all, or a character that is not printable.
+    /// longer than 512 bytes, more than 4 KiB in all, a character that is not printable, or a
+    /// value of `trimtab.protocol` that is no [`Protocol`].
     pub fn new(pairs: BTreeMap<String, String>) -> Result<Self, Invalid> {
         check(&pairs)?;
         Ok(Self(pairs.into_iter().collect()))
@@ -34,6 +67,12 @@ impl Metadata {
     /// The pairs, in the order of their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.0.iter().map(|(key, value)| (&**key, &**value))
+    }
+
+    /// The value of the key `trimtab.protocol`.
+    pub fn protocol(&self) -> Option<Protocol> {
+        let (_, name) = self.iter().find(|(key, _)| *key == PROTOCOL_KEY)?;
+        Protocol::parse(name)
     }
 
     /// The length of all keys and values together.
@@ -67,6 +106,10 @@ fn check(pairs: &BTreeMap<String, String>) -> Result<(), Invalid> {
         if value.len() > METADATA_VALUE_BYTES_MAX {
             let value = format!("{key}: {} bytes", value.len());
             return invalid(&value, "must have values of at most 512 bytes");
+        }
+        if key == PROTOCOL_KEY && Protocol::parse(value).is_none() {
+            let pair = format!("{key}={value}");
+            return invalid(&pair, "must have the value http1 or http2");
         }
     }
     let total: usize = (pairs.iter())

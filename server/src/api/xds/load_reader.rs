@@ -11,6 +11,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::view::ServiceView;
 
 use super::given_up::OpenCalls;
+use super::names::Chosen;
 use super::{client_errors, names};
 use crate::callers::connected::in_flight::CallsByGroup;
 use crate::load::convert::time_in_flight;
@@ -23,7 +24,14 @@ use crate::views::encoded_view::Published;
 pub(super) struct LoadReader {
     is_envoy: bool,
     /// Only of an Envoy.
-    open_calls: HashMap<(ServiceName, InstanceId), OpenCalls>,
+    open_calls: HashMap<(ServiceName, InstanceId, Chosen), OpenCalls>,
+}
+
+/// What the calls of one cluster count for.
+#[derive(Clone, Copy, Debug)]
+struct Target<'a> {
+    view: &'a ServiceView,
+    chosen: Chosen,
 }
 
 /// The content of one report.
@@ -65,9 +73,11 @@ impl LoadReader {
             let Some(view) = latest.present().map(|present| &present.view) else {
                 continue;
             };
+            let chosen = names::chosen(&cluster.cluster_name);
+            let target = Target { view, chosen };
             let mut unreachable = cluster.total_dropped_requests;
             if unreachable > 0 {
-                report.add(Subject::new(view, None), failed(unreachable));
+                report.add(target.subject(None), failed(unreachable));
             }
             for stats in &cluster.upstream_locality_stats {
                 let (group, instance) = answered_by(stats, view);
@@ -79,11 +89,11 @@ impl LoadReader {
                 if group != routed {
                     unreachable = unreachable.saturating_add(load.calls);
                 } else if let Some(id) = instance.as_ref().filter(|_| self.is_envoy) {
-                    let open = earlier.remove(&(service.clone(), id.clone()));
-                    load = load.merge(self.given_up(view, id, open.unwrap_or_default(), stats));
+                    let open = earlier.remove(&(service.clone(), id.clone(), chosen));
+                    load = load.merge(self.given_up(target, id, open.unwrap_or_default(), stats));
                 }
                 report.add_calls(
-                    view,
+                    target,
                     group,
                     instance,
                     load,
@@ -95,17 +105,18 @@ impl LoadReader {
                     unreachable,
                     ..Load::default()
                 };
-                report.add(Subject::new(view, Some(routed)), load);
+                report.add(target.subject(Some(routed)), load);
             }
         }
         // Envoy omits an instance whose counters are all 0.
-        for ((service, id), open) in earlier {
+        for ((service, id, chosen), open) in earlier {
             let latest = latest(&service);
             if let Some(view) = latest.present().map(|present| &present.view)
                 && let Some(instance) = view.instances.get(&id)
             {
-                let load = self.given_up(view, &id, open, &UpstreamLocalityStats::default());
-                report.add_calls(view, instance.group().clone(), Some(id), load, 0);
+                let target = Target { view, chosen };
+                let load = self.given_up(target, &id, open, &UpstreamLocalityStats::default());
+                report.add_calls(target, instance.group().clone(), Some(id), load, 0);
             }
         }
         report
@@ -130,7 +141,7 @@ impl LoadReader {
     /// The calls to an instance that callers of this Envoy gave up.
     fn given_up(
         &mut self,
-        view: &ServiceView,
+        Target { view, chosen }: Target<'_>,
         id: &InstanceId,
         mut open: OpenCalls,
         stats: &UpstreamLocalityStats,
@@ -143,13 +154,21 @@ impl LoadReader {
         let given_up = open.add(stats);
         if !open.is_empty() {
             self.open_calls
-                .insert((view.service.clone(), id.clone()), open);
+                .insert((view.service.clone(), id.clone(), chosen), open);
         }
         Load {
             // Some callers always cancel calls, such as streams.
             ambiguous_errors: given_up,
             ..failed(given_up)
         }
+    }
+}
+
+// === impl Target ===
+
+impl Target<'_> {
+    fn subject(self, group: Option<GroupName>) -> Subject {
+        Subject::new(self.view, group).by_rule(self.chosen == Chosen::ByName)
     }
 }
 
@@ -165,13 +184,13 @@ impl Report {
 
     fn add_calls(
         &mut self,
-        view: &ServiceView,
+        target: Target<'_>,
         group: GroupName,
         instance: Option<InstanceId>,
         load: Load,
         in_flight: u64,
     ) {
-        let subject = Subject::new(view, Some(group.clone()));
+        let subject = target.subject(Some(group.clone()));
         if in_flight > 0 {
             let sum = self
                 .in_flight

@@ -1,5 +1,6 @@
 //! Names of xDS resources (pure).
 
+use trimtab_registry::instance::Protocol;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName, TlsIdentity};
 
 /// Route name for an Envoy that serves several services on one listener. It is not a valid service
@@ -12,9 +13,30 @@ pub const DOMAIN: &str = ".trimtab";
 /// Start of the sub-zone of a locality that has one instance.
 const INSTANCE_PREFIX: &str = "instance-";
 
+/// Marks a cluster for calls that do not follow the weights.
+const BY_NAME: &str = "by-name";
+
+/// How a client connects to an instance. All endpoints of a cluster have the same.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Transport<'a> {
+    /// `None`: without TLS.
+    pub identity: Option<&'a TlsIdentity>,
+    /// `None`: the version of each request.
+    pub protocol: Option<Protocol>,
+}
+
+/// How the calls of a cluster have chosen their group. Load reports name the cluster, so each has
+/// its own clusters.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum Chosen {
+    ByWeight,
+    /// A rule or the host of the request names the group. No other group takes these calls.
+    ByName,
+}
+
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Type {
-    /// CDS: the instances of a group that have the same TLS identity, or none.
+    /// CDS: the instances of a group that have the same [`Transport`].
     Cluster,
     /// EDS: the addresses of a cluster.
     Endpoints,
@@ -48,25 +70,54 @@ impl Type {
     }
 }
 
-/// The cluster of the instances of a group with this TLS identity. `None`: of those without TLS.
-pub fn cluster(service: &ServiceName, group: &GroupName, identity: Option<&TlsIdentity>) -> String {
-    match identity {
-        // gRPC for Go takes a name with "://" for a URL, and requests only the end of its path.
-        Some(identity) => {
-            let identity = identity.as_str().replace('%', "%25");
-            format!("{service}/{group}/{}", identity.replace("://", ":%2F%2F"))
-        }
-        None => format!("{service}/{group}"),
+/// The cluster of the instances of a group with this transport:
+/// `SERVICE/GROUP[+by-name][+PROTOCOL][/IDENTITY]`.
+pub fn cluster(
+    service: &ServiceName,
+    group: &GroupName,
+    transport: Transport<'_>,
+    chosen: Chosen,
+) -> String {
+    let mut name = format!("{service}/{group}");
+    let by_name = (chosen == Chosen::ByName).then_some(BY_NAME);
+    let protocol = transport.protocol.map(Protocol::as_str);
+    for mark in by_name.into_iter().chain(protocol) {
+        name.extend(["+", mark]);
     }
+    if let Some(identity) = transport.identity {
+        // gRPC for Go takes a name with "://" for a URL, and requests only the end of its path.
+        let identity = identity.as_str().replace('%', "%25");
+        name.extend(["/", &identity.replace("://", ":%2F%2F")]);
+    }
+    name
 }
 
 /// The group with this cluster name. `None` for other names.
 pub fn group(cluster: &str) -> Option<(ServiceName, GroupName)> {
-    let mut parts = cluster.splitn(3, '/');
+    let (service, rest) = cluster.split_once('/')?;
     Some((
-        ServiceName::parse(parts.next()?).ok()?,
-        GroupName::parse(parts.next()?).ok()?,
+        ServiceName::parse(service).ok()?,
+        GroupName::parse(rest.split(['+', '/']).next()?).ok()?,
     ))
+}
+
+/// How the calls of a cluster have chosen their group.
+pub fn chosen(cluster: &str) -> Chosen {
+    if marks(cluster).any(|mark| mark == BY_NAME) {
+        Chosen::ByName
+    } else {
+        Chosen::ByWeight
+    }
+}
+
+/// The protocol in a cluster name.
+pub fn protocol(cluster: &str) -> Option<Protocol> {
+    marks(cluster).find_map(Protocol::parse)
+}
+
+fn marks(cluster: &str) -> impl Iterator<Item = &str> {
+    let group = cluster.split('/').nth(1).unwrap_or_default();
+    group.split('+').skip(1)
 }
 
 /// The sub-zone of the locality that has only this instance.
@@ -142,7 +193,22 @@ mod tests {
             let (service, name) = group(text).expect("a group");
             let parsed =
                 identity.map(|identity| TlsIdentity::parse(identity).expect("an identity"));
-            assert_eq!(cluster(&service, &name, parsed.as_ref()), text);
+            let transport = Transport {
+                identity: parsed.as_ref(),
+                protocol: None,
+            };
+            assert_eq!(cluster(&service, &name, transport, Chosen::ByWeight), text);
+            assert_eq!((chosen(text), protocol(text)), (Chosen::ByWeight, None));
+
+            let transport = Transport {
+                protocol: Some(Protocol::Http1),
+                ..transport
+            };
+            let marked = cluster(&service, &name, transport, Chosen::ByName);
+            assert_eq!(group(&marked), Some((service, name)));
+            assert_eq!(chosen(&marked), Chosen::ByName);
+            assert_eq!(protocol(&marked), transport.protocol);
+            assert_eq!(tls_identity(&marked).as_deref(), identity);
             assert_eq!(tls_identity(text).as_deref(), identity);
         }
         assert_eq!(group("catalog"), None);

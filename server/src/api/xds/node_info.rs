@@ -1,18 +1,16 @@
 //! Identifies an xDS client by the `node` of its first request (pure).
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 
 use prost_types::Value;
 use prost_types::value::Kind;
 use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
-use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::chosen_name;
 
 use crate::api::xds::client_errors::ENVOY_VERSION_MIN;
+use crate::api::xds::edge_config::{EdgeConfig, text};
 use crate::api::xds::error::XdsError;
-use crate::api::xds::stream::SERVICES_MAX;
 use crate::api::xds::upstream_tls::CertificateSource;
 use crate::callers::connected::DNS;
 
@@ -36,15 +34,6 @@ pub struct ClientInfo {
     /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
     /// calls instances without TLS.
     pub certificates: Option<CertificateSource>,
-}
-
-/// Settings under `trimtab` in the node metadata.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct EdgeConfig {
-    /// `services`: the services to route to. Empty: all.
-    pub services: BTreeSet<ServiceName>,
-    /// `listen`: the address of a listener that is served by LDS.
-    pub listen: Option<SocketAddr>,
 }
 
 impl ClientInfo {
@@ -100,37 +89,6 @@ impl ClientInfo {
     }
 }
 
-impl EdgeConfig {
-    fn of(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
-        let mut edge = EdgeConfig::default();
-        if let Some(services) = fields.get("services") {
-            let Some(Kind::ListValue(services)) = &services.kind else {
-                return Err(XdsError::metadata(
-                    "trimtab.services",
-                    "must be a list of names",
-                ));
-            };
-            if services.values.len() > SERVICES_MAX {
-                return Err(XdsError::metadata(
-                    "trimtab.services",
-                    format!("must have at most {SERVICES_MAX} names"),
-                ));
-            }
-            for service in &services.values {
-                let name = ServiceName::parse_ignoring_case(text(service).unwrap_or_default());
-                let name = name.map_err(|error| XdsError::metadata("trimtab.services", error))?;
-                edge.services.insert(name);
-            }
-        }
-        if let Some(listen) = fields.get("listen") {
-            let address = text(listen).and_then(|address| address.parse().ok());
-            let rule = "must be IP:PORT, for example 127.0.0.1:8080";
-            edge.listen = Some(address.ok_or_else(|| XdsError::metadata("trimtab.listen", rule))?);
-        }
-        Ok(edge)
-    }
-}
-
 fn certificates(value: &Value) -> Result<CertificateSource, XdsError> {
     match text(value) {
         Some("provider") => Ok(CertificateSource::Provider),
@@ -144,19 +102,13 @@ fn certificates(value: &Value) -> Result<CertificateSource, XdsError> {
     }
 }
 
-fn text(value: &Value) -> Option<&str> {
-    match &value.kind {
-        Some(Kind::StringValue(text)) => Some(text),
-        _ => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use prost_types::{ListValue, Struct};
     use trimtab_proto::xds::discovery::v3::{BuildVersion, SemanticVersion};
 
     use super::*;
+    use crate::api::xds::stream::SERVICES_MAX;
 
     fn value(kind: Kind) -> Value {
         Value { kind: Some(kind) }
@@ -249,6 +201,8 @@ mod tests {
         let services = vec![string("catalog"); SERVICES_MAX + 1];
         let services = value(Kind::ListValue(ListValue { values: services }));
         assert!(refused("services", services).contains("at most 1024 names"));
+        assert!(refused("sticky_cookie", string("a\"b")).contains("trimtab.sticky_cookie"));
+        assert!(refused("group_names", string("no")).contains("trimtab.group_names"));
         assert!(refused("certificates", string("file")).contains("trimtab.certificates"));
     }
 }

@@ -19,8 +19,11 @@ use super::names::Type;
 
 mod clusters;
 mod endpoints;
+mod http_options;
 mod listeners;
+mod matchers;
 mod routes;
+mod sticky;
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Resource {

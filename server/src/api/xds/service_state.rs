@@ -8,6 +8,7 @@ use std::time::Duration;
 use trimtab_registry::limits::GROUPS_MAX;
 
 use super::resources::{self, Resource};
+use crate::api::xds::routing::Routing;
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::TypeSubscription;
 
@@ -26,25 +27,25 @@ const RETAINED_MAX: usize = 2 * GROUPS_MAX;
 /// Memory of a retained cluster without its endpoints, in bytes.
 const RETAINED_BYTES: usize = 256;
 
-/// The weights of a snapshot. A stream keeps an old route for long, and the endpoints can have
+/// The routing of a snapshot. A stream keeps an old route for long, and the endpoints can have
 /// megabytes.
 #[derive(Clone, Debug)]
 pub(super) struct Route {
-    pub(super) weights: Arc<[(String, u32)]>,
-    /// The latest revision with the same weights.
+    pub(super) routing: Arc<Routing>,
+    /// The latest revision with the same routing.
     pub(super) revision: u64,
 }
 
 impl Route {
     pub(super) fn of(snapshot: &ServiceSnapshot) -> Route {
         Route {
-            weights: Arc::clone(&snapshot.weights),
+            routing: Arc::clone(&snapshot.routing),
             revision: snapshot.revision,
         }
     }
 
     fn routes_to(&self, cluster: &str) -> bool {
-        self.weights.iter().any(|(name, _)| name == cluster)
+        self.routing.clusters().contains(cluster)
     }
 }
 
@@ -61,7 +62,7 @@ pub(super) struct RetainedCluster {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Changes {
     pub(super) any: bool,
-    /// Clusters were added or removed.
+    /// Clusters were added or removed, also in the route.
     pub(super) clusters: bool,
 }
 
@@ -90,7 +91,7 @@ pub(super) struct ServiceState {
 impl ServiceState {
     /// Updates the service. `snapshot` is `None` if the service is not registered.
     pub(super) fn update(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
-        let snapshot = snapshot.filter(|snapshot| !snapshot.weights.is_empty());
+        let snapshot = snapshot.filter(|snapshot| !snapshot.routing.weights.is_empty());
         self.is_known = true;
         let is_callable = |snapshot: &Option<Arc<ServiceSnapshot>>| {
             snapshot
@@ -98,7 +99,8 @@ impl ServiceState {
                 .is_some_and(|snapshot| snapshot.is_callable)
         };
         let is_final = self.has_reused_address(snapshot.as_deref())
-            || self.forbids_a_group(snapshot.as_deref());
+            || self.forbids_a_group(snapshot.as_deref())
+            || self.changes_rules(snapshot.as_deref());
         if is_callable(&snapshot) || !is_callable(&self.snapshot) || is_final {
             self.pending_outage = None;
             self.apply(now, snapshot);
@@ -127,6 +129,13 @@ impl ServiceState {
                 .iter()
                 .any(|group| current.usable.contains(group))
         })
+    }
+
+    /// Whether an operator has changed the rules. The group of a rule may be the only one that can
+    /// be called.
+    fn changes_rules(&self, snapshot: Option<&ServiceSnapshot>) -> bool {
+        let both = self.snapshot.as_deref().zip(snapshot);
+        both.is_some_and(|(current, next)| current.rules != next.rules)
     }
 
     /// Handles timeouts. Returns whether anything changed.
@@ -185,7 +194,10 @@ impl ServiceState {
             let clusters = snapshot
                 .iter()
                 .flat_map(|snapshot| snapshot.clusters.keys().cloned());
-            clusters.collect::<Vec<String>>()
+            let routed = snapshot
+                .as_ref()
+                .map(|snapshot| snapshot.routing.clusters().clone());
+            (clusters.collect::<Vec<String>>(), routed)
         };
         self.changes.any = true;
         self.changes.clusters |= clusters(&before) != clusters(&self.snapshot);
@@ -222,24 +234,24 @@ impl ServiceState {
         let Some(snapshot) = &self.snapshot else {
             return;
         };
-        // The sent and the acknowledged route are still current if their weights are.
+        // The sent and the acknowledged route are still current if their routing is.
         if let Some(last_sent) = &mut self.last_sent
-            && last_sent.weights == snapshot.weights
+            && last_sent.routing == snapshot.routing
         {
             last_sent.revision = snapshot.revision;
             if let Some(acked) = &mut self.acked
-                && acked.weights == snapshot.weights
+                && acked.routing == snapshot.routing
             {
                 acked.revision = snapshot.revision;
             }
         }
     }
 
-    /// Allows the newest route to be sent. Returns whether its weights changed.
+    /// Allows the newest route to be sent. Returns whether it changed.
     pub(super) fn release_route(&mut self) -> bool {
         let before = std::mem::replace(&mut self.sendable, self.snapshot.as_deref().map(Route::of));
         match (&before, &self.sendable) {
-            (Some(before), Some(now)) => before.weights != now.weights,
+            (Some(before), Some(now)) => before.routing != now.routing,
             (before, now) => before.is_some() != now.is_some(),
         }
     }
@@ -275,7 +287,7 @@ impl ServiceState {
             return 0;
         };
         let mut revision = acked.revision;
-        for (name, _) in acked.weights.iter() {
+        for name in acked.routing.clusters() {
             if let Some(newest) = snapshot.clusters.get(name) {
                 endpoints.confirm(name, newest.resource.version, snapshot.revision);
             }

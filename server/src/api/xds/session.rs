@@ -258,6 +258,7 @@ impl Session {
         let audience = self.stream.client().map(|client| Audience {
             has_certificate: client.certificates.is_some(),
             is_envoy: client.is_envoy(),
+            has_group_names: client.edge.has_group_names,
         });
         let audience = audience.unwrap_or_default();
         // Services can change faster than their snapshots are built.

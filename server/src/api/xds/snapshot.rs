@@ -6,11 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use trimtab_registry::instance::Instance;
-use trimtab_registry::name::{Address, GroupName, ServiceName, TlsIdentity};
+use trimtab_registry::name::{Address, GroupName, ServiceName};
+use trimtab_registry::rule::Rules;
 use trimtab_registry::view::ServiceView;
 
-use super::names;
+use super::names::{self, Chosen, Transport};
 use super::resources::{self, Member, Resource};
+use super::routing::{Routing, Shares};
 use crate::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
@@ -28,6 +30,8 @@ const NAMED_INSTANCES_MAX: usize = 250;
 pub struct Audience {
     pub has_certificate: bool,
     pub is_envoy: bool,
+    /// Whether an Envoy serves the names `GROUP.SERVICE`.
+    pub has_group_names: bool,
 }
 
 /// One service at one revision.
@@ -36,9 +40,9 @@ pub struct ServiceSnapshot {
     pub service: ServiceName,
     /// The revision of its view.
     pub revision: u64,
-    /// Clusters that get calls, sorted by name. The weights are above 0 and their sum is a `u32`,
-    /// because clients reject others.
-    pub weights: Arc<[(String, u32)]>,
+    pub routing: Arc<Routing>,
+    /// The rules of its route, also those that do not apply now.
+    pub rules: Rules,
     /// Endpoints of clusters that have any or get calls.
     pub clusters: BTreeMap<String, Endpoints>,
     /// Whether any instance can be called.
@@ -59,15 +63,24 @@ pub struct Endpoints {
     pub is_callable: bool,
 }
 
-/// The instances of a group that have the same TLS identity, or none.
+/// The instances of a group that have the same transport.
 struct GroupPart<'a> {
     group: &'a CoveredGroup<'a>,
-    weight: u64,
+    /// Whether it gets calls by the weights.
+    is_weighted: bool,
     /// Those that can be called.
     members: Vec<Member<'a>>,
 }
 
 impl Audience {
+    /// Only Envoy converts between the versions of HTTP.
+    fn transport(self, instance: &Instance) -> Transport<'_> {
+        Transport {
+            identity: instance.tls_identity().filter(|_| self.has_certificate),
+            protocol: instance.metadata().protocol().filter(|_| self.is_envoy),
+        }
+    }
+
     /// Whether each instance of a group gets a locality, so that load reports name it.
     ///
     /// Envoy ignores localities when it balances. gRPC clients choose a locality at random, and
@@ -83,8 +96,8 @@ impl ServiceSnapshot {
     /// Builds the snapshot of a view. `find` resolves an address, because xDS clients connect only
     /// to IP addresses.
     ///
-    /// A cluster has one TLS setting for all its endpoints. For clients that have a certificate, a
-    /// group has a cluster for each TLS identity of its instances, and one for those without TLS.
+    /// A cluster has one TLS setting and one protocol for all its endpoints. So a group has a
+    /// cluster for each transport of its instances.
     /// Each gets the share of its capacity. So calls continue while a group moves to TLS. Clients
     /// without a certificate try all instances without TLS.
     pub fn of(
@@ -92,15 +105,14 @@ impl ServiceSnapshot {
         audience: Audience,
         find: impl Fn(&Address) -> Option<SocketAddr>,
     ) -> ServiceSnapshot {
-        let has_certificate = audience.has_certificate;
+        let route = view.effective_route();
         let coverage = Coverage::among(view, |instance| find(instance.address()).is_some());
         let is_callable = coverage.level != Level::Nothing;
-        let mut groups: BTreeMap<&GroupName, BTreeMap<Option<&TlsIdentity>, Vec<Member<'_>>>> =
+        let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
             BTreeMap::new();
         for instance in view.instances.iter() {
             let of_group = groups.entry(instance.group()).or_default();
-            let identity = instance.tls_identity().filter(|_| has_certificate);
-            of_group.entry(identity).or_default();
+            of_group.entry(audience.transport(instance)).or_default();
         }
         // With one cluster for each group, the weights are those of the groups.
         let whole = if groups.values().any(|of_group| of_group.len() > 1) {
@@ -108,57 +120,71 @@ impl ServiceSnapshot {
         } else {
             1
         };
-        let mut by_identity: BTreeMap<Option<&TlsIdentity>, Vec<GroupPart<'_>>> = BTreeMap::new();
+        let mut shares = Shares::new();
+        let mut by_transport: BTreeMap<Transport<'_>, Vec<GroupPart<'_>>> = BTreeMap::new();
         for group in &coverage.groups {
             // Without callable instances, use the weights of the route.
             let weight = if is_callable {
                 group.weight
             } else {
-                view.effective_route().weights.get(group.name)
+                route.weights.get(group.name)
             };
             let mut parts = groups.remove(group.name).unwrap_or_default();
-            if parts.is_empty() && weight > 0 {
-                parts.insert(None, Vec::new());
+            if parts.is_empty() && (weight > 0 || route.rules.names(group.name)) {
+                parts.insert(Transport::default(), Vec::new());
             }
             let is_named = audience.reports_instances(view, group);
             for instance in &group.members {
-                let identity = instance.tls_identity().filter(|_| has_certificate);
-                let part = parts.entry(identity).or_default();
+                let part = parts.entry(audience.transport(instance)).or_default();
                 part.extend(member(group, instance, is_named, &find));
             }
             let all: u64 = parts.values().map(|members| capacity(members)).sum();
-            for (identity, members) in parts {
+            for (transport, members) in parts {
                 let share = match all {
                     0 => whole,
                     all => (whole * capacity(&members)).div_ceil(all),
                 };
-                by_identity.entry(identity).or_default().push(GroupPart {
+                shares
+                    .entry(group.name)
+                    .or_default()
+                    .push((transport, share));
+                by_transport.entry(transport).or_default().push(GroupPart {
                     group,
-                    weight: u64::from(weight) * share,
+                    is_weighted: weight > 0 && share > 0,
                     members,
                 });
             }
         }
-        let mut weights = Vec::new();
+        let routing = Routing::new(view, &coverage, &shares, audience.has_group_names);
         let mut clusters = BTreeMap::new();
-        for (identity, parts) in by_identity {
+        for (transport, parts) in by_transport {
             let fallbacks = fallbacks(&parts, coverage.trusts_suspect);
             for part in parts {
-                let name = names::cluster(&view.service, part.group.name, identity);
+                let name =
+                    |chosen| names::cluster(&view.service, part.group.name, transport, chosen);
                 let is_callable = !part.members.is_empty();
+                let mut add = |name: String, tiers: &[Vec<Member<'_>>]| {
+                    let resource = Arc::new(resources::endpoints(&name, tiers));
+                    clusters.insert(
+                        name,
+                        Endpoints {
+                            resource,
+                            is_callable,
+                        },
+                    );
+                };
                 let mut tiers = vec![part.members];
-                if part.weight > 0 {
-                    weights.push((name.clone(), part.weight));
+                // An Envoy may have this cluster from an earlier route.
+                let by_name = name(Chosen::ByName);
+                if audience.is_envoy || routing.clusters().contains(&by_name) {
+                    add(by_name, &tiers);
+                }
+                if part.is_weighted {
                     tiers.extend(fallbacks.iter().cloned());
                 }
-                let endpoints = Endpoints {
-                    resource: Arc::new(resources::endpoints(&name, &tiers)),
-                    is_callable,
-                };
-                clusters.insert(name, endpoints);
+                add(name(Chosen::ByWeight), &tiers);
             }
         }
-        weights.sort();
         let (forbidden, allowed): (Vec<_>, Vec<_>) =
             (coverage.groups.iter()).partition(|group| group.level == Level::Nothing);
         let usable = allowed.iter().filter(|group| !group.members.is_empty());
@@ -167,7 +193,8 @@ impl ServiceSnapshot {
             forbidden: forbidden.iter().map(|group| group.name.clone()).collect(),
             service: view.service.clone(),
             revision: view.revision.0,
-            weights: fit(weights).into(),
+            routing: Arc::new(routing),
+            rules: route.rules.clone(),
             clusters,
             is_callable,
             address_reuse: view.address_reuse.0,
@@ -176,7 +203,7 @@ impl ServiceSnapshot {
 
     /// Whether a cluster gets calls.
     pub fn routes_to(&self, cluster: &str) -> bool {
-        self.weights.iter().any(|(name, _)| name == cluster)
+        self.routing.clusters().contains(cluster)
     }
 }
 
@@ -233,21 +260,6 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
     weighted.chain(others).collect()
 }
 
-/// Scales the weights so that their sum is a `u32` and none is 0.
-fn fit(weights: Vec<(String, u64)>) -> Vec<(String, u32)> {
-    let sum: u64 = weights.iter().map(|(_, weight)| weight).sum();
-    let divisor = match sum / u64::from(u32::MAX) + 1 {
-        1 => 1,
-        // Half of the range, to leave room for weights that are raised to 1.
-        divisor => divisor * 2,
-    };
-    let fitted = weights.into_iter().map(|(name, weight)| {
-        let weight = u32::try_from(weight / divisor).unwrap_or(u32::MAX);
-        (name, weight.max(1))
-    });
-    fitted.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use prost::Message;
@@ -262,7 +274,7 @@ mod tests {
     }
 
     fn weights(snapshot: &ServiceSnapshot) -> Vec<(&str, u32)> {
-        let weights = snapshot.weights.iter();
+        let weights = snapshot.routing.weights.iter();
         weights
             .map(|(name, weight)| (name.as_str(), *weight))
             .collect()
@@ -337,8 +349,8 @@ mod tests {
     fn instances_have_localities_for_envoy_and_while_calls_are_split() {
         let sub_zones = |catalog: &Catalog, is_envoy| -> Vec<String> {
             let audience = Audience {
-                has_certificate: false,
                 is_envoy,
+                ..Audience::default()
             };
             let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
             let body = snapshot.clusters["catalog/v1"].resource.body.value.clone();
@@ -385,7 +397,7 @@ mod tests {
         catalog.register_with_tls("v2", "v2-tls", "127.0.0.1:5001", 100);
         let audience = Audience {
             has_certificate: true,
-            is_envoy: false,
+            ..Audience::default()
         };
         let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
         let of_v1 = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
@@ -410,18 +422,5 @@ mod tests {
         let without_certificate = numeric(&catalog.view());
         assert_eq!(without_certificate.clusters.len(), 2);
         assert_eq!(ports(&without_certificate, "catalog/v2")[0], [4_001, 5_001]);
-    }
-
-    #[test]
-    fn sum_of_weights_fits_into_32_bits() {
-        let names = || (0..100).map(|number| format!("c{number}"));
-        for weight in [1, 10_000, 200_000_000, u32::MAX] {
-            let mut weights: Vec<_> = names().map(|name| (name, u64::from(weight))).collect();
-            weights[0].1 = 1;
-            let weights = fit(weights);
-            let sum: u64 = weights.iter().map(|(_, weight)| u64::from(*weight)).sum();
-            assert!(sum <= u64::from(u32::MAX), "{weight}: {sum}");
-            assert!(weights.iter().all(|(_, weight)| *weight > 0));
-        }
     }
 }

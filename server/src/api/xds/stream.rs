@@ -360,7 +360,7 @@ impl Stream {
             clusters.is_due |= changes.clusters;
             listeners.is_due |= changes.clusters;
             let is_there = |snapshot: &ServiceSnapshot| {
-                snapshot.weights.iter().all(|(name, _)| {
+                snapshot.routing.clusters().iter().all(|name| {
                     let is_empty = !snapshot
                         .clusters
                         .get(name)
@@ -443,7 +443,7 @@ impl Stream {
     fn record_sent_routes(&mut self) {
         for state in self.services.values_mut().filter(|state| state.is_called) {
             state.last_sent = state.sendable.clone().map(|route| match &state.snapshot {
-                Some(newest) if newest.weights == route.weights => Route::of(newest),
+                Some(newest) if newest.routing == route.routing => Route::of(newest),
                 _ => route,
             });
         }

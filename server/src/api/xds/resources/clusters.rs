@@ -7,11 +7,10 @@ use prost::Message;
 use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
 use trimtab_proto::xds::v1::{
     ApiVersion, CircuitBreakers, Cluster, CommonLbConfig, ConfigSource, DiscoveryType,
-    EdsClusterConfig, HttpProtocolOptions, HttpVersions, Nothing, OutlierDetection, Percent,
-    Thresholds,
+    EdsClusterConfig, Nothing, OutlierDetection, Percent, Thresholds,
 };
 
-use super::{Resource, same_stream};
+use super::{Resource, http_options, same_stream};
 use crate::api::xds::client_errors;
 use crate::api::xds::names::{self, Type};
 use crate::api::xds::upstream_tls::{self, CertificateSource};
@@ -47,15 +46,7 @@ pub fn cluster(
     } else {
         (Vec::new(), Vec::new())
     };
-    // Envoy uses the protocol of the incoming call, HTTP/1.1 or HTTP/2. gRPC clients ignore it.
-    let protocols = HttpProtocolOptions {
-        use_downstream_protocol_config: Some(HttpVersions {
-            http_protocol_options: Some(Default::default()),
-            http2_protocol_options: Some(Default::default()),
-        }),
-        http_filters,
-        ..HttpProtocolOptions::default()
-    };
+    let protocols = http_options::upstream(names::protocol(name), http_filters);
     let protocols = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),
         value: protocols.encode_to_vec(),

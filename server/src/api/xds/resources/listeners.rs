@@ -7,7 +7,8 @@ use trimtab_proto::xds::v1::{
     ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds,
 };
 
-use super::{Resource, address, same_stream};
+use super::{Resource, address, http_options, same_stream, sticky};
+use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{EDGE_ROUTE, Type};
 
 const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
@@ -18,7 +19,7 @@ pub const EDGE_LISTENER: &str = "trimtab-edge";
 
 /// The listener that a gRPC client requests for `xds:///NAME`.
 pub fn listener(name: &str, route: &str) -> Resource {
-    let manager = connection_manager(route, false);
+    let manager = connection_manager(route, HttpConnectionManager::default());
     Resource::new(
         Type::Listener,
         &Listener {
@@ -32,10 +33,16 @@ pub fn listener(name: &str, route: &str) -> Resource {
 }
 
 /// A listener of Envoy for all its services.
-pub fn edge_listener(listen: SocketAddr) -> Resource {
+pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
+    let options = HttpConnectionManager {
+        http_filters: edge.sticky.iter().map(|_| sticky::filter()).collect(),
+        use_remote_address: Some(true),
+        xff_num_trusted_hops: edge.trusted_proxies.into(),
+        ..http_options::downstream()
+    };
     let filter = Filter {
         name: "http".to_owned(),
-        typed_config: Some(connection_manager(EDGE_ROUTE, true)),
+        typed_config: Some(connection_manager(EDGE_ROUTE, options)),
     };
     Resource::new(
         Type::Listener,
@@ -50,7 +57,8 @@ pub fn edge_listener(listen: SocketAddr) -> Resource {
     )
 }
 
-fn connection_manager(route: &str, is_edge: bool) -> prost_types::Any {
+/// Adds the route and the router to `manager`.
+fn connection_manager(route: &str, mut manager: HttpConnectionManager) -> prost_types::Any {
     let router = Filter {
         name: "router".to_owned(),
         typed_config: Some(prost_types::Any {
@@ -58,16 +66,12 @@ fn connection_manager(route: &str, is_edge: bool) -> prost_types::Any {
             value: Vec::new(),
         }),
     };
-    let manager = HttpConnectionManager {
-        stat_prefix: route.to_owned(),
-        rds: Some(Rds {
-            config_source: Some(same_stream()),
-            route_config_name: route.to_owned(),
-        }),
-        http_filters: vec![router],
-        use_remote_address: is_edge.then_some(true),
-        ..HttpConnectionManager::default()
-    };
+    manager.http_filters.push(router);
+    manager.stat_prefix = route.to_owned();
+    manager.rds = Some(Rds {
+        config_source: Some(same_stream()),
+        route_config_name: route.to_owned(),
+    });
     prost_types::Any {
         type_url: CONNECTION_MANAGER.to_owned(),
         value: manager.encode_to_vec(),

@@ -4,16 +4,17 @@ use std::collections::BTreeSet;
 
 use http::StatusCode;
 use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
-use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{
-    ClusterWeight, DirectResponseAction, HeaderAppendAction, HeaderMatcher, HeaderValue,
+    ClusterWeight, DataSource, DirectResponseAction, HeaderAppendAction, HeaderValue,
     HeaderValueOption, RetryPolicy, Route, RouteAction, RouteConfiguration, RouteMatch,
     StringMatcher, VirtualHost, WeightedCluster,
 };
 
-use super::Resource;
+use super::{Resource, matchers, sticky};
 use crate::api::xds::client_errors;
+use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{DOMAIN, EDGE_ROUTE, Type};
+use crate::api::xds::routing::{Routing, Split};
 
 /// Envoy appends `1` to the value of this header of each request. A service can register the
 /// address of the Envoy itself. Then a request would go round until the Envoy has no memory left.
@@ -27,94 +28,143 @@ const HOPS_MAX: usize = 8;
 const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
 const RETRIES: u32 = 2;
 
-/// The clusters of a service, for its virtual host.
+/// A service, for its virtual hosts.
 #[derive(Clone, Copy, Debug)]
 pub struct Host<'a> {
     pub service: &'a str,
-    /// Clusters with weights above 0, whose sum is a `u32`.
-    pub weights: &'a [(String, u32)],
+    pub routing: &'a Routing,
 }
 
-/// The route of one service. gRPC clients do not forward requests, and some reject a route that
-/// detects loops.
-pub fn route(host: Host<'_>, is_envoy: bool) -> Resource {
-    let route = RouteConfiguration {
-        name: host.service.to_owned(),
-        virtual_hosts: vec![virtual_host(host, vec!["*".to_owned()])],
-        ..RouteConfiguration::default()
+/// The route of one service. `edge` is `None` for gRPC clients. They do not forward requests, and
+/// some reject a route that detects loops.
+pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
+    let route = match edge {
+        Some(edge) => for_envoy(host.service, only_service(host, edge), edge),
+        None => RouteConfiguration {
+            name: host.service.to_owned(),
+            virtual_hosts: vec![VirtualHost {
+                domains: vec!["*".to_owned()],
+                ..service_host(host)
+            }],
+            ..RouteConfiguration::default()
+        },
     };
-    if is_envoy {
-        Resource::new(Type::Route, &for_envoy(route))
-    } else {
-        Resource::new(Type::Route, &route)
-    }
+    Resource::new(Type::Route, &route)
 }
 
-/// The route of an Envoy at the edge. With one service, it matches every host.
-pub fn edge_route(hosts: &[Host<'_>], takes_all_requests: bool) -> Resource {
-    // Envoy rejects duplicate domains, which the services `a` and `a.trimtab` would cause.
-    let mut known = BTreeSet::new();
-    let virtual_hosts = hosts.iter().map(|host| {
-        let ends = ["", ":*", DOMAIN, ".trimtab:*"].into_iter();
-        let domains = ends.map(|end| format!("{}{end}", host.service));
-        let mut domains: Vec<String> = domains
-            .filter(|domain| known.insert(domain.clone()))
-            .collect();
-        if takes_all_requests {
-            domains.push("*".to_owned());
+/// The route of an Envoy at the edge.
+pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
+    let virtual_hosts = match hosts {
+        [host] if edge.services.len() == 1 => only_service(*host, edge),
+        _ => {
+            let services = hosts.iter().copied().map(service_host);
+            let groups = hosts.iter().copied().flat_map(group_hosts);
+            services.chain(groups).collect()
         }
-        virtual_host(*host, domains)
-    });
-    let route = RouteConfiguration {
-        name: EDGE_ROUTE.to_owned(),
-        virtual_hosts: virtual_hosts.collect(),
-        ..RouteConfiguration::default()
     };
-    Resource::new(Type::Route, &for_envoy(route))
+    Resource::new(Type::Route, &for_envoy(EDGE_ROUTE, virtual_hosts, edge))
 }
 
-fn for_envoy(route: RouteConfiguration) -> RouteConfiguration {
-    RouteConfiguration {
-        response_headers_to_remove: vec![client_errors::HEADER.to_owned()],
-        ..with_loop_detection(route)
+/// A service takes requests for any host, except for the names of groups and of other services.
+/// Otherwise a test of one release could pass on another.
+fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
+    let mut service = service_host(host);
+    service.domains.push("*".to_owned());
+    service.domains.extend(edge.hosts.iter().cloned());
+    // The host itself can be a `GROUP.SERVICE`.
+    let name = host.service.rsplit('.').next().unwrap_or(host.service);
+    let reason = if edge.has_group_names {
+        "no group or service of this listener has this name\n"
+    } else {
+        "names of groups are off: see --group-names and --host of trimtab xds bootstrap\n"
+    };
+    let unknown = VirtualHost {
+        name: "trimtab:unknown".to_owned(),
+        domains: [format!("*.{name}"), format!("*{DOMAIN}")]
+            .into_iter()
+            .flat_map(|domain| [format!("{domain}."), domain])
+            .collect(),
+        routes: vec![refusal(
+            matchers::any_request(),
+            StatusCode::NOT_FOUND,
+            reason,
+        )],
+    };
+    let others = group_hosts(host).chain([unknown]);
+    [service].into_iter().chain(others).collect()
+}
+
+fn service_host(host: Host<'_>) -> VirtualHost {
+    let routing = host.routing;
+    let rules = (routing.rules.iter()).map(|(rule, split)| (matchers::condition(rule), split));
+    let buckets = (routing.buckets.iter()).map(|(range, split)| (matchers::buckets(range), split));
+    let routes = (rules.chain(buckets))
+        .chain([(matchers::any_request(), &routing.weights)])
+        .map(|(matcher, split)| forward(matcher, split));
+    virtual_host(host.service, routes.collect())
+}
+
+fn group_hosts(host: Host<'_>) -> impl Iterator<Item = VirtualHost> {
+    host.routing.group_names.iter().map(|(name, split)| {
+        let route = forward(matchers::any_request(), split);
+        virtual_host(name.as_str(), vec![route])
+    })
+}
+
+fn virtual_host(name: &str, routes: Vec<Route>) -> VirtualHost {
+    VirtualHost {
+        name: name.to_owned(),
+        domains: vec![name.to_owned(), format!("{name}{DOMAIN}")],
+        routes,
     }
 }
 
-fn with_loop_detection(mut route: RouteConfiguration) -> RouteConfiguration {
-    let header = Some(HeaderValue {
-        key: HOP_HEADER.to_owned(),
-        value: format!("%REQ({HOP_HEADER})%1"),
+fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> RouteConfiguration {
+    let has_looped = HeaderMatchSpecifier::StringMatch(StringMatcher {
+        contains: "1".repeat(HOPS_MAX),
+        ..StringMatcher::default()
     });
-    route.request_headers_to_add = vec![HeaderValueOption {
-        header,
-        append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
-    }];
-    let has_looped = HeaderMatcher {
-        name: HOP_HEADER.to_owned(),
-        header_match_specifier: Some(HeaderMatchSpecifier::StringMatch(StringMatcher {
-            contains: "1".repeat(HOPS_MAX),
-            ..StringMatcher::default()
-        })),
-    };
-    let refusal = Route {
-        r#match: Some(RouteMatch {
-            path_specifier: Some(PathSpecifier::Prefix(String::new())),
-            headers: vec![has_looped],
+    let has_looped = matchers::header(HOP_HEADER, has_looped);
+    let end_of_loop = refusal(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
+    // Envoy rejects duplicate domains, which the services `v2.a` and `a` could cause.
+    let mut known = BTreeSet::new();
+    for host in &mut hosts {
+        host.domains.retain(|domain| known.insert(domain.clone()));
+        host.routes.insert(0, end_of_loop.clone());
+    }
+    hosts.retain(|host| !host.domains.is_empty());
+    let hop = HeaderValueOption {
+        header: Some(HeaderValue {
+            key: HOP_HEADER.to_owned(),
+            value: format!("%REQ({HOP_HEADER})%1"),
         }),
+        append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
+    };
+    RouteConfiguration {
+        name: name.to_owned(),
+        virtual_hosts: hosts,
+        request_headers_to_add: vec![hop],
+        response_headers_to_remove: vec![client_errors::HEADER.to_owned()],
+        ignore_port_in_host_matching: true,
+        typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
+    }
+}
+
+fn refusal(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {
+    Route {
+        r#match: Some(matcher),
         route: None,
         direct_response: Some(DirectResponseAction {
-            status: StatusCode::LOOP_DETECTED.as_u16().into(),
-            body: None,
+            status: status.as_u16().into(),
+            body: Some(DataSource {
+                inline_string: reason.to_owned(),
+            }),
         }),
-    };
-    for host in &mut route.virtual_hosts {
-        host.routes.insert(0, refusal.clone());
     }
-    route
 }
 
-fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
-    let clusters = host.weights.iter().map(|(name, weight)| ClusterWeight {
+fn forward(matcher: RouteMatch, split: &Split) -> Route {
+    let clusters = split.iter().map(|(name, weight)| ClusterWeight {
         name: name.clone(),
         weight: Some(*weight),
     });
@@ -123,7 +173,7 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
             clusters: clusters.collect(),
             // Without it, grpc-go before 1.55 rejects the route, and grpc-js-xds 1.14.0 sends all
             // calls to the first cluster.
-            total_weight: Some(host.weights.iter().map(|(_, weight)| weight).sum()),
+            total_weight: Some(split.iter().map(|(_, weight)| weight).sum()),
         }),
         // Disables Envoy's timeout of 15 seconds.
         timeout: Some(prost_types::Duration::default()),
@@ -134,16 +184,9 @@ fn virtual_host(host: Host<'_>, domains: Vec<String>) -> VirtualHost {
         }),
         ..RouteAction::default()
     };
-    VirtualHost {
-        name: host.service.to_owned(),
-        domains,
-        routes: vec![Route {
-            r#match: Some(RouteMatch {
-                path_specifier: Some(PathSpecifier::Prefix(String::new())),
-                headers: Vec::new(),
-            }),
-            route: Some(action),
-            direct_response: None,
-        }],
+    Route {
+        r#match: Some(matcher),
+        route: Some(action),
+        direct_response: None,
     }
 }

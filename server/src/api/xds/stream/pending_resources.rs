@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use trimtab_registry::name::ServiceName;
 
 use super::Stream;
-use crate::api::xds::names::{self, EDGE_ROUTE, Type};
+use crate::api::xds::names::{self, Chosen, EDGE_ROUTE, Type};
 use crate::api::xds::resources::{self, Host, Resource};
 use crate::api::xds::subscription::{Content, SentVersion};
 
@@ -30,7 +30,15 @@ impl Stream {
                     .snapshot
                     .iter()
                     .flat_map(|snapshot| snapshot.clusters.keys());
-                for name in offered.chain(state.retained.keys()) {
+                // Envoy gets a cluster for calls by name when a route needs it. It keeps the
+                // cluster after that, because it reports no calls in flight of a removed one.
+                let is_needed = |name: &&String| {
+                    names::chosen(name) == Chosen::ByWeight
+                        || (state.snapshot.iter()).any(|snapshot| snapshot.routes_to(name))
+                        || self.subscription(Type::Endpoints).names.contains(*name)
+                        || subscription.was_sent(name)
+                };
+                for name in offered.chain(state.retained.keys()).filter(is_needed) {
                     contents.insert(name.clone(), known(cluster(name)));
                 }
             }
@@ -106,9 +114,11 @@ impl Stream {
             (name.clone(), content)
         });
         let mut contents: BTreeMap<_, _> = by_name.collect();
-        let edge = self.client.as_ref().and_then(|client| client.edge.listen);
-        if let Some(listen) = edge.filter(|_| subscription.is_wildcard) {
-            let listener = resources::edge_listener(listen);
+        if subscription.is_wildcard
+            && let Some(client) = &self.client
+            && let Some(listen) = client.edge.listen
+        {
+            let listener = resources::edge_listener(listen, &client.edge);
             contents.insert(resources::EDGE_LISTENER.to_owned(), known(listener));
         }
         contents
@@ -118,7 +128,7 @@ impl Stream {
         let names = self.subscription(Type::Route).names.iter();
         let contents = names.map(|name| {
             let content = match name.as_str() {
-                EDGE_ROUTE => known(self.edge_route()),
+                EDGE_ROUTE => self.edge_route(),
                 name => self.route(name),
             };
             (name.clone(), content)
@@ -128,9 +138,10 @@ impl Stream {
 
     fn route(&self, name: &str) -> Content {
         let service = ServiceName::parse(name).ok();
-        let is_envoy = (self.client.as_ref()).is_some_and(|client| client.is_envoy());
+        let envoy = self.client.as_ref().filter(|client| client.is_envoy());
+        let edge = envoy.map(|envoy| &envoy.edge);
         match service.as_ref().and_then(|service| self.host(service)) {
-            Some(host) => known(resources::route(host, is_envoy)),
+            Some(host) => known(resources::route(host, edge)),
             None => Content::Unknown,
         }
     }
@@ -138,18 +149,20 @@ impl Stream {
     fn host<'a>(&'a self, service: &'a ServiceName) -> Option<Host<'a>> {
         Some(Host {
             service: service.as_str(),
-            weights: &self.services.get(service)?.sendable.as_ref()?.weights,
+            routing: &self.services.get(service)?.sendable.as_ref()?.routing,
         })
     }
 
-    fn edge_route(&self) -> Resource {
+    fn edge_route(&self) -> Content {
+        let Some(client) = &self.client else {
+            return Content::Unknown;
+        };
         let hosts: Vec<Host<'_>> = self
             .edge()
             .iter()
             .filter_map(|service| self.host(service))
             .collect();
-        let named = self.client.as_ref().map(|client| &client.edge.services);
-        resources::edge_route(&hosts, named.is_some_and(|named| named.len() == 1))
+        known(resources::edge_route(&hosts, &client.edge))
     }
 }
 

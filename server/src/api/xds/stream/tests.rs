@@ -30,7 +30,7 @@ const START: Duration = Duration::ZERO;
 fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
     let audience = Audience {
         has_certificate: true,
-        is_envoy: false,
+        ..Audience::default()
     };
     ServiceSnapshot::of(&catalog.view(), audience, Address::numeric)
 }
@@ -428,7 +428,7 @@ proptest! {
         let newest = snapshot(&scenario.catalog);
         if newest.is_callable {
             let last_sent: Vec<(String, u32)> = caller.route.clone().into_iter().collect();
-            prop_assert_eq!(last_sent, newest.weights.to_vec());
+            prop_assert_eq!(last_sent, newest.routing.weights.clone());
             prop_assert_eq!(caller.acked_revision, newest.revision);
         }
     }

@@ -1,0 +1,121 @@
+//! All clients obey the rules of a route alike.
+
+use std::path::Path;
+use std::thread;
+
+use serde::Deserialize;
+use trimtab_proto::v1::Rule;
+use trimtab_tests::eventually::wait_until;
+
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::callers::{Kind, program};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::stage::Stage;
+use crate::table::{self, Cell};
+
+#[derive(Deserialize)]
+struct Vectors {
+    rules: Vec<Rule>,
+    requests: Vec<Vector>,
+}
+
+#[derive(Deserialize)]
+struct Vector {
+    name: String,
+    path: String,
+    headers: Vec<(String, String)>,
+    group: String,
+}
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let vectors = include_str!("../../../../tests/vectors/rules.json");
+    let vectors: Vectors = serde_json::from_str(vectors).expect("vectors");
+    let mut stage = Stage::single(directory);
+    for group in ["v1", "v2", "v3"] {
+        stage.add(group, group);
+    }
+    let ground = stage.ground(installs);
+    let lasting = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
+    let mut probes = Probe::start_each(&lasting, &ground, &Setup::default());
+    no_call_is_lost(&stage, &probes, &vectors.rules);
+
+    stage.console.set_rules(vectors.rules.clone());
+    let longest = format!("{}={}", "n".repeat(64), "v.".repeat(128));
+    route(&stage, &["--cookie", &longest, "--to", "v2"]);
+    route(&stage, &["--header", "x-spare", "--to", "v3", "--fallback"]);
+    // It comes last: after each of its processes, `--wait` waits for it to return.
+    probes.push(Probe::start(Kind::GrpcGo, &ground, &Setup::default()));
+    table::row("test vectors of rules that pass", &probes, |probe| {
+        judge(probe, &vectors.requests)
+    });
+    assert!(program::old_grpc_go(&ground).is_to("v1"));
+    wait_until("calls by rule, apart from the shares", || {
+        let status = stage.console.status()?;
+        let group = status.group("v3")?;
+        assert_eq!(group.calls, group.direct_calls);
+        (group.calls > 0).then_some(())
+    });
+
+    stage.registry.print(&["instance", "drain", SERVICE, "v3"]);
+    let what = "a rule's group has no ready instance: calls fail, unless the rule has a fallback";
+    table::row(what, &probes, |probe| {
+        let call = |header| probe.call(&Request::with_header(header, "1"));
+        let strict = wait_until("the drain", || {
+            Some(call("x-beta")).filter(|call| !call.is_to("v3"))
+        });
+        wait_until("the fallback", || call("x-spare").is_to("v1").then_some(()));
+        let held =
+            strict.error.is_some() && strict.release.is_none() && call("x-other").is_to("v1");
+        Cell::judged(if held { "yes" } else { "no" }.to_owned(), held)
+    });
+}
+
+fn route(stage: &Stage, flags: &[&str]) {
+    stage
+        .registry
+        .print(&[&["route", SERVICE, "--wait"], flags].concat());
+}
+
+fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
+    let request = Request::with_header("x-tester", "alice");
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for _ in 0..5 {
+                stage.console.set_rules(rules.to_vec());
+                stage.console.set_rules(Vec::new());
+            }
+        });
+        table::row(
+            "failed while rules came and went 5 times",
+            probes,
+            |probe| {
+                let mut calls = vec![probe.call(&request)];
+                while !changes.is_finished() {
+                    calls.push(probe.call(&request));
+                }
+                let failed = calls.iter().filter(|call| call.error.is_some()).count();
+                Cell::judged(format!("{failed} of {}", calls.len()), failed == 0)
+            },
+        );
+    });
+}
+
+fn judge(probe: &Probe, vectors: &[Vector]) -> Cell {
+    // grpcurl calls only methods that it knows.
+    let can_send = |vector: &&Vector| probe.kind != Kind::GrpcGo || vector.path == vectors[0].path;
+    let (mut passed, mut all) = (0, 0);
+    for vector in vectors.iter().filter(can_send) {
+        let call = probe.call(&Request {
+            headers: vector.headers.clone(),
+            path: (vector.path != vectors[0].path).then(|| vector.path.clone()),
+        });
+        all += 1;
+        if call.is_to(&vector.group) {
+            passed += 1;
+        } else {
+            println!("{}, {}: {call:?}", probe.kind, vector.name);
+        }
+    }
+    Cell::judged(format!("{passed} of {all}"), passed == all)
+}

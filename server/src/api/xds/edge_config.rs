@@ -1,0 +1,125 @@
+//! The settings of an Envoy, from `trimtab` in the metadata of its node (pure).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use prost_types::Value;
+use prost_types::value::Kind;
+use trimtab_registry::name::ServiceName;
+
+use crate::api::xds::error::XdsError;
+use crate::api::xds::stream::SERVICES_MAX;
+
+const HOSTS_MAX: usize = 64;
+
+/// Maximum length of the name of a host, a header or a cookie.
+const NAME_BYTES_MAX: usize = 253;
+const NAME_RULE: &str = "must be 1 to 253 of [A-Za-z0-9._-]";
+
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct EdgeConfig {
+    /// `services`: the services to route to. Empty: all.
+    pub services: BTreeSet<ServiceName>,
+    /// `listen`: the address of a listener that is served by LDS.
+    pub listen: Option<SocketAddr>,
+    /// `group_names`: whether the host `GROUP.SERVICE` reaches that group.
+    pub has_group_names: bool,
+    /// `hosts`: hosts that reach the only service of a route, although they look like the name of a
+    /// group. In lower case.
+    pub hosts: BTreeSet<String>,
+    /// `sticky_header` or `sticky_cookie`.
+    pub sticky: Option<Sticky>,
+    /// `trusted_proxies`: the number of proxies before the Envoy.
+    pub trusted_proxies: u8,
+}
+
+/// Where Envoy finds the bucket of a user. The names have only `[A-Za-z0-9._-]`.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Sticky {
+    /// The hash of the header with this name.
+    Header(String),
+    /// The cookie with this name, which Envoy sets.
+    Cookie(String),
+}
+
+impl EdgeConfig {
+    pub(super) fn of(fields: &BTreeMap<String, Value>) -> Result<EdgeConfig, XdsError> {
+        let service = |value: &Value| ServiceName::parse_ignoring_case(text(value)?).ok();
+        let rule = format!("must be a list of at most {SERVICES_MAX} names of services");
+        let services = field(fields, "trimtab.services", &rule, |value| {
+            list(value, SERVICES_MAX)?.iter().map(service).collect()
+        })?;
+        let host = |value: &Value| Some(name(value)?.to_ascii_lowercase());
+        let rule = format!("must be a list of at most {HOSTS_MAX} host names without a port");
+        let hosts = field(fields, "trimtab.hosts", &rule, |value| {
+            list(value, HOSTS_MAX)?.iter().map(host).collect()
+        })?;
+        let rule = "must be IP:PORT, for example 127.0.0.1:8080";
+        let listen = field(fields, "trimtab.listen", rule, |value| {
+            text(value)?.parse().ok()
+        })?;
+        let group_names = field(fields, "trimtab.group_names", "must be true or false", flag)?;
+        let proxies = field(fields, "trimtab.trusted_proxies", "must be 0 to 255", count)?;
+        let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
+        let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
+        if header.is_some() && cookie.is_some() {
+            let rule = "must not be set together with trimtab.sticky_header";
+            return Err(XdsError::metadata("trimtab.sticky_cookie", rule));
+        }
+        Ok(EdgeConfig {
+            services: services.unwrap_or_default(),
+            listen,
+            has_group_names: group_names.unwrap_or_default(),
+            hosts: hosts.unwrap_or_default(),
+            sticky: header.map(Sticky::Header).or(cookie.map(Sticky::Cookie)),
+            trusted_proxies: proxies.unwrap_or_default(),
+        })
+    }
+}
+
+/// Reads an optional field. It breaks `rule` if `parse` returns `None`.
+fn field<T>(
+    fields: &BTreeMap<String, Value>,
+    path: &'static str,
+    rule: &str,
+    parse: impl Fn(&Value) -> Option<T>,
+) -> Result<Option<T>, XdsError> {
+    let value = fields.get(path.trim_start_matches("trimtab."));
+    let parsed = value.map(|value| parse(value).ok_or_else(|| XdsError::metadata(path, rule)));
+    parsed.transpose()
+}
+
+pub(super) fn text(value: &Value) -> Option<&str> {
+    match &value.kind {
+        Some(Kind::StringValue(text)) => Some(text),
+        _ => None,
+    }
+}
+
+fn name(value: &Value) -> Option<String> {
+    let name = text(value)?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
+    is_valid.then(|| name.to_owned())
+}
+
+fn list(value: &Value, length_max: usize) -> Option<&[Value]> {
+    match &value.kind {
+        Some(Kind::ListValue(list)) if list.values.len() <= length_max => Some(&list.values),
+        _ => None,
+    }
+}
+
+fn flag(value: &Value) -> Option<bool> {
+    match value.kind {
+        Some(Kind::BoolValue(flag)) => Some(flag),
+        _ => None,
+    }
+}
+
+fn count(value: &Value) -> Option<u8> {
+    match value.kind {
+        Some(Kind::NumberValue(number)) if f64::from(number as u8) == number => Some(number as u8),
+        _ => None,
+    }
+}

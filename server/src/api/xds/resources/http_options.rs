@@ -1,0 +1,106 @@
+//! The HTTP settings of Envoy that differ from its defaults. `docs/xds/envoy.md` lists them all.
+//!
+//! A request that an instance accepts directly should also pass the Envoy.
+
+use std::time::Duration;
+
+use trimtab_proto::xds::v1::{
+    CommonHttpProtocolOptions, Filter, Http1ProtocolOptions, Http2ProtocolOptions,
+    HttpConnectionManager, HttpProtocolOptions, HttpVersions, RegexMatcher,
+    ServerHeaderTransformation, StringMatcher, UpgradeConfig,
+};
+use trimtab_registry::instance::Protocol;
+
+/// Limits of the headers of a request or a response.
+const HEADERS_KIB_MAX: u32 = 256;
+const HEADERS_MAX: u32 = 1_000;
+
+/// WebSockets, event streams and long polls can be quiet for long. The limit frees the calls of
+/// peers that have vanished.
+const QUIET_CALL_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
+
+/// Without these two, a slow caller could hold memory for [`QUIET_CALL_TIMEOUT`].
+const REQUEST_HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// A request fails if an HTTP/1.1 instance closes the idle connection at that moment. So Envoy
+/// closes it first. gunicorn waits 2 seconds, Node.js and uvicorn 5.
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Envoy answers an unknown upgrade with 403. A server may ignore the offer, so Envoy removes all
+/// but `websocket`. RE2 has no negation, and no other upgrade of HTTP/1.1 starts with this letter.
+const IGNORED_UPGRADES: &str = "[^wW].*";
+
+/// The settings for connections from callers.
+pub(super) fn downstream() -> HttpConnectionManager {
+    let ignored_upgrades = StringMatcher {
+        safe_regex: Some(RegexMatcher {
+            google_re2: None,
+            regex: IGNORED_UPGRADES.to_owned(),
+        }),
+        ..StringMatcher::default()
+    };
+    HttpConnectionManager {
+        http_protocol_options: Some(Http1ProtocolOptions {
+            accept_http_10: true,
+            default_host_for_http_10: "localhost".to_owned(),
+            enable_trailers: true,
+            allow_custom_methods: true,
+            ignore_http_11_upgrade: vec![ignored_upgrades],
+        }),
+        http2_protocol_options: Some(http2()),
+        common_http_protocol_options: Some(CommonHttpProtocolOptions {
+            max_headers_count: Some(HEADERS_MAX),
+            ..CommonHttpProtocolOptions::default()
+        }),
+        max_request_headers_kb: Some(HEADERS_KIB_MAX),
+        upgrade_configs: vec![UpgradeConfig {
+            upgrade_type: "websocket".to_owned(),
+        }],
+        // The instance decides whether it wants the body.
+        proxy_100_continue: true,
+        server_header_transformation: ServerHeaderTransformation::PassThrough.into(),
+        stream_idle_timeout: QUIET_CALL_TIMEOUT.try_into().ok(),
+        request_headers_timeout: REQUEST_HEADERS_TIMEOUT.try_into().ok(),
+        stream_flush_timeout: FLUSH_TIMEOUT.try_into().ok(),
+        ..HttpConnectionManager::default()
+    }
+}
+
+/// The settings for connections to instances with this protocol. Without one, Envoy uses the
+/// version of each request. gRPC clients ignore all of it.
+pub(super) fn upstream(protocol: Option<Protocol>, filters: Vec<Filter>) -> HttpProtocolOptions {
+    let http1 = Http1ProtocolOptions {
+        enable_trailers: true,
+        ..Http1ProtocolOptions::default()
+    };
+    let may_be_http1 = protocol != Some(Protocol::Http2);
+    let versions = HttpVersions {
+        http_protocol_options: may_be_http1.then_some(http1),
+        http2_protocol_options: (protocol != Some(Protocol::Http1)).then(http2),
+    };
+    let (explicit_http_config, use_downstream_protocol_config) = match protocol {
+        Some(_) => (Some(versions), None),
+        None => (None, Some(versions)),
+    };
+    let idle_timeout = IDLE_CONNECTION_TIMEOUT.try_into().ok();
+    HttpProtocolOptions {
+        common_http_protocol_options: Some(CommonHttpProtocolOptions {
+            idle_timeout: idle_timeout.filter(|_| may_be_http1),
+            max_headers_count: Some(HEADERS_MAX),
+            max_response_headers_kb: Some(HEADERS_KIB_MAX),
+        }),
+        explicit_http_config,
+        use_downstream_protocol_config,
+        http_filters: filters,
+    }
+}
+
+fn http2() -> Http2ProtocolOptions {
+    Http2ProtocolOptions {
+        // For WebSockets.
+        allow_connect: true,
+        // Otherwise one invalid message ends all calls on its connection.
+        override_stream_error_on_invalid_http_message: Some(true),
+    }
+}

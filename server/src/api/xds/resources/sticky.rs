@@ -1,0 +1,43 @@
+//! Makes Envoy keep each user on one release.
+//!
+//! A Lua filter gives each request the bucket of its user, before Envoy chooses the route. Envoy's
+//! own hash policy sets its cookie only after that, so the first request could go to another
+//! release. The script is a part of the route configuration, so that it works on any listener.
+
+use prost::Message;
+use trimtab_proto::xds::v1::{DataSource, Filter, LuaPerRoute};
+
+use crate::api::xds::edge_config::Sticky;
+
+const FILTER: &str = "trimtab.sticky";
+const LUA: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua";
+const LUA_PER_ROUTE: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.LuaPerRoute";
+
+/// The filter of the listener, without a script.
+pub(super) fn filter() -> Filter {
+    Filter {
+        name: FILTER.to_owned(),
+        typed_config: Some(prost_types::Any {
+            type_url: LUA.to_owned(),
+            value: Vec::new(),
+        }),
+    }
+}
+
+/// The name of the filter, and its script.
+pub(super) fn script(sticky: &Sticky) -> (String, prost_types::Any) {
+    let setting = match sticky {
+        Sticky::Header(name) => format!("local HEADER = '{name}'\n"),
+        Sticky::Cookie(name) => format!("local COOKIE = '{name}'\n"),
+    };
+    let script = LuaPerRoute {
+        source_code: Some(DataSource {
+            inline_string: setting + include_str!("sticky.lua"),
+        }),
+    };
+    let script = prost_types::Any {
+        type_url: LUA_PER_ROUTE.to_owned(),
+        value: script.encode_to_vec(),
+    };
+    (FILTER.to_owned(), script)
+}
