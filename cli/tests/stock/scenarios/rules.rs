@@ -61,10 +61,13 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let what = "a rule's group has no ready instance: calls fail, unless the rule has a fallback";
     table::row(what, &probes, |probe| {
         let call = |header| probe.call(&Request::with_header(header, "1"));
+        wait_until("the fallback", || call("x-spare").is_to("v1").then_some(()));
+        if probe.kind == Kind::GrpcGo {
+            return Cell::cannot("1.61 fails the call only at its deadline");
+        }
         let strict = wait_until("the drain", || {
             Some(call("x-beta")).filter(|call| !call.is_to("v3"))
         });
-        wait_until("the fallback", || call("x-spare").is_to("v1").then_some(()));
         let held =
             strict.error.is_some() && strict.release.is_none() && call("x-other").is_to("v1");
         Cell::judged(if held { "yes" } else { "no" }.to_owned(), held)
@@ -79,6 +82,8 @@ fn route(stage: &Stage, flags: &[&str]) {
 
 fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
     let request = Request::with_header("x-tester", "alice");
+    // A client connects to the registry with its first call.
+    assert!(probes.iter().all(|probe| probe.call(&request).is_to("v1")));
     thread::scope(|scope| {
         let changes = scope.spawn(|| {
             for _ in 0..5 {
