@@ -32,6 +32,7 @@ pub(crate) mod rollouts;
 pub(crate) mod save_snapshot;
 mod stored_state;
 mod teardown_guard;
+mod unsupported_settings;
 
 /// Executes the requests of operators. A replica has one; clones share its limits.
 ///

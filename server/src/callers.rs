@@ -7,4 +7,5 @@ pub mod connected;
 pub mod counts;
 pub mod lost_callers;
 pub mod poller;
+pub mod program;
 pub mod wait_after_loss;

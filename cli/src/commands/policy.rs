@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
-use trimtab_proto::v1::{GetRouteResponse, Route};
+use trimtab_proto::v1::{GetRouteResponse, Route, UnsupportedSetting};
 
 use crate::args::{self, ChangeArgs};
 use crate::change;
@@ -18,8 +18,9 @@ use crate::output::route;
 use crate::output::table::{Cell, FAINT, NOTICE, PLAIN, Table};
 
 pub(crate) const EXAMPLES: &str = "\
-Without settings, the command shows the policy. Settings apply to all groups of the service and
-reach all callers at once. Weights and all other settings stay as they are.
+Without settings, the command shows the policy, and names the connected callers that cannot obey
+it. Settings apply to all groups of the service and reach all callers at once. Weights and all other
+settings stay as they are.
 
 Examples:
   trimtab policy catalog
@@ -128,13 +129,35 @@ pub(crate) async fn run(args: &PolicyArgs, context: &Context) -> Result<(), CliE
     if !args.settings.are_given() {
         let route = context.admin.route(&args.service).await?;
         context.note_if_stale(route.possibly_stale);
-        return context.output.result(&route, shown);
+        context.output.result(&route, shown)?;
+        warn_of_unsupported(context, &args.service).await;
+        return Ok(());
     }
     let edit = |current: &Route| ServiceShift {
         policy: Some(args.settings.applied_to(route::policy(current))),
         ..ServiceShift::new(&args.service, ShiftTarget::Keep)
     };
     change::edit(context, &args.change, &args.service, false, edit).await
+}
+
+/// Names the connected callers that cannot obey a setting.
+async fn warn_of_unsupported(context: &Context, service: &str) {
+    let warnings = match context.admin.describe(service).await {
+        Ok(status) => {
+            let unsupported = status.unsupported.iter().map(unsupported);
+            unsupported.chain(status.warnings.iter().cloned()).collect()
+        }
+        Err(error) => vec![format!(
+            "cannot tell which callers obey the policy: {error}"
+        )],
+    };
+    context.output.warnings(&warnings);
+}
+
+fn unsupported(found: &UnsupportedSetting) -> String {
+    let (setting, callers, kind) = (&found.setting, found.callers, &found.kind);
+    let (names, reason) = (found.names.join(", "), &found.reason);
+    format!("{setting} is not obeyed by {kind}: {reason}. Callers ({callers}): {names}")
 }
 
 fn shown(current: &GetRouteResponse) -> String {

@@ -7,6 +7,7 @@ mod faults;
 mod older;
 mod over_tls;
 mod plain_http;
+mod policy;
 mod protos;
 mod proxy_loop;
 mod quiet_call;
@@ -54,6 +55,18 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "users_stay_on_one_release",
         play: sticky::play,
+    },
+    Scenario {
+        name: "policy_ejects_an_instance_but_no_release",
+        play: policy::ejection,
+    },
+    Scenario {
+        name: "policy_chooses_the_instance",
+        play: policy::balancing,
+    },
+    Scenario {
+        name: "policy_raises_new_groups_and_instances_slowly",
+        play: policy::ramps,
     },
     Scenario {
         name: "a_refusal_is_shown_to_the_operator",

@@ -14,7 +14,7 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::text::Identity;
 
 use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
-use crate::admin::{Admin, error_rate_guard};
+use crate::admin::{Admin, error_rate_guard, unsupported_settings};
 use crate::convert;
 use crate::raft::transport::requests::ASK_TIMEOUT;
 use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
@@ -41,8 +41,9 @@ impl Admin {
             Outcome::Shifted(outcome) => {
                 let (revision, changes) = routed(&outcome);
                 let notes = notes.into_iter().filter(|_| !changes.is_empty());
+                let unsupported = self.find_unsupported(&outcome).await;
                 let warnings = outcome.warnings.into_iter().chain(failures).chain(notes);
-                let warnings = warnings.collect();
+                let warnings = warnings.chain(unsupported).collect();
                 Ok(ShiftResponse {
                     revision,
                     changes,
@@ -203,6 +204,30 @@ impl Admin {
             }
         }
         Ok((failures, warnings))
+    }
+
+    /// Warnings about the changed settings that connected callers cannot obey.
+    async fn find_unsupported(&self, outcome: &Routed) -> Vec<String> {
+        let changes = outcome.changes.iter().filter_map(|change| {
+            let (before, after) = (change.before.as_deref()?, &*change.after);
+            unsupported_settings::may_warn(before, after).then_some((
+                &change.service,
+                before,
+                after,
+            ))
+        });
+        let changes: Vec<_> = changes.collect();
+        if changes.is_empty() {
+            return Vec::new();
+        }
+        let services: Vec<_> = changes.iter().map(|change| change.0.clone()).collect();
+        let acks = self.context.ack_collector.collect(&services).await;
+        let warnings = changes.into_iter().flat_map(|(service, before, after)| {
+            let callers: Vec<_> = acks.callers_of(service).collect();
+            let warnings = unsupported_settings::warnings(before, after, &callers).into_iter();
+            warnings.map(move |warning| format!("{service}: {warning}"))
+        });
+        warnings.collect()
     }
 
     /// Refuses a teardown while callers may still use the group. Sets the expected route revision

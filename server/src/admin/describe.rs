@@ -18,7 +18,7 @@ use trimtab_registry::view::ServiceView;
 use crate::admin::Admin;
 use crate::admin::alarms::{self, other_replicas};
 use crate::admin::stored_state::StoredState;
-use crate::admin::{callers_behind, health};
+use crate::admin::{callers_behind, health, unsupported_settings};
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
@@ -151,6 +151,7 @@ fn describe(
         status.in_flight = calls.fold(0, u64::saturating_add);
     }
     let stock = stock_callers(&view.service, cluster);
+    let all: Vec<&CallerAck> = cluster.callers_of(&view.service).collect();
     let behind = callers_behind::list(&acks, &details.stored.changes);
     described.alarms.extend(alarms::callers::rejections(&stock));
     described
@@ -168,6 +169,7 @@ fn describe(
             .iter()
             .map(|instance| detail(instance, load))
             .collect(),
+        unsupported: unsupported_settings::list(&view.route, &all),
         unreachable_replicas: acks.unreachable.clone(),
         callers_behind: callers_behind::messages(&behind),
         stock_callers_total: stock.len() as u32,

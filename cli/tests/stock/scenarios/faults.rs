@@ -83,6 +83,9 @@ fn with_releases(directory: &Path) -> Stage {
         stage.instances.start(&stage.console, group, id, faults);
     }
     stage.console.weights(&[("v1", 50), ("v2", 50)]);
+    // An ejected instance fails too few calls for an alarm.
+    let policy = ["policy", SERVICE, "--eject-after", "off"];
+    stage.registry.print(&policy);
     stage
 }
 

@@ -10,9 +10,7 @@ use crate::calls::now;
 use crate::installs::Installs;
 use crate::stage::Stage;
 
-/// Envoy is not in this test. It tries dead instances again every few seconds, so some calls fail
-/// (docs/xds/envoy.md).
-const STOCK: [Kind; 2] = [Kind::Grpcio, Kind::GrpcJs];
+const STOCK: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
 /// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens
 /// it again.

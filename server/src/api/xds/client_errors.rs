@@ -12,9 +12,6 @@ use trimtab_proto::xds::v1::{
     HeaderValueOption, Mutations,
 };
 
-/// Major and minor version of the oldest Envoy that is known to accept the filter.
-pub(super) const ENVOY_VERSION_MIN: (u32, u32) = (1, 40);
-
 pub(super) const HEADER: &str = "endpoint-load-metrics";
 
 /// If an instance sets this header, Envoy reads it in place of [`HEADER`].

@@ -12,6 +12,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::given_up::OpenCalls;
 use super::names::Chosen;
+use super::resources::ClusterPolicy;
 use super::{client_errors, names};
 use crate::callers::connected::in_flight::CallsByGroup;
 use crate::load::convert::time_in_flight;
@@ -25,6 +26,9 @@ pub(super) struct LoadReader {
     is_envoy: bool,
     /// Only of an Envoy.
     open_calls: HashMap<(ServiceName, InstanceId, Chosen), OpenCalls>,
+    /// The policies of the clusters with these calls, at the last report and at this one.
+    earlier_policies: HashMap<(ServiceName, GroupName), ClusterPolicy>,
+    policies: HashMap<(ServiceName, GroupName), ClusterPolicy>,
 }
 
 /// What the calls of one cluster count for.
@@ -48,6 +52,8 @@ impl LoadReader {
         LoadReader {
             is_envoy,
             open_calls: HashMap::new(),
+            earlier_policies: HashMap::new(),
+            policies: HashMap::new(),
         }
     }
 
@@ -65,6 +71,7 @@ impl LoadReader {
     ) -> Report {
         let mut report = Report::default();
         let mut earlier = mem::take(&mut self.open_calls);
+        self.earlier_policies = mem::take(&mut self.policies);
         for cluster in clusters {
             let Some((service, routed)) = names::group(&cluster.cluster_name) else {
                 continue;
@@ -138,6 +145,20 @@ impl LoadReader {
         }
     }
 
+    /// Whether the cluster of a group has changed since the last report. Envoy reports no outcome
+    /// for the calls that were in flight in the old one.
+    fn is_replaced(&mut self, view: &ServiceView, group: &GroupName) -> bool {
+        let key = (view.service.clone(), group.clone());
+        let earlier = self.earlier_policies.get(&key);
+        let policy = self.policies.entry(key).or_insert_with(|| {
+            let ready = (view.instances.iter())
+                .filter(|instance| instance.group() == group && instance.status() == Status::Ready);
+            // The policy tells only one instance from several.
+            ClusterPolicy::new(&view.effective_route().policy, ready.take(2).count())
+        });
+        earlier.is_some_and(|earlier| earlier != policy)
+    }
+
     /// The calls to an instance that callers of this Envoy gave up.
     fn given_up(
         &mut self,
@@ -148,8 +169,11 @@ impl LoadReader {
     ) -> Load {
         // Envoy stops reporting an endpoint when it is removed, also if its calls succeed later.
         let instance = view.instances.get(id);
-        if instance.is_none_or(|instance| instance.status() != Status::Ready) {
+        let Some(instance) = instance.filter(|instance| instance.status() == Status::Ready) else {
             return Load::default();
+        };
+        if self.is_replaced(view, instance.group()) {
+            open = OpenCalls::default();
         }
         let given_up = open.add(stats);
         if !open.is_empty() {

@@ -8,11 +8,11 @@ use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
 use trimtab_registry::printable::chosen_name;
 
-use crate::api::xds::client_errors::ENVOY_VERSION_MIN;
 use crate::api::xds::edge_config::{EdgeConfig, text};
 use crate::api::xds::error::XdsError;
 use crate::api::xds::upstream_tls::CertificateSource;
 use crate::callers::connected::DNS;
+use crate::callers::program::Program;
 
 /// Maximum length of the name and version of a program.
 const KIND_LENGTH_MAX: usize = 64;
@@ -27,6 +27,7 @@ pub struct ClientInfo {
     pub name: String,
     /// Program and version, such as `envoy 1.40.0`.
     pub kind: String,
+    pub program: Program,
     /// The zone of its locality. May be empty.
     pub zone: String,
     /// Settings for an Envoy at the edge.
@@ -68,6 +69,7 @@ impl ClientInfo {
         };
         Ok(ClientInfo {
             name: chosen_name(&node.id),
+            program: Program::of(&kind),
             kind,
             zone: chosen_name(&node.locality.unwrap_or_default().zone),
             edge: EdgeConfig::of(&fields)?,
@@ -76,16 +78,7 @@ impl ClientInfo {
     }
 
     pub fn is_envoy(&self) -> bool {
-        self.kind.starts_with("envoy")
-    }
-
-    /// Whether this is an Envoy that accepts the filter for client errors.
-    pub fn reports_client_errors(&self) -> bool {
-        let version = || {
-            let mut numbers = self.kind.strip_prefix("envoy ")?.split('.');
-            Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
-        };
-        version().is_some_and(|version: (u32, u32)| version >= ENVOY_VERSION_MIN)
+        self.program.is_envoy()
     }
 }
 
@@ -158,24 +151,6 @@ mod tests {
         );
         assert_eq!(client.edge.services.len(), 1);
         assert_eq!(client.edge.listen, "127.0.0.1:8080".parse().ok());
-    }
-
-    #[test]
-    fn only_recent_envoys_report_client_errors() {
-        for (kind, expected) in [
-            ("envoy 1.40.0", true),
-            ("envoy 2.0.0", true),
-            ("envoy 1.39.9", false),
-            ("envoy 1.5.0", false),
-            ("envoy", false),
-            ("gRPC Go 1.44.0", false),
-        ] {
-            let client = ClientInfo {
-                kind: kind.to_owned(),
-                ..ClientInfo::default()
-            };
-            assert_eq!(client.reports_client_errors(), expected, "{kind}");
-        }
     }
 
     #[test]

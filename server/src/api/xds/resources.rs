@@ -11,12 +11,15 @@ use trimtab_proto::xds::discovery::v3::Any;
 use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
 use trimtab_proto::xds::v1::{Address, ApiVersion, ConfigSource, Nothing, SocketAddress};
 
+pub use self::cluster_policy::ClusterPolicy;
 pub use self::clusters::cluster;
-pub use self::endpoints::{Member, endpoints};
+pub use self::endpoints::{Member, Weighting, endpoints, no_endpoints};
 pub use self::listeners::{EDGE_LISTENER, edge_listener, listener};
 pub use self::routes::{Host, edge_route, route};
 use super::names::Type;
 
+mod attempts;
+mod cluster_policy;
 mod clusters;
 mod endpoints;
 mod http_options;

@@ -171,12 +171,17 @@ mod tests {
     use trimtab_registry::name::Address;
 
     use super::*;
-    use crate::api::xds::snapshot::{Audience, ServiceSnapshot};
+    use crate::api::xds::snapshot::{Audience, Preferences, ServiceSnapshot};
     use crate::views::fallback::testing::Catalog;
 
     /// Each range with its cluster.
     fn buckets(catalog: &Catalog) -> Vec<String> {
-        let snapshot = ServiceSnapshot::of(&catalog.view(), Audience::default(), Address::numeric);
+        let snapshot = ServiceSnapshot::of(
+            &catalog.view(),
+            Audience::default(),
+            &Preferences::default(),
+            Address::numeric,
+        );
         let buckets = snapshot.routing.buckets.iter();
         buckets
             .map(|(range, split)| format!("{range:?} {}", split[0].0))

@@ -1,13 +1,13 @@
 //! State of one service on one xDS stream: what was sent, and which clusters the client may still
 //! call (pure).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_registry::limits::GROUPS_MAX;
 
-use super::resources::{self, Resource};
+use super::resources::{self, ClusterPolicy, Resource};
 use crate::api::xds::routing::Routing;
 use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::TypeSubscription;
@@ -54,16 +54,19 @@ impl Route {
 pub(super) struct RetainedCluster {
     /// Its last endpoints. `None` if the client got it on another stream.
     pub(super) resource: Option<Arc<Resource>>,
+    policy: ClusterPolicy,
     /// Time until which to wait for calls that already chose the cluster.
     sent_by: Option<Duration>,
 }
 
 /// Changes that were not handled yet.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Changes {
     pub(super) any: bool,
     /// Clusters were added or removed, also in the route.
     pub(super) clusters: bool,
+    /// The clusters whose policy has changed.
+    pub(super) replaced: BTreeSet<String>,
 }
 
 #[derive(Debug, Default)]
@@ -177,18 +180,29 @@ impl ServiceState {
         parts.map(|bytes| RETAINED_BYTES + bytes).sum()
     }
 
+    /// The policy of a cluster. A retained cluster keeps its last one.
+    pub(super) fn policy(&self, cluster: &str) -> ClusterPolicy {
+        let offered = (self.snapshot.as_ref()).and_then(|snapshot| snapshot.clusters.get(cluster));
+        let retained = self.retained.get(cluster).map(|retained| retained.policy);
+        (retained.or(offered.map(|offered| offered.policy))).unwrap_or_default()
+    }
+
     /// Adds a cluster that the client got on another stream.
     pub(super) fn retain_unknown(&mut self, cluster: &str) {
         self.retained
             .entry(cluster.to_owned())
             .or_insert(RetainedCluster {
                 resource: None,
+                policy: ClusterPolicy::default(),
                 sent_by: None,
             });
     }
 
     fn apply(&mut self, now: Duration, snapshot: Option<Arc<ServiceSnapshot>>) {
         let has_reused_address = self.has_reused_address(snapshot.as_deref());
+        let next = snapshot.iter().flat_map(|snapshot| &snapshot.clusters);
+        let replaced = next.filter(|(name, next)| next.policy != self.policy(name));
+        let replaced: Vec<String> = replaced.map(|(name, _)| name.clone()).collect();
         let before = std::mem::replace(&mut self.snapshot, snapshot);
         let clusters = |snapshot: &Option<Arc<ServiceSnapshot>>| {
             let clusters = snapshot
@@ -217,17 +231,20 @@ impl ServiceState {
             if endpoints.is_callable && !is_in_use(name) && self.retained.len() < RETAINED_MAX {
                 let retained = RetainedCluster {
                     resource: Some(Arc::clone(&endpoints.resource)),
+                    policy: endpoints.policy,
                     sent_by: Some(now + DRAIN_TIME),
                 };
                 self.retained.insert(name.clone(), retained);
             }
         }
+        let replaced = replaced.into_iter();
+        (self.changes.replaced).extend(replaced.filter(|name| !self.retained.contains_key(name)));
         // A client with `ignore_resource_deletion` would call the instances of a removed service
         // for ever, also revoked ones.
         if has_reused_address || self.snapshot.is_none() {
             for (name, retained) in &mut self.retained {
                 if let Some(resource) = &mut retained.resource {
-                    *resource = Arc::new(resources::endpoints(name, &[]));
+                    *resource = Arc::new(resources::no_endpoints(name));
                 }
             }
         }
@@ -292,7 +309,7 @@ impl ServiceState {
                 endpoints.confirm(name, newest.resource.version, snapshot.revision);
             }
             let sent = endpoints.accepted.get(name);
-            let Some(sent) = sent.filter(|_| clusters.accepted.contains_key(name)) else {
+            let Some(sent) = sent.filter(|_| clusters.has_accepted(name)) else {
                 return 0;
             };
             revision = revision.min(sent.revision);

@@ -19,8 +19,7 @@ use trimtab_registry::name::ServiceName;
 use super::stream::{Action, Stream};
 use crate::admission::quota::Permit;
 use crate::api::xds::error::XdsError;
-use crate::api::xds::snapshot::Audience;
-use crate::api::xds::snapshot_cache::{CacheLookup, SnapshotCache};
+use crate::api::xds::snapshot_cache::{CacheLookup, FollowedService, SnapshotCache};
 use crate::auth::client_connection::ClientConnection;
 use crate::callers::connected::{Callers, ConnectionId};
 use crate::load::reports::Reports;
@@ -57,7 +56,7 @@ pub(super) struct Session {
     requests: Streaming<DiscoveryRequest>,
     stream: Stream,
     notifier: Arc<Notifier>,
-    services: HashMap<ServiceName, Subscription>,
+    services: HashMap<ServiceName, Watched>,
     /// For the services and resources of the stream.
     permit: Permit,
     /// Services with host names, to be updated after each round of lookups.
@@ -73,6 +72,14 @@ pub(super) struct Session {
     /// Wakes the task of the stream. That task polls the session only while the client has room for
     /// a response.
     waker: Waker,
+}
+
+/// A service of a stream.
+struct Watched {
+    subscription: Subscription,
+    followed: Arc<Mutex<FollowedService>>,
+    /// When its snapshot changes without a new view.
+    expires: Option<Duration>,
 }
 
 impl Drop for Session {
@@ -214,11 +221,16 @@ impl Session {
         for action in self.stream.actions() {
             match action {
                 Action::Watch(service) => {
-                    let state = self.shared.views.subscribe(&service, &self.notifier);
-                    self.services.insert(service, state);
+                    let watched = Watched {
+                        subscription: self.shared.views.subscribe(&service, &self.notifier),
+                        followed: self.shared.snapshots.follow(&service),
+                        expires: None,
+                    };
+                    self.services.insert(service, watched);
                 }
                 Action::Unwatch(service) => {
                     self.services.remove(&service);
+                    self.shared.snapshots.unfollow(&service);
                     sparse_map::shrink(&mut self.services);
                     self.with_host_names.remove(&service);
                     self.notifier.forget(&service);
@@ -253,28 +265,32 @@ impl Session {
                 .with_host_names
                 .iter()
                 .filter_map(|name| self.services.get(name));
-            with_host_names.for_each(Subscription::notify);
+            with_host_names.for_each(|watched| watched.subscription.notify());
         }
-        let audience = self.stream.client().map(|client| Audience {
-            has_certificate: client.certificates.is_some(),
-            is_envoy: client.is_envoy(),
-            has_group_names: client.edge.has_group_names,
-        });
-        let audience = audience.unwrap_or_default();
         // Services can change faster than their snapshots are built.
         for _ in 0..CHANGES_PER_POLL {
             let Some(service) = self.notifier.pop() else {
                 break;
             };
-            let Some(state) = self.services.get(&service) else {
+            let (Some(watched), Some(client)) =
+                (self.services.get_mut(&service), self.stream.client())
+            else {
                 continue;
             };
-            let answer = (self.shared.snapshots).of(&state.latest(), audience);
-            let has_names = !matches!(answer, CacheLookup::Ready(_, false));
-            if let CacheLookup::Ready(snapshot, _) = answer {
-                let now = self.shared.started.elapsed();
-                self.stream.update_service(now, &service, snapshot);
-            }
+            let (latest, now) = (watched.subscription.latest(), self.shared.started.elapsed());
+            let has_names =
+                match (self.shared.snapshots).of(&latest, &watched.followed, client, now) {
+                    CacheLookup::Ready {
+                        snapshot,
+                        has_names,
+                        expires,
+                    } => {
+                        watched.expires = expires;
+                        self.stream.update_service(now, &service, snapshot);
+                        has_names
+                    }
+                    CacheLookup::Pending => true,
+                };
             if has_names {
                 self.with_host_names.insert(service)
             } else {
@@ -286,6 +302,18 @@ impl Session {
         }
         self.run_actions();
         self.count_subscriptions()
+    }
+
+    /// Marks the services whose snapshots have expired as changed, which wakes the task. Returns
+    /// the time of the next expiry.
+    fn expire_snapshots(&mut self, now: Duration) -> Option<Duration> {
+        let expiries = self.services.values_mut().filter_map(|watched| {
+            if watched.expires.take_if(|at| *at <= now).is_some() {
+                watched.subscription.notify();
+            }
+            watched.expires
+        });
+        expiries.min()
     }
 
     fn poll_response(
@@ -307,7 +335,8 @@ impl Session {
             if let Some(response) = response {
                 return Ok(Poll::Ready(Some(response)));
             }
-            let Some(due) = self.stream.due(now) else {
+            let expiry = self.expire_snapshots(now);
+            let Some(due) = self.stream.due(now).into_iter().chain(expiry).min() else {
                 break;
             };
             self.timer.as_mut().reset(self.shared.started + due);

@@ -1,18 +1,21 @@
 //! Weights and endpoints of a service for xDS clients (pure).
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use trimtab_registry::instance::Instance;
-use trimtab_registry::name::{Address, GroupName, ServiceName};
+use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName};
+use trimtab_registry::policy::Balancing;
 use trimtab_registry::rule::Rules;
 use trimtab_registry::view::ServiceView;
 
 use super::names::{self, Chosen, Transport};
-use super::resources::{self, Member, Resource};
+use super::ramp::STEPS;
+use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
 use super::routing::{Routing, Shares};
+use super::zone_preference;
 use crate::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// Maximum number of fallback endpoints of a service. Above it, clusters have no fallbacks.
@@ -32,6 +35,16 @@ pub struct Audience {
     pub is_envoy: bool,
     /// Whether an Envoy serves the names `GROUP.SERVICE`.
     pub has_group_names: bool,
+    pub has_ring_hash: bool,
+}
+
+/// What the weight of an instance depends on, besides its capacity.
+#[derive(Debug, Default)]
+pub struct Preferences<'a> {
+    /// The zone of the client, if it is preferred.
+    pub zone: Option<&'a str>,
+    /// The step of each instance that starts slowly.
+    pub steps: BTreeMap<InstanceId, u32>,
 }
 
 /// One service at one revision.
@@ -61,6 +74,7 @@ pub struct Endpoints {
     pub resource: Arc<Resource>,
     /// Whether the cluster has own instances to call.
     pub is_callable: bool,
+    pub policy: ClusterPolicy,
 }
 
 /// The instances of a group that have the same transport.
@@ -78,6 +92,14 @@ impl Audience {
         Transport {
             identity: instance.tls_identity().filter(|_| self.has_certificate),
             protocol: instance.metadata().protocol().filter(|_| self.is_envoy),
+        }
+    }
+
+    fn weighting(self, balancing: Balancing) -> Weighting {
+        if balancing == Balancing::ConsistentHash && self.has_ring_hash && !self.is_envoy {
+            Weighting::Product
+        } else {
+            Weighting::Either
         }
     }
 
@@ -103,6 +125,7 @@ impl ServiceSnapshot {
     pub fn of(
         view: &ServiceView,
         audience: Audience,
+        preferences: &Preferences<'_>,
         find: impl Fn(&Address) -> Option<SocketAddr>,
     ) -> ServiceSnapshot {
         let route = view.effective_route();
@@ -110,7 +133,10 @@ impl ServiceSnapshot {
         let is_callable = coverage.level != Level::Nothing;
         let mut groups: BTreeMap<&GroupName, BTreeMap<Transport<'_>, Vec<Member<'_>>>> =
             BTreeMap::new();
+        let mut zones: BTreeMap<&GroupName, BTreeSet<&str>> = BTreeMap::new();
         for instance in view.instances.iter() {
+            let zone = instance.zone().as_str();
+            zones.entry(instance.group()).or_default().insert(zone);
             let of_group = groups.entry(instance.group()).or_default();
             of_group.entry(audience.transport(instance)).or_default();
         }
@@ -136,7 +162,8 @@ impl ServiceSnapshot {
             let is_named = audience.reports_instances(view, group);
             for instance in &group.members {
                 let part = parts.entry(audience.transport(instance)).or_default();
-                part.extend(member(group, instance, is_named, &find));
+                let step = preferences.steps.get(instance.id()).copied();
+                part.extend(member(group, instance, is_named, step, &find));
             }
             let all: u64 = parts.values().map(|members| capacity(members)).sum();
             for (transport, members) in parts {
@@ -156,31 +183,38 @@ impl ServiceSnapshot {
             }
         }
         let routing = Routing::new(view, &coverage, &shares, audience.has_group_names);
+        let weighting = audience.weighting(route.policy.balancing);
         let mut clusters = BTreeMap::new();
         for (transport, parts) in by_transport {
             let fallbacks = fallbacks(&parts, coverage.trusts_suspect);
             for part in parts {
                 let name =
                     |chosen| names::cluster(&view.service, part.group.name, transport, chosen);
-                let is_callable = !part.members.is_empty();
+                let instances = part.members.len();
+                let policy = ClusterPolicy::new(&route.policy, instances);
                 let mut add = |name: String, tiers: &[Vec<Member<'_>>]| {
-                    let resource = Arc::new(resources::endpoints(&name, tiers));
+                    let resource = Arc::new(resources::endpoints(&name, tiers, weighting));
                     clusters.insert(
                         name,
                         Endpoints {
                             resource,
-                            is_callable,
+                            is_callable: instances > 0,
+                            policy,
                         },
                     );
                 };
-                let mut tiers = vec![part.members];
+                let mut tiers = match preferences.zone.zip(zones.get(part.group.name)) {
+                    Some((own, zones)) => zone_preference::tiers(part.members, own, zones),
+                    None => vec![part.members],
+                };
                 // An Envoy may have this cluster from an earlier route.
                 let by_name = name(Chosen::ByName);
                 if audience.is_envoy || routing.clusters().contains(&by_name) {
                     add(by_name, &tiers);
                 }
                 if part.is_weighted {
-                    tiers.extend(fallbacks.iter().cloned());
+                    let count = policy.fallbacks_max(instances);
+                    tiers.extend(first_of_others(&fallbacks, part.group.name, count));
                 }
                 add(name(Chosen::ByWeight), &tiers);
             }
@@ -212,6 +246,7 @@ fn member<'a>(
     group: &CoveredGroup<'a>,
     instance: &'a Instance,
     is_named: bool,
+    step: Option<u32>,
     find: impl Fn(&Address) -> Option<SocketAddr>,
 ) -> Option<Member<'a>> {
     Some(Member {
@@ -220,14 +255,13 @@ fn member<'a>(
         id: is_named.then(|| instance.id().as_str()),
         zone: instance.zone().as_str(),
         capacity: instance.capacity(),
+        step,
+        weight: instance.capacity() * step.unwrap_or(STEPS),
     })
 }
 
 fn capacity(members: &[Member<'_>]) -> u64 {
-    members
-        .iter()
-        .map(|member| u64::from(member.capacity))
-        .sum()
+    members.iter().map(|member| u64::from(member.weight)).sum()
 }
 
 /// Endpoints that take a group's calls while the client cannot connect to any of its own, in order:
@@ -260,6 +294,21 @@ fn fallbacks<'a>(parts: &[GroupPart<'a>], trusts_suspect: bool) -> Vec<Vec<Membe
     weighted.chain(others).collect()
 }
 
+/// The first `count` members of these tiers that are not of this group.
+fn first_of_others<'a>(
+    tiers: &[Vec<Member<'a>>],
+    group: &GroupName,
+    mut count: usize,
+) -> Vec<Vec<Member<'a>>> {
+    let tiers = tiers.iter().map(|tier| {
+        let others = tier.iter().filter(|member| member.group != group.as_str());
+        let others: Vec<_> = others.take(count).copied().collect();
+        count -= others.len();
+        others
+    });
+    tiers.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use prost::Message;
@@ -270,7 +319,12 @@ mod tests {
     use crate::views::fallback::testing::Catalog;
 
     fn numeric(view: &ServiceView) -> ServiceSnapshot {
-        ServiceSnapshot::of(view, Audience::default(), Address::numeric)
+        ServiceSnapshot::of(
+            view,
+            Audience::default(),
+            &Preferences::default(),
+            Address::numeric,
+        )
     }
 
     fn weights(snapshot: &ServiceSnapshot) -> Vec<(&str, u32)> {
@@ -352,7 +406,12 @@ mod tests {
                 is_envoy,
                 ..Audience::default()
             };
-            let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
+            let snapshot = ServiceSnapshot::of(
+                &catalog.view(),
+                audience,
+                &Preferences::default(),
+                Address::numeric,
+            );
             let body = snapshot.clusters["catalog/v1"].resource.body.value.clone();
             let localities = ClusterLoadAssignment::decode(body)
                 .expect("endpoints")
@@ -369,6 +428,29 @@ mod tests {
         assert_eq!(sub_zones(&catalog, false), ["capacity-100"]);
         catalog.weigh(&[("v1", 9_000), ("v2", 1_000)]);
         assert_eq!(sub_zones(&catalog, false), named);
+    }
+
+    #[test]
+    fn small_group_falls_back_to_few_instances_so_that_ejection_cannot_empty_it() {
+        let mut catalog = Catalog::with(&[("v1", 30), ("v2", 2), ("v3", 1)]);
+        catalog.weigh(&[("v1", 8_000), ("v2", 1_000), ("v3", 1_000)]);
+        let snapshot = numeric(&catalog.view());
+        let sizes = |cluster| Vec::from_iter(ports(&snapshot, cluster).iter().map(Vec::len));
+        assert_eq!(sizes("catalog/v1"), [30, 2, 1]);
+        assert_eq!(sizes("catalog/v2"), [2, 8]);
+        assert_eq!(sizes("catalog/v3"), [1, 30, 2]);
+    }
+
+    #[test]
+    fn shift_changes_no_cluster() {
+        let mut catalog = Catalog::with(&[("v1", 3), ("v2", 1)]);
+        let policies = |catalog: &Catalog| {
+            let clusters = numeric(&catalog.view()).clusters;
+            Vec::from_iter(clusters.values().map(|cluster| cluster.policy))
+        };
+        let before = policies(&catalog);
+        catalog.weigh(&[("v2", 10_000)]);
+        assert_eq!(policies(&catalog), before);
     }
 
     #[test]
@@ -399,7 +481,12 @@ mod tests {
             has_certificate: true,
             ..Audience::default()
         };
-        let snapshot = ServiceSnapshot::of(&catalog.view(), audience, Address::numeric);
+        let snapshot = ServiceSnapshot::of(
+            &catalog.view(),
+            audience,
+            &Preferences::default(),
+            Address::numeric,
+        );
         let of_v1 = "catalog/v1/spiffe:%2F%2Ftrimtab/service/catalog";
         let of_v2 = "catalog/v2/spiffe:%2F%2Ftrimtab/service/catalog";
         let weights = weights(&snapshot);

@@ -13,6 +13,7 @@
 //!    (`DRAIN_TIME`).
 //! 5. Each resource type has at most one unacknowledged response. Later changes are sent together,
 //!    and a rejected resource is not sent again until it changes.
+//! 6. A cluster that changes is followed by its endpoints. Envoy uses the old one until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::api::xds::error::XdsError;
 use crate::api::xds::node_info::ClientInfo;
 use crate::api::xds::service_state::{Route, ServiceState};
 use crate::api::xds::snapshot::ServiceSnapshot;
-use crate::api::xds::subscription::{AckResult, TypeSubscription};
+use crate::api::xds::subscription::{AckResult, Content, TypeSubscription};
 
 mod pending_resources;
 
@@ -357,7 +358,11 @@ impl Stream {
         for (service, state) in &mut self.services {
             let changes = std::mem::take(&mut state.changes);
             endpoints.is_due |= changes.any;
-            clusters.is_due |= changes.clusters;
+            clusters.is_due |= changes.clusters || !changes.replaced.is_empty();
+            // A revision is confirmed with the endpoints. They must follow the new cluster.
+            for name in &changes.replaced {
+                endpoints.resend(name);
+            }
             listeners.is_due |= changes.clusters;
             let is_there = |snapshot: &ServiceSnapshot| {
                 snapshot.routing.clusters().iter().all(|name| {
@@ -424,10 +429,11 @@ impl Stream {
             Type::Route => self.routes(),
         };
         if kind == Type::Cluster && self.subscription(kind).is_wildcard {
-            // A client that dropped a cluster also dropped its endpoints, so they must be sent
-            // again.
-            for name in contents.keys() {
-                if !self.subscriptions[kind as usize].was_sent(name) {
+            // A client that dropped a cluster also dropped its endpoints. Envoy also waits for the
+            // endpoints of a cluster that has changed. So they must be sent again.
+            for (name, content) in &contents {
+                let last = self.subscription(kind).last_version(name);
+                if !matches!(content, Content::Known(sent, _) if Some(sent.version) == last) {
                     self.subscriptions[Type::Endpoints as usize].resend(name);
                 }
             }

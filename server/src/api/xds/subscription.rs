@@ -213,7 +213,13 @@ impl TypeSubscription {
         self.last_version(name).is_some()
     }
 
-    fn last_version(&self, name: &str) -> Option<u64> {
+    /// Whether the client acknowledged the last sent version.
+    pub(super) fn has_accepted(&self, name: &str) -> bool {
+        let accepted = self.accepted.get(name);
+        accepted.is_some_and(|accepted| Some(accepted.version) == self.last_version(name))
+    }
+
+    pub(super) fn last_version(&self, name: &str) -> Option<u64> {
         self.last_sent.get(name)?.as_ref().map(|sent| sent.version)
     }
 

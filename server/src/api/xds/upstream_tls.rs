@@ -113,7 +113,9 @@ mod tests {
     use crate::api::xds::resources;
 
     fn tls(cluster: &str, source: Option<&CertificateSource>) -> Option<CommonTlsContext> {
-        let cluster = resources::cluster(cluster, source, false).body.value;
+        let cluster = resources::cluster(cluster, Default::default(), Default::default(), source)
+            .body
+            .value;
         let cluster = Cluster::decode(cluster).expect("a cluster");
         let context = cluster.transport_socket?.typed_config.expect("a context");
         let context = UpstreamTlsContext::decode(context.value.as_slice()).expect("a context");

@@ -7,13 +7,14 @@ use prost::Message;
 use trimtab_proto::xds::v1::config_source::ConfigSourceSpecifier;
 use trimtab_proto::xds::v1::{
     ApiVersion, CircuitBreakers, Cluster, CommonLbConfig, ConfigSource, DiscoveryType,
-    EdsClusterConfig, Nothing, OutlierDetection, Percent, Thresholds,
+    EdsClusterConfig, Nothing, Percent, Thresholds,
 };
 
-use super::{Resource, http_options, same_stream};
+use super::{ClusterPolicy, Resource, http_options, same_stream};
 use crate::api::xds::client_errors;
 use crate::api::xds::names::{self, Type};
 use crate::api::xds::upstream_tls::{self, CertificateSource};
+use crate::callers::program::{Feature, Program};
 
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
@@ -25,20 +26,21 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// use up all its files.
 const CONNECTIONS_MAX: u32 = 4_096;
 
-/// How long Envoy ejects an instance after 5 failed connections in a row. Grows up to the maximum.
-const EJECTION_TIME: Duration = Duration::from_secs(1);
-const EJECTION_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long Envoy waits for the endpoints of a cluster that has changed, before it uses those that
+/// it had. It takes no other cluster meanwhile. A replica cannot send the endpoints of a group that
+/// ended before the client connected to it.
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The cluster with this name. It depends on nothing else of the service, so groups that are gone
-/// can still be served. `certificates`: where this client finds its certificate.
+/// The cluster with this name. `certificates`: where this client finds its certificate.
 pub fn cluster(
     name: &str,
+    policy: ClusterPolicy,
+    program: Program,
     certificates: Option<&CertificateSource>,
-    reports_client_errors: bool,
 ) -> Resource {
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
-    let (http_filters, lrs_report_endpoint_metrics) = if reports_client_errors {
+    let (http_filters, lrs_report_endpoint_metrics) = if program.has(Feature::ClientErrors) {
         (
             client_errors::filters(),
             vec![client_errors::METRIC.to_owned()],
@@ -65,13 +67,15 @@ pub fn cluster(
             name: name.to_owned(),
             r#type: DiscoveryType::Eds.into(),
             eds_cluster_config: Some(EdsClusterConfig {
-                eds_config: Some(same_stream()),
+                eds_config: Some(ConfigSource {
+                    initial_fetch_timeout: ENDPOINTS_TIMEOUT.try_into().ok(),
+                    ..same_stream()
+                }),
             }),
             connect_timeout: prost_types::Duration::try_from(CONNECT_TIMEOUT).ok(),
             circuit_breakers: Some(CircuitBreakers {
                 thresholds: vec![thresholds],
             }),
-            outlier_detection: Some(outlier_detection()),
             transport_socket: tls
                 .map(|(identity, source)| upstream_tls::transport_socket(identity, source)),
             // Envoy calls ejected instances only when all are ejected. With 0 it would fail those
@@ -87,23 +91,7 @@ pub fn cluster(
                 ..ConfigSource::default()
             }),
             lrs_report_endpoint_metrics,
-            ..Cluster::default()
+            ..policy.fields(program)
         },
     )
-}
-
-/// Lets Envoy detect that all instances of a group are gone. Only failed connections count, not
-/// errors returned by an instance. gRPC clients do not enforce it.
-fn outlier_detection() -> OutlierDetection {
-    OutlierDetection {
-        interval: prost_types::Duration::try_from(EJECTION_TIME).ok(),
-        base_ejection_time: prost_types::Duration::try_from(EJECTION_TIME).ok(),
-        max_ejection_time: prost_types::Duration::try_from(EJECTION_TIME_MAX).ok(),
-        max_ejection_percent: Some(100),
-        split_external_local_origin_errors: true,
-        enforcing_consecutive_5xx: Some(0),
-        enforcing_success_rate: Some(0),
-        enforcing_local_origin_success_rate: Some(0),
-        ..OutlierDetection::default()
-    }
 }

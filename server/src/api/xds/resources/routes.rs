@@ -6,11 +6,11 @@ use http::StatusCode;
 use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
 use trimtab_proto::xds::v1::{
     ClusterWeight, DataSource, DirectResponseAction, HeaderAppendAction, HeaderValue,
-    HeaderValueOption, RetryPolicy, Route, RouteAction, RouteConfiguration, RouteMatch,
-    StringMatcher, VirtualHost, WeightedCluster,
+    HeaderValueOption, Route, RouteAction, RouteConfiguration, RouteMatch, StringMatcher,
+    VirtualHost, WeightedCluster,
 };
 
-use super::{Resource, matchers, sticky};
+use super::{Resource, attempts, matchers, sticky};
 use crate::api::xds::client_errors;
 use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{DOMAIN, EDGE_ROUTE, Type};
@@ -23,10 +23,6 @@ const HOP_HEADER: &str = "x-trimtab-hop";
 /// A request that has passed this number of Envoys gets the status 508 Loop Detected. Proxies
 /// between them keep the header.
 const HOPS_MAX: usize = 8;
-
-/// Envoy retries only calls that the instance has not processed.
-const RETRY_ON: &str = "connect-failure,refused-stream,reset-before-request";
-const RETRIES: u32 = 2;
 
 /// A service, for its virtual hosts.
 #[derive(Clone, Copy, Debug)]
@@ -177,12 +173,8 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
         }),
         // Disables Envoy's timeout of 15 seconds.
         timeout: Some(prost_types::Duration::default()),
-        retry_policy: Some(RetryPolicy {
-            retry_on: RETRY_ON.to_owned(),
-            num_retries: Some(RETRIES),
-            ..RetryPolicy::default()
-        }),
-        ..RouteAction::default()
+        retry_policy: Some(attempts::retry_policy()),
+        hash_policy: vec![attempts::hash_policy()],
     };
     Route {
         r#match: Some(matcher),

@@ -14,8 +14,12 @@ impl Stream {
         let subscription = self.subscription(Type::Cluster);
         let client = self.client.as_ref();
         let certificates = client.and_then(|client| client.certificates.as_ref());
-        let reports_client_errors = client.is_some_and(|client| client.reports_client_errors());
-        let cluster = |name: &str| resources::cluster(name, certificates, reports_client_errors);
+        let program = client.map(|client| client.program).unwrap_or_default();
+        let cluster = |name: &str| {
+            let state = names::group(name).and_then(|(service, _)| self.services.get(&service));
+            let policy = state.map(|state| state.policy(name)).unwrap_or_default();
+            resources::cluster(name, policy, program, certificates)
+        };
         let by_name = subscription
             .names
             .iter()
@@ -89,7 +93,7 @@ impl Stream {
             (Some((sent, resource)), None) => Content::Known(sent, resource.clone()),
             // An empty resource. Envoy would wait 15 seconds for a missing one.
             (None, None) => {
-                let empty = resources::endpoints(name, &[]);
+                let empty = resources::no_endpoints(name);
                 let sent = SentVersion {
                     version: empty.version,
                     revision: 0,

@@ -18,8 +18,8 @@ use super::Stream;
 use crate::api::xds::names::Type;
 use crate::api::xds::resources;
 use crate::api::xds::service_state::{DRAIN_TIME, OUTAGE_DELAY};
-use crate::api::xds::snapshot::Audience;
 use crate::api::xds::snapshot::ServiceSnapshot;
+use crate::api::xds::snapshot::{Audience, Preferences};
 use crate::views::fallback::testing::Catalog;
 
 mod caller;
@@ -32,7 +32,12 @@ fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
         has_certificate: true,
         ..Audience::default()
     };
-    ServiceSnapshot::of(&catalog.view(), audience, Address::numeric)
+    ServiceSnapshot::of(
+        &catalog.view(),
+        audience,
+        &Preferences::default(),
+        Address::numeric,
+    )
 }
 
 /// Sends the current view of the catalog to the stream.
@@ -59,6 +64,24 @@ fn weights(caller: &Caller) -> Vec<(&str, u32)> {
     route
         .map(|(name, weight)| (name.as_str(), *weight))
         .collect()
+}
+
+#[test]
+fn change_of_a_cluster_is_confirmed_after_the_cluster_and_its_endpoints() {
+    for client_kind in CLIENT_KINDS {
+        let mut catalog = Catalog::with(&[("v1", 2)]);
+        let mut caller = synced_client(client_kind, &catalog);
+        let before = caller.acked_revision;
+        let mut policy = RoutePolicy::default();
+        policy.outliers.disabled = true;
+        catalog.set_policy(policy);
+        publish(&mut caller, START, &catalog);
+        while caller.answer(START) {}
+        assert_eq!(caller.acked_revision, before, "{client_kind:?}");
+        caller.settle(START);
+        assert_eq!(caller.acked_revision, catalog.view().revision.0);
+        assert!(caller.can_call());
+    }
 }
 
 #[test]
@@ -205,7 +228,7 @@ fn cluster_of_a_removed_service_is_emptied_after_a_minute() {
             .collect::<Vec<_>>()
     };
     assert_eq!(sent(START), []);
-    let empty = resources::endpoints("catalog/v1", &[]);
+    let empty = resources::no_endpoints("catalog/v1");
     assert_eq!(sent(OUTAGE_DELAY), [empty.body]);
 }
 

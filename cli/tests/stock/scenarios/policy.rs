@@ -1,0 +1,249 @@
+//! Each setting of the policy reaches each client.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use trimtab_tests::eventually::wait_until;
+
+use crate::binomial_test::is_plausible;
+use crate::callers::Kind;
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::calls::Call;
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::stage::Stage;
+use crate::table::{self, Cell};
+
+/// The clients that keep their state between calls.
+const LASTING: [Kind; 4] = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
+
+/// The number of calls from which a share is measured.
+const CALLS: usize = 300;
+
+/// gRPC clients eject after a whole interval of one second, so within two.
+const EJECTS_WITHIN: Duration = Duration::from_millis(2_500);
+
+pub(crate) fn ejection(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    for id in ["v1-1", "v1-2", "v1-3"] {
+        stage.add("v1", id);
+    }
+    let probes = Probe::start_each(&LASTING, &stage.ground(installs), &Setup::default());
+    for probe in &probes {
+        until_called(probe, "v1-3");
+    }
+    stage.instances.set_faults("v1-3", "--fail 100%");
+    table::row("one of 3 instances fails each call", &probes, |probe| {
+        wait_until("a failed call", || probe.call(&Request::default()).error);
+        let begun = Instant::now();
+        let seconds = wait_until("the ejection", || {
+            let seconds = begun.elapsed().as_secs_f64();
+            (count(probe, 30, has_failed) == 0).then_some(seconds)
+        });
+        let failed = count(probe, CALLS, has_failed);
+        Cell::judged(format!("ejected after {seconds:.1} s"), failed == 0)
+    });
+
+    stage.instances.set_faults("v1-3", "");
+    for (group, id) in [("v2", "v2-1"), ("v2", "v2-2"), ("v3", "v3-1")] {
+        (stage.instances).start(&stage.console, group, id, &["--fail", "100%"]);
+    }
+    stage.console.weights(&[("v1", 50), ("v2", 25), ("v3", 25)]);
+    let what = "calls to releases with 50 % that fail each call";
+    table::row(what, &probes, |probe| {
+        let begun = Instant::now();
+        while begun.elapsed() < EJECTS_WITHIN {
+            probe.call(&Request::default());
+        }
+        share(count(probe, CALLS, has_failed), 0.5)
+    });
+}
+
+pub(crate) fn balancing(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    for (id, zone) in [("a-1", "a"), ("a-2", "a"), ("b-1", "b"), ("b-2", "b")] {
+        (stage.instances).start(&stage.console, "v1", id, &["--zone", zone]);
+    }
+    let setup = Setup {
+        zone: "a",
+        ..Setup::default()
+    };
+    let mut probes = Probe::start_each(&LASTING, &stage.ground(installs), &setup);
+    for probe in &probes {
+        until_called(probe, "b-1");
+    }
+    hashing(&stage, &probes);
+    changes_lose_no_call(&stage, &probes);
+
+    let slow = ["--latency", "300ms"];
+    stage.instances.start(&stage.console, "v1", "slow", &slow);
+    let status = stage.console.status().expect("a status");
+    table::row("least-loaded: calls to 1 slow of 5", &probes, |probe| {
+        let name = match probe.kind {
+            Kind::Grpcio => "Python",
+            Kind::GrpcJs => "Node",
+            _ => {
+                until_called(probe, "slow");
+                let calls = probe.concurrent_calls(CALLS, 8, &Request::default());
+                let slow = calls.iter().filter(|call| is_by(call, "slow")).count();
+                return Cell::judged(percent(slow), slow < CALLS / 7);
+            }
+        };
+        let mut unsupported = status.unsupported.iter();
+        assert!(unsupported.any(|found| found.setting == "balancing" && found.kind.contains(name)));
+        Cell::cannot("uses round robin")
+    });
+
+    set(&stage, "--prefer-zone on --balancing round-robin");
+    // Last, because `--wait` also waits for the processes of `grpcurl` that have ended.
+    probes.push(Probe::start(Kind::GrpcGo, &stage.ground(installs), &setup));
+    zones(&probes);
+}
+
+pub(crate) fn ramps(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    for (group, id) in [("v1", "v1-1"), ("v2", "v2-1"), ("v3", "v3-1")] {
+        stage.add(group, id);
+    }
+    let probes = Probe::start_each(&LASTING, &stage.ground(installs), &Setup::default());
+    for probe in &probes {
+        until_called(probe, "v1-1");
+    }
+    set(&stage, "--warm-up 2s --balancing round-robin");
+    stage.console.switch("v2");
+    for probe in &probes {
+        wait_until("the end of the warm-up", || {
+            let failed = count(probe, 50, has_failed);
+            assert_eq!(failed, 0, "{}", probe.kind);
+            (count(probe, 100, |call| call.is_to("v2")) == 100).then_some(())
+        });
+    }
+
+    set(&stage, "--slow-start 1h");
+    stage.add("v2", "v2-2");
+    let what = "slow start: calls to a second instance at first";
+    table::row(what, &probes, |probe| {
+        until_called(probe, "v2-2");
+        share(count(probe, CALLS, |call| is_by(call, "v2-2")), 1.0 / 11.0)
+    });
+
+    set(&stage, "--warm-up 1h");
+    stage.console.switch("v3");
+    table::row(
+        "warm-up: calls to a new release at first",
+        &probes,
+        |probe| {
+            until_called(probe, "v3-1");
+            share(count(probe, CALLS, |call| call.is_to("v3")), 0.1)
+        },
+    );
+}
+
+fn zones(probes: &[Probe]) {
+    table::row("prefer-zone: calls in the own zone", probes, |probe| {
+        let is_local = |call: &Call| is_by(call, "a-1") || is_by(call, "a-2");
+        // A client may send its ack shortly before it applies a change.
+        wait_until("local calls", || {
+            (count(probe, 5, is_local) == 5).then_some(())
+        });
+        let local = count(probe, 20, is_local);
+        Cell::judged(format!("{local} of 20"), local == 20)
+    });
+}
+
+/// `grpcurl` cannot take part. It waits for a connection before its call, but a ring hash connects
+/// only for a call.
+fn hashing(stage: &Stage, probes: &[Probe]) {
+    set(stage, "--balancing consistent-hash");
+    table::row(
+        "consistent-hash: a key keeps its instance",
+        probes,
+        |probe| {
+            let instances = |key: usize| -> BTreeSet<Option<String>> {
+                let names = ["trimtab-key", "test-sticky-key"];
+                let request = Request {
+                    headers: Vec::from(names.map(|name| (name.into(), format!("user-{key}")))),
+                    ..Request::default()
+                };
+                let calls = probe.calls(3, &request).into_iter();
+                calls.map(|call| call.instance).collect()
+            };
+            until_called(probe, "b-1");
+            let keys: Vec<_> = (0..12).map(instances).collect();
+            let kept = keys.iter().filter(|instances| instances.len() == 1).count();
+            let used: BTreeSet<_> = keys.iter().flatten().collect();
+            let held = kept == keys.len() && used.len() > 1 && !used.contains(&None);
+            Cell::judged(format!("{kept} of {} keys", keys.len()), held)
+        },
+    );
+}
+
+/// Ends with the default policy.
+fn changes_lose_no_call(stage: &Stage, probes: &[Probe]) {
+    let changes = [
+        "--balancing round-robin",
+        "--eject-after off --prefer-zone on",
+        "--balancing consistent-hash",
+        "--defaults",
+    ];
+    thread::scope(|scope| {
+        let row = |is_over: &(dyn Fn() -> bool + Sync)| {
+            table::row("failed in 4 changes of the policy", probes, |probe| {
+                let (mut failed, mut all) = (0, 0);
+                while all == 0 || !is_over() {
+                    failed += count(probe, 20, has_failed);
+                    all += 20;
+                }
+                Cell::judged(format!("{failed} of {all}"), failed == 0)
+            });
+        };
+        let registry = &stage.registry;
+        let changing = scope.spawn(move || {
+            for flags in changes {
+                registry.print(&arguments(flags));
+            }
+        });
+        row(&|| changing.is_finished());
+    });
+}
+
+/// Changes the policy, and waits until all callers have confirmed it.
+fn set(stage: &Stage, flags: &str) {
+    stage.registry.print(&arguments(flags));
+}
+
+fn arguments(flags: &str) -> Vec<&str> {
+    let command = ["policy", SERVICE, "--wait"].into_iter();
+    command.chain(flags.split(' ')).collect()
+}
+
+fn until_called(probe: &Probe, instance: &str) {
+    wait_until(&format!("{} to call {instance}", probe.kind), || {
+        (count(probe, 4, |call| is_by(call, instance)) > 0).then_some(())
+    });
+}
+
+/// Makes calls, and counts those that match.
+fn count(probe: &Probe, calls: usize, matches: impl Fn(&Call) -> bool) -> usize {
+    let calls = probe.calls(calls, &Request::default());
+    calls.iter().filter(|call| matches(call)).count()
+}
+
+fn share(hits: usize, expected: f64) -> Cell {
+    let held = is_plausible(hits as u64, CALLS as u64, expected);
+    Cell::judged(percent(hits), held)
+}
+
+fn percent(hits: usize) -> String {
+    format!("{} %", hits * 100 / CALLS)
+}
+
+fn has_failed(call: &Call) -> bool {
+    call.error.is_some()
+}
+
+fn is_by(call: &Call, instance: &str) -> bool {
+    call.instance.as_deref() == Some(instance)
+}

@@ -1,0 +1,198 @@
+//! The part of a service's policy that is in its clusters: balancing and ejection.
+//!
+//! Ejection must never take a whole group. The client would send the group's share to its fallback
+//! endpoints, and a rollout would not see a bad release fail. Clients know no such rule, so three
+//! limits ensure it:
+//!
+//! - A cluster with one instance ejects it only for failed connections.
+//! - The percentage is at most [`EJECTED_PERCENT_MAX`].
+//! - Envoy and grpc-js count fallback endpoints for the percentage, so a cluster has few of them.
+
+use std::time::Duration;
+
+use prost::Message;
+use trimtab_proto::xds::v1::{
+    Cluster, LbPolicy, LoadBalancingPolicy, OutlierDetection, PolicyChoice, PolicyExtension,
+    RingHashLbConfig, WrrLocality,
+};
+use trimtab_registry::policy::{Balancing, OutlierPolicy, RoutePolicy};
+
+use crate::callers::program::{EJECTED_PERCENT_MAX, Feature, Program};
+
+/// How often clients end ejections. gRPC clients also count the failures of this time.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest ejection, unless the first one is longer. The client crate has the same.
+const EJECTION_MAX: Duration = Duration::from_secs(300);
+
+/// Without ejection by the policy: the first and the longest ejection after 5 failed connections.
+const UNREACHABLE_EJECTION: Duration = Duration::from_secs(1);
+const UNREACHABLE_EJECTION_MAX: Duration = Duration::from_secs(10);
+
+/// gRPC clients cannot count failures in a row. They eject an instance if more than this percentage
+/// of its calls in one interval failed. It is high, because they also count client errors.
+const FAILED_PERCENT: u32 = 99;
+
+/// By default, Envoy builds a ring of up to 8 million entries if weights differ much.
+const RING_SIZE_MAX: u64 = 65_536;
+
+const POLICIES: &str = "type.googleapis.com/envoy.extensions.load_balancing_policies";
+
+/// What a cluster depends on, besides its name and its client.
+///
+/// It must change seldom, and never by a shift. Envoy replaces a cluster that changes, and reports
+/// nothing more about the calls that are in flight in the old one.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct ClusterPolicy {
+    balancing: Balancing,
+    outliers: Option<OutlierPolicy>,
+}
+
+impl ClusterPolicy {
+    /// The policy of a cluster with this number of own instances.
+    pub fn new(policy: &RoutePolicy, instances: usize) -> ClusterPolicy {
+        let ejects = instances > 1 && !policy.outliers.disabled;
+        ClusterPolicy {
+            balancing: policy.balancing,
+            outliers: ejects.then_some(policy.outliers),
+        }
+    }
+
+    /// The number of fallback endpoints with which a client ejects at most half of the own ones.
+    pub fn fallbacks_max(self, instances: usize) -> usize {
+        self.outliers.map_or(usize::MAX, |outliers| {
+            instances * EJECTED_PERCENT_MAX as usize / percent(outliers) as usize - instances
+        })
+    }
+
+    /// A cluster with only the fields of this policy. A client that lacks the balancer gets round
+    /// robin.
+    pub(super) fn fields(self, program: Program) -> Cluster {
+        let mut cluster = Cluster {
+            outlier_detection: Some(self.outlier_detection(program)),
+            ..Cluster::default()
+        };
+        match self.balancing {
+            Balancing::LeastLoaded if program.is_envoy() => {
+                cluster.set_lb_policy(LbPolicy::LeastRequest);
+            }
+            Balancing::LeastLoaded if program.has(Feature::LeastRequest) => {
+                cluster.load_balancing_policy = Some(least_request_within_localities());
+            }
+            Balancing::ConsistentHash if program.has(Feature::RingHash) => {
+                cluster.set_lb_policy(LbPolicy::RingHash);
+                cluster.ring_hash_lb_config = Some(RingHashLbConfig {
+                    maximum_ring_size: Some(RING_SIZE_MAX),
+                });
+            }
+            Balancing::LeastLoaded | Balancing::ConsistentHash | Balancing::RoundRobin => {}
+        }
+        cluster
+    }
+
+    fn outlier_detection(self, program: Program) -> OutlierDetection {
+        // Only Envoy enforces this: it ejects all instances that it cannot connect to. Ejection by
+        // success rate stays off, because it ejects for a single error if the others have none.
+        let unreachable = OutlierDetection {
+            interval: INTERVAL.try_into().ok(),
+            base_ejection_time: UNREACHABLE_EJECTION.try_into().ok(),
+            max_ejection_time: UNREACHABLE_EJECTION_MAX.try_into().ok(),
+            max_ejection_percent: Some(100),
+            split_external_local_origin_errors: true,
+            enforcing_consecutive_5xx: Some(0),
+            enforcing_success_rate: Some(0),
+            enforcing_local_origin_success_rate: Some(0),
+            ..OutlierDetection::default()
+        };
+        let outliers = (self.outliers).filter(|_| program.has(Feature::OutlierDetection));
+        let Some(outliers) = outliers else {
+            return unreachable;
+        };
+        let first = Duration::from_millis(outliers.base_ejection.as_millis());
+        let failures = Some(outliers.consecutive_failures.get());
+        let common = OutlierDetection {
+            base_ejection_time: first.try_into().ok(),
+            max_ejection_time: first.max(EJECTION_MAX).try_into().ok(),
+            max_ejection_percent: Some(percent(outliers)),
+            ..unreachable
+        };
+        if program.is_envoy() {
+            OutlierDetection {
+                consecutive_5xx: failures,
+                enforcing_consecutive_5xx: Some(100),
+                consecutive_local_origin_failure: failures,
+                always_eject_one_host: Some(true),
+                ..common
+            }
+        } else {
+            OutlierDetection {
+                enforcing_failure_percentage: Some(100),
+                failure_percentage_threshold: Some(FAILED_PERCENT),
+                failure_percentage_request_volume: failures,
+                // The only instance that takes calls stays.
+                failure_percentage_minimum_hosts: Some(2),
+                ..common
+            }
+        }
+    }
+}
+
+fn percent(outliers: OutlierPolicy) -> u32 {
+    outliers.max_ejected_percent.get().min(EJECTED_PERCENT_MAX)
+}
+
+/// With `lb_policy`, grpc-go would ignore the weights of localities, and so capacities and zones.
+fn least_request_within_localities() -> LoadBalancingPolicy {
+    let within = WrrLocality {
+        endpoint_picking_policy: Some(balancer("least_request.v3.LeastRequest", Vec::new())),
+    };
+    balancer("wrr_locality.v3.WrrLocality", within.encode_to_vec())
+}
+
+fn balancer(name: &str, value: Vec<u8>) -> LoadBalancingPolicy {
+    let extension = PolicyExtension {
+        name: name.to_owned(),
+        typed_config: Some(prost_types::Any {
+            type_url: format!("{POLICIES}.{name}"),
+            value,
+        }),
+    };
+    LoadBalancingPolicy {
+        policies: vec![PolicyChoice {
+            typed_extension_config: Some(extension),
+        }],
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::policy::EjectedPercent;
+
+    use super::*;
+
+    #[test]
+    fn unknown_client_gets_round_robin_whatever_the_policy() {
+        for balancing in [Balancing::LeastLoaded, Balancing::ConsistentHash] {
+            let policy = RoutePolicy {
+                balancing,
+                ..RoutePolicy::default()
+            };
+            let fields = |policy: ClusterPolicy| policy.fields(Program::of("other 9.9"));
+            let plain = fields(ClusterPolicy::default());
+            assert_eq!(fields(ClusterPolicy::new(&policy, 3)), plain);
+            assert_eq!((plain.lb_policy, plain.load_balancing_policy), (0, None));
+        }
+    }
+
+    #[test]
+    fn client_never_ejects_all_instances_of_a_group() {
+        for (asked, instances) in (1..=100).flat_map(|asked| (2..50).map(move |own| (asked, own))) {
+            let mut policy = RoutePolicy::default();
+            policy.outliers.max_ejected_percent = EjectedPercent::new("", asked).expect("valid");
+            let all = instances + ClusterPolicy::new(&policy, instances).fallbacks_max(instances);
+            // gRPC clients round up, Envoy rounds down.
+            let ejected = (all * percent(policy.outliers) as usize).div_ceil(100);
+            assert!(ejected < instances, "{asked}% of {instances}");
+        }
+    }
+}

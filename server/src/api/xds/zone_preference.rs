@@ -1,0 +1,86 @@
+//! Weights that keep a client's calls in its zone, as far as the zone has capacity (pure).
+//!
+//! The rule is that of the client crate (`balance/zone_split.rs` there). Each zone is assumed to
+//! have the same number of callers. A zone with less than its equal part of the capacity keeps the
+//! calls that it has capacity for. The rest goes to the zones with more, by their excess.
+//!
+//! Envoy's own zone aware routing needs a cluster of its peers, and gRPC clients have none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::resources::Member;
+
+/// Divides the members of a group for a client in zone `own`. The first tier gets the calls. The
+/// second one gets them while the client can use none of the first. `zones` has the zones of all
+/// instances of the group.
+pub(super) fn tiers<'a>(
+    members: Vec<Member<'a>>,
+    own: &str,
+    zones: &BTreeSet<&str>,
+) -> Vec<Vec<Member<'a>>> {
+    let mut capacities: BTreeMap<&str, f64> = BTreeMap::new();
+    for member in &members {
+        *capacities.entry(member.zone).or_default() += f64::from(member.weight);
+    }
+    let count = zones.len() + usize::from(!zones.contains(own));
+    let equal_part = capacities.values().sum::<f64>() / count as f64;
+    let excess = |capacity: f64| (capacity - equal_part).max(0.0);
+    let all_excess: f64 = capacities.values().copied().map(excess).sum();
+    let local = (capacities.get(own)).map_or(0.0, |capacity| (capacity / equal_part).min(1.0));
+    // The share of the calls for each unit of a zone's capacity.
+    let factor = |zone: &str| {
+        let capacity = capacities.get(zone).copied().unwrap_or(1.0);
+        let share = if zone == own {
+            local
+        } else {
+            (1.0 - local) * excess(capacity) / all_excess.max(f64::MIN_POSITIVE)
+        };
+        share / capacity
+    };
+    let largest = capacities
+        .keys()
+        .map(|zone| factor(zone))
+        .fold(0.0, f64::max);
+    let (mut used, others): (Vec<_>, Vec<_>) =
+        (members.into_iter()).partition(|member| factor(member.zone) > 0.0);
+    for member in &mut used {
+        let weight = f64::from(member.weight) * factor(member.zone) / largest;
+        member.weight = (weight.round() as u32).max(1);
+    }
+    vec![used, others]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The share of each zone with calls, in percent. Each zone has one instance.
+    fn shares(own: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
+        let members = capacities.iter().map(|&(zone, capacity)| Member {
+            address: ([127, 0, 0, 1], 80).into(),
+            group: "v1",
+            id: None,
+            zone,
+            capacity,
+            step: None,
+            weight: capacity * 10,
+        });
+        let zones = capacities.iter().map(|(zone, _)| *zone).collect();
+        let tiers = tiers(members.collect(), own, &zones);
+        assert_eq!(tiers[0].len() + tiers[1].len(), capacities.len());
+        let sum: u32 = tiers[0].iter().map(|member| member.weight).sum();
+        let share = |member: &Member<'static>| (member.zone, (member.weight * 100 + sum / 2) / sum);
+        tiers[0].iter().map(share).collect()
+    }
+
+    #[test]
+    fn zone_keeps_the_calls_that_it_has_capacity_for() {
+        assert_eq!(shares("a", &[("a", 100), ("b", 100)]), [("a", 100)]);
+        assert_eq!(shares("a", &[("a", 300), ("b", 100)]), [("a", 100)]);
+        let small = [("a", 100), ("b", 300)];
+        assert_eq!(shares("a", &small), [("a", 50), ("b", 50)]);
+        let one_has_excess = [("a", 20), ("b", 100), ("c", 180)];
+        assert_eq!(shares("a", &one_has_excess), [("a", 20), ("c", 80)]);
+        assert_eq!(shares("elsewhere", &small), [("b", 100)]);
+    }
+}

@@ -1,0 +1,125 @@
+//! What a caller can do, by the name and version of its program (pure).
+//!
+//! An xDS client rejects a cluster with a balancer that it does not know. So a program has a
+//! feature only from a version that is known to have it. The versions of gRPC are those of its
+//! table of xDS features and of its release notes.
+
+use crate::callers::connected::DNS;
+
+/// The largest part of a group that an xDS client ejects, in percent. With more, a client could
+/// eject all of a small group.
+pub const EJECTED_PERCENT_MAX: u32 = 50;
+
+/// The program of a caller.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Program {
+    pub family: Family,
+    /// Major and minor version. 0.0 if it is not known.
+    version: (u32, u32),
+}
+
+/// The programs that share an implementation.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Family {
+    /// The client crate.
+    Crate,
+    Dns,
+    Envoy,
+    /// gRPC for C++, Python, Ruby and PHP. The core has versions of its own: 29 is in gRPC 1.51.
+    GrpcCore,
+    GrpcGo,
+    GrpcJava,
+    GrpcNode,
+    /// Any other xDS client.
+    #[default]
+    Other,
+}
+
+/// A part of xDS that only some clients have.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Feature {
+    LeastRequest,
+    RingHash,
+    OutlierDetection,
+    /// The filter that counts client errors.
+    ClientErrors,
+}
+
+impl Program {
+    /// Reads the kind of a caller, such as `envoy 1.40.0`.
+    pub fn of(kind: &str) -> Program {
+        let (family, version) = match kind {
+            "" => (Family::Crate, None),
+            DNS => (Family::Dns, None),
+            _ if kind.starts_with("envoy") => (Family::Envoy, kind.strip_prefix("envoy ")),
+            _ if kind.starts_with("gRPC C-core") => {
+                (Family::GrpcCore, kind.rsplit("C-core ").next())
+            }
+            _ if kind.starts_with("gRPC Go") => (Family::GrpcGo, kind.rsplit(' ').next()),
+            _ if kind.starts_with("gRPC Java") => (Family::GrpcJava, kind.rsplit(' ').next()),
+            _ if kind.starts_with("gRPC Node") => (Family::GrpcNode, kind.rsplit(' ').next()),
+            _ => (Family::Other, None),
+        };
+        let version = version.and_then(|version| {
+            let mut numbers = version.split('.');
+            Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+        });
+        Program {
+            family,
+            version: version.unwrap_or_default(),
+        }
+    }
+
+    pub fn is_envoy(self) -> bool {
+        self.family == Family::Envoy
+    }
+
+    /// Whether this is an xDS client with the feature.
+    pub fn has(self, feature: Feature) -> bool {
+        let since = match (self.family, feature) {
+            (Family::Envoy, Feature::ClientErrors) => (1, 40),
+            (Family::Envoy, _) => (0, 0),
+            (Family::GrpcCore, Feature::RingHash) => (19, 0),
+            (Family::GrpcCore, Feature::OutlierDetection) => (29, 0),
+            (Family::GrpcGo, Feature::LeastRequest) => (1, 73),
+            (Family::GrpcGo | Family::GrpcJava, Feature::RingHash) => (1, 41),
+            (Family::GrpcGo | Family::GrpcJava, Feature::OutlierDetection) => (1, 50),
+            (Family::GrpcNode, Feature::RingHash) => (1, 10),
+            (Family::GrpcNode, Feature::OutlierDetection) => (1, 7),
+            _ => return false,
+        };
+        self.version >= since
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Feature::{ClientErrors, LeastRequest, OutlierDetection, RingHash};
+    use super::*;
+
+    #[test]
+    fn features_depend_on_program_and_version() {
+        let all = [RingHash, OutlierDetection, LeastRequest, ClientErrors];
+        for (kind, count) in [
+            ("envoy 2.0.0", 4),
+            ("envoy 1.40.0", 4),
+            ("envoy 1.39.9", 3),
+            ("envoy 1.5.0", 3),
+            ("envoy", 3),
+            ("gRPC Go 1.73.0-dev", 3),
+            ("gRPC Go 1.61.0", 2),
+            ("gRPC Go 1.44.0", 1),
+            ("gRPC C-core linux Python C-core 59.0.0 Python 1.86.1", 2),
+            ("gRPC C-core linux Python C-core 27.0.0 Python 1.49.1", 1),
+            ("gRPC C-core linux C-core 15.0.0", 0),
+            ("gRPC Node Pure JS 1.14.1", 2),
+            ("gRPC Java 1.70.0", 2),
+            ("gRPC Java", 0),
+            ("xDS client", 0),
+        ] {
+            let program = Program::of(kind);
+            let features = all.into_iter().filter(|feature| program.has(*feature));
+            assert_eq!(features.collect::<Vec<_>>(), all[..count], "{kind}");
+        }
+    }
+}
