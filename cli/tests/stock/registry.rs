@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use trimtab_tests::address::unused_address;
 use trimtab_tests::process::{command, log_file};
 use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tls::Role;
+use trimtab_tls::issue::Authority;
 
 /// The binary under test.
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
@@ -54,6 +57,18 @@ impl Registry {
         let ended = trimtab.arg("--out").arg(&directory).output();
         let ended = ended.expect("trimtab starts");
         assert!(ended.status.success(), "{ended:?}");
+        directory
+    }
+
+    /// Issues a certificate that expires after `left`. It began a day ago, so it has a grace period
+    /// of a day.
+    pub(crate) fn old_certificate(&self, role: &str, left: Duration) -> PathBuf {
+        let directory = self.directory.join(role.replace('/', "-"));
+        let authority = Authority::read(&self.tls.with_file_name("ca")).expect("a CA");
+        let role = Role::parse(role).expect("a role");
+        let day = Duration::from_secs(86_400);
+        let issued = authority.issue(&role, &[], SystemTime::now() - day, day + left);
+        issued.expect("issued").write(&directory).expect("written");
         directory
     }
 

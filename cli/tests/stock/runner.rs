@@ -1,16 +1,22 @@
-//! Runs the scenarios one after another, so that each scenario can use all cores.
+//! Runs the scenarios, and checks the table of their results.
 
 use std::fs;
+use std::iter;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::ExitCode;
+use std::thread;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use trimtab_tests::time_limit;
 
 use crate::installs::Installs;
-use crate::scenarios::{ALL, Scenario};
+use crate::scenarios::{ALONE, Scenario, TOGETHER};
 use crate::{page, table};
+
+/// The number of scenarios of [`TOGETHER`] that run at the same time.
+const AT_ONCE: usize = 3;
 
 /// Runs the scenarios whose names contain one of the arguments. Supports `--list`, `--exact` and
 /// `--ignored`. Other flags of test programs have no effect.
@@ -30,7 +36,9 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
         };
         names.is_empty() || names.iter().any(fits)
     };
-    let chosen: Vec<&Scenario> = ALL.iter().filter(is_meant).collect();
+    let [alone, together] =
+        [ALONE, TOGETHER].map(|all| Vec::from_iter(all.iter().filter(is_meant)));
+    let chosen = [alone.as_slice(), &together].concat();
     // `--ignored` selects only ignored tests. No scenario is ignored.
     if chosen.is_empty() || has("--ignored") {
         return ExitCode::SUCCESS;
@@ -52,11 +60,9 @@ pub(crate) fn run(arguments: &[String]) -> ExitCode {
             return exit_code_of_skip();
         }
     };
-    let failed = chosen
-        .iter()
-        .filter(|scenario| !play(scenario, &installs))
-        .count();
-    let problems = page::check(&table::rows(), failed == 0 && chosen.len() == ALL.len());
+    let failed = play_all(&together, AT_ONCE, &installs) + play_all(&alone, 1, &installs);
+    let is_whole = failed == 0 && chosen.len() == ALONE.len() + TOGETHER.len();
+    let problems = page::check(&table::rows(), is_whole);
     for problem in &problems {
         println!("{problem}");
     }
@@ -79,6 +85,20 @@ fn exit_code_of_skip() -> ExitCode {
     }
 }
 
+/// Returns the number of scenarios that failed.
+fn play_all(scenarios: &[&Scenario], at_once: usize, installs: &Installs) -> usize {
+    let waiting = Mutex::new(scenarios.iter());
+    let play_waiting = || {
+        let taken = iter::from_fn(|| waiting.lock().next());
+        taken.filter(|scenario| !play(scenario, installs)).count()
+    };
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..at_once).map(|_| scope.spawn(play_waiting)).collect();
+        let ended = threads.into_iter().map(|thread| thread.join());
+        ended.map(|failed| failed.expect("a count")).sum()
+    })
+}
+
 fn play(scenario: &Scenario, installs: &Installs) -> bool {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR"))
         .join("stock")
@@ -86,7 +106,7 @@ fn play(scenario: &Scenario, installs: &Installs) -> bool {
     // In the first run, there is no directory.
     let _ = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory).expect("a directory");
-    println!("\n{} ...", scenario.name);
+    println!("{} ...", scenario.name);
     time_limit::restart(scenario.name);
     let begun = Instant::now();
     let ended = catch_unwind(AssertUnwindSafe(|| (scenario.play)(installs, &directory)));

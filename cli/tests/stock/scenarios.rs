@@ -15,6 +15,7 @@ mod refusal;
 mod reports;
 mod rules;
 mod sticky;
+mod tutorials;
 mod without_quorum;
 
 use std::path::Path;
@@ -27,14 +28,43 @@ pub(crate) struct Scenario {
     pub(crate) play: fn(&Installs, &Path),
 }
 
-pub(crate) const ALL: &[Scenario] = &[
+/// Scenarios whose callers must keep a high rate. Each gets all cores.
+pub(crate) const ALONE: &[Scenario] = &[
+    Scenario {
+        name: "conformance",
+        play: conformance::play,
+    },
+    Scenario {
+        name: "calls_of_stock_clients_are_counted",
+        play: reports::play,
+    },
+    Scenario {
+        name: "stock_clients_leave_release_that_dies_without_quorum",
+        play: without_quorum::play,
+    },
+];
+
+/// Scenarios that wait more than they compute. They start in this order, so long ones come first.
+pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "official_protos_know_every_field_of_ours",
         play: protos::play,
     },
     Scenario {
-        name: "conformance",
-        play: conformance::play,
+        name: "tutorial_ships_a_release",
+        play: tutorials::first_release,
+    },
+    Scenario {
+        name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",
+        play: quiet_call::play,
+    },
+    Scenario {
+        name: "tutorial_keeps_a_chain_in_the_new_release",
+        play: tutorials::chain,
+    },
+    Scenario {
+        name: "expired_certificate_fails_new_connections_of_stock_clients",
+        play: over_tls::expiry,
     },
     Scenario {
         name: "dark_release_is_called_by_its_name",
@@ -73,10 +103,6 @@ pub(crate) const ALL: &[Scenario] = &[
         play: refusal::play,
     },
     Scenario {
-        name: "calls_of_stock_clients_are_counted",
-        play: reports::play,
-    },
-    Scenario {
         name: "envoy_reports_sick_instance_and_hang",
         play: faults::through_envoy,
     },
@@ -89,10 +115,6 @@ pub(crate) const ALL: &[Scenario] = &[
         play: faults::from_grpcio,
     },
     Scenario {
-        name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",
-        play: quiet_call::play,
-    },
-    Scenario {
         name: "request_that_returns_to_envoy_is_refused",
         play: proxy_loop::play,
     },
@@ -103,9 +125,5 @@ pub(crate) const ALL: &[Scenario] = &[
     Scenario {
         name: "stock_clients_connect_over_tls",
         play: over_tls::play,
-    },
-    Scenario {
-        name: "stock_clients_leave_release_that_dies_without_quorum",
-        play: without_quorum::play,
     },
 ];

@@ -11,8 +11,10 @@ const xds = require("@grpc/grpc-js-xds");
 const METHOD = "/trimtab.demo.v1.Catalog/GetItem";
 const CALL_MILLIS_MAX = 30_000;
 
+require("../../../../docs/xds/registry-tls.js");
 xds.register();
-const client = new grpc.Client(process.argv[2], grpc.credentials.createInsecure());
+const credentials = new xds.XdsChannelCredentials(grpc.credentials.createInsecure());
+const client = new grpc.Client(process.argv[2], credentials);
 const bytes = (value) => value;
 
 function begin(request) {

@@ -43,7 +43,7 @@ pub(crate) struct Request {
 pub(crate) struct Probe {
     pub(crate) kind: Kind,
     client: Client,
-    edge: Option<Edge>,
+    _edge: Option<Edge>,
 }
 
 enum Client {
@@ -110,17 +110,16 @@ impl Probe {
             }
             Kind::Dns => panic!("DNS has no probe"),
         };
-        Probe { kind, client, edge }
+        Probe {
+            kind,
+            client,
+            _edge: edge,
+        }
     }
 
     pub(crate) fn start_each(kinds: &[Kind], ground: &Ground<'_>, setup: &Setup<'_>) -> Vec<Self> {
         let start = |kind: &Kind| Probe::start(*kind, ground, setup);
         kinds.iter().map(start).collect()
-    }
-
-    /// The Envoy of a probe of that kind.
-    pub(crate) fn edge(&self) -> &Edge {
-        self.edge.as_ref().expect("a probe with Envoy")
     }
 
     pub(crate) fn call(&self, request: &Request) -> Call {

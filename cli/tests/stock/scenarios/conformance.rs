@@ -106,7 +106,10 @@ fn releases_come_and_go(stage: &mut Stage) {
         stage.console.weights(&[("v1", 50), (&group, 50)]);
         stage.console.switch("v1");
         stage.console.tear_down(&group);
-        stage.instances.left(&id);
+    }
+    // The last instance of a release waits up to 5 seconds. The releases wait at the same time.
+    for time in 1..=TIMES {
+        stage.instances.left(&format!("r{time}-1"));
     }
     failures(
         &format!("failed while {TIMES} releases came and went"),

@@ -1,21 +1,30 @@
-//! Stock clients connect to a replica and to instances over TLS. `trimtab xds bootstrap` prints
-//! their configuration.
+//! Each client connects to a replica and to instances over TLS. `trimtab xds bootstrap` prints its
+//! configuration.
 
 use std::path::Path;
-use std::sync::mpsc;
+use std::time::Duration;
 
-use trimtab_tests::eventually::{PATIENCE, wait_until};
-use trimtab_tests::process::{Process, command};
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::process::{Process, command, log_file};
 
-use crate::callers::{Edge, Ground, program};
-use crate::calls::{Call, Calls, now};
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::callers::{Ground, Kind};
+use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::instances::{Instances, SERVICE};
 use crate::registry::{Registry, TRIMTAB};
+use crate::table::{self, Cell};
 
 const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py");
 const CALLS: usize = 20;
 const WITH_TLS: &str = "with-tls";
+
+/// `grpcurl` does not use the xDS credentials of grpc-go, so it cannot call instances with TLS.
+const CALL_WITH_TLS: [Kind; 4] = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
+
+/// The time until a certificate expires. The instance and its first callers must start in this
+/// time.
+const VALID_FOR: Duration = Duration::from_secs(30);
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let registry = Registry::start_secure(directory);
@@ -26,69 +35,158 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         directory,
     };
     let catalog = registry.certificate("service/catalog");
-    // While a service changes to TLS, a release has instances with TLS and without TLS.
     let _without_tls = start_server(&ground, "v1", &catalog, None);
-    let mut instance = command(TRIMTAB);
-    instance.args(["demo", "server", SERVICE, "v1", WITH_TLS, "--tls"]);
-    instance.arg(&catalog);
-    instance.args(["--endpoints", &registry.endpoints()]);
-    let _with_tls = Process::start(WITH_TLS, instance, directory, |_| {});
-    registry.print(&["wait", SERVICE, "v1", "--ready", "2", "--timeout", "30s"]);
+    let mut probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
+    table::row("TLS to the registry", &probes, |probe| {
+        let has_answer = probe.call(&Request::default()).error.is_none();
+        let text = match probe.kind {
+            Kind::GrpcJs => "with [one file](xds/node.md#use-tls)",
+            _ => "yes",
+        };
+        Cell::judged(text.to_owned(), has_answer)
+    });
+    probes.retain(|probe| CALL_WITH_TLS.contains(&probe.kind));
 
-    let edge = Edge::start(&ground, "edge");
-    let (direct, through_edge) = (Calls::default(), Calls::default());
-    let _grpcio = program::grpcio(&ground, &direct);
-    let _envoy = program::python(&ground, "edge-grpc", edge.address(), 50, &through_edge);
-    let clients = [("grpcio", direct), ("Envoy", through_edge)];
+    // While a service changes to TLS, a release has instances with TLS and without TLS.
+    let _with_tls = start_instance(&ground, SERVICE, &catalog);
     let has_tls = |call: &Call| call.instance.as_deref() == Some(WITH_TLS);
-    for (client, calls) in &clients {
-        let calls = wait_until(client, || {
-            let calls = calls.newest(CALLS, 0.0)?;
-            let with_tls = calls.iter().filter(|call| has_tls(call)).count();
-            (0 < with_tls && with_tls < CALLS).then_some(calls)
+    let what = "TLS: failed while a release has instances with and without it";
+    table::row(what, &probes, |probe| {
+        let mut calls = Vec::new();
+        wait_until("calls to both instances", || {
+            calls.extend(probe.calls(CALLS, &Request::default()));
+            let is_mixed = calls.iter().any(has_tls) && !calls.iter().all(has_tls);
+            is_mixed.then_some(())
         });
-        let failure = calls.iter().find_map(|call| call.error.as_ref());
-        assert!(failure.is_none(), "{client}: {failure:?}");
-    }
+        failed(&calls, 0)
+    });
 
     // The certificate of this server has another identity than the certificate that registered it.
     // So clients send it no calls.
     let cart = registry.certificate("service/cart");
     let _impostor = start_server(&ground, "v2", &catalog, Some(&cart));
-    registry.print(&["wait", SERVICE, "v2", "--timeout", "30s"]);
+    let setup = Setup {
+        target: "v2.catalog",
+        envoy_flags: &["--group-names"],
+        ..Setup::default()
+    };
+    let by_name = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    let what = "TLS: a call to an instance with another identity";
+    table::row(what, &by_name, |probe| {
+        let is_refused = probe.call(&Request::default()).error.is_some();
+        Cell::judged("fails".to_owned(), is_refused)
+    });
     registry.print(&["switch", SERVICE, "v2", "--min-ready", "1"]);
-    let switched = now();
-    for (client, calls) in &clients {
-        wait_until(client, || {
-            let calls = calls.newest(CALLS, switched)?;
+    for probe in probes.iter().filter(|probe| probe.kind != Kind::Crate) {
+        wait_until(&format!("{} to call v1", probe.kind), || {
+            let calls = probe.calls(CALLS, &Request::default());
             calls.iter().all(has_tls).then_some(())
         });
     }
 }
 
+/// A certificate expires. All calls are made in its grace period.
+pub(crate) fn expiry(installs: &Installs, directory: &Path) {
+    let mut registry = Registry::start_secure(directory);
+    let instances = Instances::new(&registry, directory);
+    let ground = Ground {
+        installs,
+        instances: &instances,
+        registry: &registry,
+        directory,
+    };
+    let catalog = registry.certificate("service/catalog");
+    let _valid = start_instance(&ground, SERVICE, &catalog);
+    let cart = registry.old_certificate("service/cart", VALID_FOR);
+    let expired = now() + VALID_FOR.as_secs_f64() + 2.0;
+    let _expiring = start_instance(&ground, "cart", &cart);
+    let setup = Setup {
+        target: "cart",
+        ..Setup::default()
+    };
+    let connected = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    for probe in &connected {
+        assert_eq!(probe.call(&Request::default()).error, None);
+    }
+    wait_until("the end of the certificate", || {
+        (now() > expired).then_some(())
+    });
+
+    let what = "TLS: failed after the instance's certificate expired, of a caller from before";
+    table::row(what, &connected, |probe| {
+        // Envoy has closed its idle connection. The others still use theirs.
+        let expected = if probe.kind == Kind::Envoy { CALLS } else { 0 };
+        let calls = probe.concurrent_calls(CALLS, CALLS, &Request::default());
+        failed(&calls, expected)
+    });
+    drop(connected);
+    let probes = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    table::row("TLS: the same, of a new caller", &probes, |probe| {
+        let expected = if probe.kind == Kind::Crate { 0 } else { CALLS };
+        let calls = probe.concurrent_calls(CALLS, CALLS, &Request::default());
+        failed(&calls, expected)
+    });
+    drop(probes);
+
+    registry.tls = cart;
+    let ground = Ground {
+        installs,
+        instances: &instances,
+        registry: &registry,
+        directory,
+    };
+    let probes = Probe::start_each(&CALL_WITH_TLS, &ground, &Setup::default());
+    let what =
+        "TLS: failed after a start with an expired certificate, if the instance uses the crate";
+    table::row(what, &probes, |probe| {
+        failed(&probe.calls(CALLS, &Request::default()), 0)
+    });
+}
+
+fn failed(calls: &[Call], expected: usize) -> Cell {
+    let errors: Vec<&String> = calls.iter().flat_map(|call| &call.error).collect();
+    let text = format!("{} of {}", errors.len(), calls.len());
+    if errors.len() == expected {
+        Cell::judged(text, true)
+    } else {
+        Cell::judged(format!("{text}: {:?}", errors.first()), false)
+    }
+}
+
+/// Starts an instance of v1 that uses the crate and serves TLS. Waits until it is registered.
+fn start_instance(ground: &Ground<'_>, service: &str, certificate: &Path) -> Process {
+    let mut instance = command(TRIMTAB);
+    instance.args(["demo", "server", service, "v1", WITH_TLS, "--tls"]);
+    instance.arg(certificate);
+    instance.args(["--endpoints", &ground.registry.endpoints()]);
+    instance.stderr(log_file(service, ground.directory));
+    let instance = Process::start_with_lines(service, instance);
+    instance.line();
+    instance
+}
+
 /// Starts a server with the certificate `serves`, or without TLS. Registers it with the certificate
-/// `registers`.
+/// `registers`, and waits until its group is ready.
 fn start_server(
     ground: &Ground<'_>,
     group: &str,
     registers: &Path,
     serves: Option<&Path>,
 ) -> [Process; 2] {
+    let name = format!("server-{group}");
     let mut server = command(&ground.installs.python);
     server.args([SERVER, "0"]).args(serves);
-    let (sender, lines) = mpsc::channel();
-    let name = format!("server-{group}");
-    let server = Process::start(&name, server, ground.directory, move |line| {
-        // Only the first line is needed. Later, the receiver may be dropped.
-        let _ = sender.send(line);
-    });
-    let port = lines.recv_timeout(PATIENCE).expect("a port");
+    server.stderr(log_file(&name, ground.directory));
+    let server = Process::start_with_lines(&name, server);
+    let address = format!("127.0.0.1:{}", server.line());
     let mut register = command(TRIMTAB);
-    register.args(["register", SERVICE, group, &format!("127.0.0.1:{port}")]);
+    register.args(["register", SERVICE, group, &address]);
     register.args(serves.map(|_| "--serves-tls"));
     register.args(["--endpoints", &ground.registry.endpoints(), "--tls"]);
     register.arg(registers);
     let name = format!("instance-{group}");
     let instance = Process::start(&name, register, ground.directory, |_| {});
+    let wait = ["wait", SERVICE, group, "--timeout", "60s"];
+    ground.registry.print(&wait);
     [instance, server]
 }

@@ -1,0 +1,90 @@
+//! Runs the code blocks of docs/tutorial.md and docs/xds/chain.md, for Python and for Node.js.
+//!
+//! | first line of a block | use |
+//! |---|---|
+//! | `sh`, and `sh python` or `sh node` | runs in one shell |
+//! | `sh install` | is skipped: the packages are installed |
+//! | `text` | the output of the block before it |
+//! | `python FILE`, `js FILE` | is saved as FILE |
+//!
+//! The only change is the host: each run has its own loopback address.
+
+use std::fmt::Write;
+use std::fs;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::process::{command, log_file};
+
+use crate::installs::Installs;
+use crate::registry::TRIMTAB;
+
+const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
+
+pub(crate) fn first_release(installs: &Installs, directory: &Path) {
+    follow_in_each_language("tutorial.md", installs, directory);
+}
+
+pub(crate) fn chain(installs: &Installs, directory: &Path) {
+    follow_in_each_language("xds/chain.md", installs, directory);
+}
+
+fn follow_in_each_language(name: &str, installs: &Installs, directory: &Path) {
+    let page = &fs::read_to_string(Path::new(DOCS).join(name)).expect("a page");
+    thread::scope(|scope| {
+        for language in ["python", "node"] {
+            scope.spawn(move || follow(page, language, installs, &directory.join(language)));
+        }
+    });
+}
+
+fn follow(page: &str, language: &str, installs: &Installs, directory: &Path) {
+    fs::create_dir(directory).expect("a directory");
+    let page = page.replace("127.0.0.1", &unused_address().ip().to_string());
+    let mut script = String::new();
+    let mut outputs = Vec::new();
+    let mut last_output = String::new();
+    for (number, block) in page.split("```").skip(1).step_by(2).enumerate() {
+        let (first_line, text) = block.split_once('\n').expect("a first line");
+        match first_line.split_once(' ').unwrap_or((first_line, language)) {
+            ("sh", only) if only == language => {
+                last_output = format!("block-{number}.out");
+                writeln!(script, "{{\n{text}}} > {last_output}").expect("written");
+            }
+            ("sh", _) => {}
+            ("text", _) => outputs.push((directory.join(&last_output), text)),
+            (_, file) => fs::write(directory.join(file), text).expect("written"),
+        }
+    }
+    run(&script, installs, directory);
+    assert!(!outputs.is_empty(), "the page shows no output");
+    for (path, expected) in outputs {
+        let printed = fs::read_to_string(&path).expect("an output");
+        assert_eq!(printed, expected, "{}", path.display());
+    }
+}
+
+/// Runs a script. Then kills all processes that it started.
+fn run(script: &str, installs: &Installs, directory: &Path) {
+    let programs = [Path::new(TRIMTAB), &installs.python];
+    let [trimtab, python] = programs.map(|path| path.parent().expect("a directory").display());
+    let path = std::env::var("PATH").expect("a PATH");
+    let mut shell = command("sh");
+    shell.args(["-euxc", script]).current_dir(directory);
+    shell.env("PATH", format!("{trimtab}:{python}:{path}"));
+    shell.env("NODE_PATH", &installs.node_path);
+    shell.stderr(log_file("shell", directory)).process_group(0);
+    let mut shell = shell.spawn().expect("sh starts");
+    let status = wait_at_most(SCRIPT_TIMEOUT, || shell.try_wait().expect("a status"));
+    // This fails if all processes of the group have ended.
+    let _ = kill_process_group(Pid::from_child(&shell), Signal::KILL);
+    let log = fs::read_to_string(directory.join("shell.log")).expect("a log");
+    let has_passed = status.is_some_and(|status| status.success());
+    assert!(has_passed, "{status:?}\n{log}");
+}
