@@ -41,7 +41,7 @@ export function trafficCard(status, changes) {
 function directCalls({ route, window_ms }, { name, direct_calls: calls }) {
   const rules = (route?.rules ?? []).filter((rule) => rule.group === name).map(ruleText);
   if (calls === 0 && rules.length === 0) return null;
-  const text = `Apart from its share, ${name} gets ${rate(calls, window_ms)} by rule or by name`;
+  const text = `Apart from its share, ${name} gets ${calls ? rate(calls, window_ms) : 'no calls'} by rule or by name`;
   return notice('info', `${text}${rules.length > 0 ? `: ${rules.join('; ')}` : ''}.`);
 }
 
