@@ -76,7 +76,7 @@ function form(change) {
     event.preventDefault();
     if (isValid && change === current) change.confirm(reason.trim());
   };
-  const outcome = isValid ? stageView(change) : notice('warn', 'Enter a number from 0.01 to 100.');
+  const outcome = isValid ? stageView(change) : notice('warn', 'Enter a number from 0.01 to 100. For 0, use Roll back.');
   return h('form', { onsubmit },
     h('header', {}, h('h2', { id: 'dialog-title' }, action.title), h('p.muted', {}, action.effect)),
     stage !== 'made' && action.share && shareField(action.share.change, isLocked),
@@ -100,9 +100,11 @@ function shareField(withShare, isLocked) {
     else preview(withShare(basisPoints));
   };
   const oninput = (/** @type {{target: HTMLInputElement}} */ { target }) => choose(target.value);
+  // Otherwise typing 1 after a share of 5 would make it 51.
+  const onfocus = (/** @type {{target: HTMLInputElement}} */ { target }) => target.select();
   return h('div.share-field', {},
     h('label.field', {}, 'Share in percent',
-      h('input', { inputmode: 'decimal', readonly: isLocked, value: shareText, oninput })),
+      h('input', { inputmode: 'decimal', readonly: isLocked, value: shareText, oninput, onfocus })),
     SHARES.map((preset) => h('button.button',
       { type: 'button', disabled: isLocked, onclick: () => choose(String(preset / 100)) }, share(preset))));
 }

@@ -96,6 +96,11 @@ impl Admin {
         self.survey_at_pace(VIEWED_PACE).await
     }
 
+    /// A survey that began after this call. Requests that wait at the same time share it.
+    pub(crate) async fn new_survey(&self) -> Result<Arc<Survey>, Status> {
+        self.survey_at_pace((Duration::ZERO, Duration::ZERO)).await
+    }
+
     async fn survey_at_pace(&self, pace: (Duration, Duration)) -> Result<Arc<Survey>, Status> {
         let asked = Instant::now();
         let _surveying = self.monitor.surveying.lock().await;

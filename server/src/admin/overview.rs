@@ -1,5 +1,7 @@
 //! Describes all services at one time, and selects pages of them.
 
+use std::collections::HashSet;
+
 use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
@@ -39,7 +41,7 @@ pub(crate) struct Selection {
 
 impl Admin {
     /// Describes all services now.
-    pub(crate) async fn survey(&self) -> Result<Survey, Status> {
+    pub(super) async fn survey(&self) -> Result<Survey, Status> {
         let (began, at_ms) = (Instant::now(), self.context.now_ms());
         let mut all = self.describe_all(DescribeAllRequest::default()).await?;
         while let Some(last) = all.services.last().filter(|_| all.more) {
@@ -52,13 +54,18 @@ impl Admin {
         }
         // The sort is stable, so services with the same health stay sorted by name.
         all.services.sort_by_cached_key(DescribeResponse::health);
+        // A service has no ended rollout after its route has changed again.
+        let current = all.services.iter().flat_map(|service| &service.rollout);
+        let current: HashSet<u64> = current.map(|rollout| rollout.id).collect();
+        let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
+        rollouts.retain(|rollout| current.contains(&rollout.id));
         Ok(Survey {
             began,
             at_ms,
             services: all.services,
             alarms: all.alarms,
             possibly_stale: all.possibly_stale,
-            rollouts: self.recent_rollouts(ROLLOUTS_MAX).await,
+            rollouts,
         })
     }
 }

@@ -129,6 +129,24 @@ impl Listener {
         Some(permits)
     }
 
+    /// The permits that a client with a certificate gets on the main port, if any are free.
+    async fn acquire_as_identity(&self, client: &ClientConnection) -> Option<Permits> {
+        client.identity()?;
+        let limit = &self.acceptor.limit;
+        let mut permits = Permits {
+            _socket: Some(
+                limit
+                    .acquire_socket(client.address.ip().to_canonical())
+                    .await?,
+            ),
+            ..Permits::default()
+        };
+        if client.is_tenant() {
+            permits.evictable = Some(limit.acquire_tenant(client).await?);
+        }
+        Some(permits)
+    }
+
     /// Identifies the client. If it may stay, starts the task that serves it.
     async fn open(
         self: &Arc<Self>,
@@ -165,6 +183,10 @@ impl Listener {
         };
         if port == Port::Http {
             entry.client.add_use(|| "HTTP".to_owned());
+            // Clients without a certificate can evict any connection of the port's own pool.
+            if let Some(protected) = self.acquire_as_identity(&entry.client).await {
+                permits = protected;
+            }
         } else if entry.client.is_tenant() {
             let permit = acceptor.limit.acquire_tenant(&entry.client).await;
             permits.evictable = Some(permit.ok_or(Close::Limit)?);

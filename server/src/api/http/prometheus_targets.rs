@@ -43,6 +43,10 @@ pub(super) async fn get(
     let only = only.transpose().map_err(from_invalid)?;
     context.require_caught_up()?;
     context.require_settled()?;
+    if context.possibly_stale() {
+        let message = "this replica has no leader, so its list may be old; use another replica";
+        return Err(Status::unavailable(message).into());
+    }
     let respond = move |registry: &Registry| {
         let services = match &only {
             Some(name) => Vec::from_iter(registry.service(name)),

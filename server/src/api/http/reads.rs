@@ -92,7 +92,7 @@ pub(super) async fn services(
         limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
         all: query.all,
     };
-    let survey = admin.survey().await?;
+    let survey = admin.new_survey().await?;
     let respond = || Json(survey.page(&selection)).into_response();
     Ok(long_work::run(survey.services.len() > LONG_FROM, respond))
 }
