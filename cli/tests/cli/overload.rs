@@ -123,8 +123,12 @@ impl Replica {
 
     /// Registers an instance of `catalog`.
     async fn register(&self, group: &str, port: u16) -> LeaseRef {
-        let mut client = RegistrationClient::new(self.channel("service/catalog"));
-        let registered = client.register(instance("catalog", group, port)).await;
+        // A flood that the replica has not accepted yet can evict the handshake.
+        let attempt = async || {
+            let mut client = RegistrationClient::new(self.channel("service/catalog"));
+            client.register(instance("catalog", group, port)).await
+        };
+        let registered = eventually("the registration", attempt, Result::is_ok).await;
         LeaseRef {
             service: "catalog".to_owned(),
             instance_id: port.to_string(),

@@ -16,11 +16,9 @@ use crate::parts::SERVICE;
 /// The binary under test.
 const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
-/// The port of every replica. The replicas can use the same port because each has its own host.
+/// The ports of every replica. The replicas can use the same ports because each has its own host.
 const PORT: u16 = 7070;
-
-/// The HTTP port of every replica, on the loopback interface of its host.
-const HTTP: &str = "127.0.0.1:7090";
+const HTTP_PORT: u16 = 7090;
 
 /// The number of log entries between two snapshots. It is small, so that a replica receives a
 /// snapshot after an outage.
@@ -58,6 +56,10 @@ fn log_name(id: u64) -> String {
 
 fn address(network: &Network, id: u64) -> String {
     format!("{}:{PORT}", network.address(&host(id)))
+}
+
+fn http_address(network: &Network, id: u64) -> String {
+    format!("{}:{HTTP_PORT}", network.address(&host(id)))
 }
 
 impl Replicas {
@@ -117,7 +119,8 @@ impl Replicas {
         command.stderr(log_file(&log_name(id), &self.directory));
         let hold = format!("{}ms", self.mass_expiry_hold.as_millis());
         let flags = ["--snapshot-every", SNAPSHOT_EVERY, "--mass-expiry-hold"];
-        let flags = [&flags[..], &[&hold, "--http", HTTP]].concat();
+        let http = http_address(network, id);
+        let flags = [&flags[..], &[&hold, "--http", &http]].concat();
         self.processes.start(id, command, &flags);
     }
 
@@ -140,9 +143,9 @@ impl Replicas {
         Path::new(&root).join(inside.strip_prefix("/").expect("an absolute path"))
     }
 
-    /// The HTTP status with which a replica responds to a probe on its host.
+    /// The HTTP status with which a replica responds to a probe.
     pub(crate) fn probe(&self, network: &Network, id: u64, path: &str) -> String {
-        let mut curl = network.command(&host(id), "curl");
+        let mut curl = network.command(&self.console, "curl");
         curl.args([
             "--silent",
             "--noproxy",
@@ -155,7 +158,7 @@ impl Replicas {
         curl.args([
             "--write-out",
             "%{http_code}",
-            &format!("http://{HTTP}{path}"),
+            &format!("http://{}{path}", http_address(network, id)),
         ]);
         let output = curl.output().expect("curl is installed");
         String::from_utf8_lossy(&output.stdout).into_owned()
