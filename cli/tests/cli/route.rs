@@ -56,6 +56,7 @@ catalog  path-prefix /beta/ to v2                   1      -
     for (flags, code, said) in [
         ("--header x-beta --to v2", 5, "--retry"),
         ("--header host=a --to v1", 3, "--header must be a header"),
+        ("--header x-request-id --to v1", 3, "must be a header"),
         ("--header x-beta", 2, "--to"),
         ("--to v1", 2, "--header"),
         ("--header a --cookie b --to v1", 2, "cannot be used with"),
@@ -65,5 +66,9 @@ catalog  path-prefix /beta/ to v2                   1      -
         assert_eq!(refused.code, Some(code), "{flags}: {}", refused.stderr);
         assert!(refused.stderr.contains(said), "{flags}: {}", refused.stderr);
     }
-    print("route catalog --header x-beta --to v2 --retry");
+    let retried = run("route catalog --header x-beta --to v2 --retry");
+    assert_eq!(retried.code, Some(0), "{}", retried.stderr);
+    assert!(retried.stderr.contains("no longer"), "{}", retried.stderr);
+    print("rollback catalog v2");
+    assert_eq!(run("switch catalog v2").code, Some(5));
 }

@@ -51,6 +51,7 @@ pub(crate) fn plan(
     let mut warnings = lost_by_rounding(current, &route, &asked.target);
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
+        warnings.extend(ends_rollback(service, &rule.group));
     }
     let is_same = route.asks_the_same(current);
     if !is_same {
@@ -115,7 +116,7 @@ fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), R
     }
 }
 
-/// Checks the group of a new rule. Returns a warning if only `force` allows the rule.
+/// Checks the group of a new rule. Returns a warning if it has no ready instance.
 fn check_rule(
     service: &Service,
     rule: &Rule,
@@ -127,7 +128,8 @@ fn check_rule(
     if tallies.get(group).is_some_and(|tally| tally.ready > 0) {
         return Ok(None);
     }
-    if !change.force {
+    // With a fallback, no call fails. An operator adds one when the group is down.
+    if !change.force && !rule.fallback {
         return Err(Rejection::RuleWithoutInstance {
             service: service.name().clone(),
             group: group.clone(),
@@ -135,6 +137,16 @@ fn check_rule(
     }
     let warning = format!("group {group} has no ready instance for the rule `{rule}`");
     Ok(Some(warning))
+}
+
+/// Warns that a rule allows more calls to a group that was rolled back than those that it matches.
+fn ends_rollback(service: &Service, group: &GroupName) -> Option<String> {
+    service.group(group)?.rolled_back_by.as_ref()?;
+    Some(format!(
+        "group {group} no longer counts as rolled back: a fallback, a shift, or the rollback of \
+         another group can give it calls. End the test with `trimtab rollback {} {group}`",
+        service.name()
+    ))
 }
 
 /// The new weights for a target, and the kind of the change.

@@ -13,8 +13,8 @@ use crate::model::validation_error::Invalid;
 const NAME_BYTES_MAX: usize = 64;
 const VALUE_BYTES_MAX: usize = 256;
 
-/// Headers that some clients set, remove or join only after they have selected the route.
-const RESERVED_HEADERS: [&str; 13] = [
+/// Headers that some clients set or remove by themselves. A rule would not match alike in all.
+const RESERVED_HEADERS: [&str; 16] = [
     "connection",
     "content-length",
     "content-type",
@@ -28,6 +28,9 @@ const RESERVED_HEADERS: [&str; 13] = [
     "trimtab-bucket",
     "upgrade",
     "user-agent",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+    "x-request-id",
 ];
 const RESERVED_PREFIXES: [&str; 2] = ["grpc-", "x-envoy-"];
 
