@@ -177,6 +177,6 @@ test('a rule that is set by HTTP is shown, and a rollback of its group removes i
   await page.getByText('header x-tester is alice → v2').waitFor();
   await button(page, 'Roll back').click();
   await page.getByRole('dialog').getByText(/Rules after\s*No rules/).waitFor();
-  await confirm(page, 'Roll back v2');
+  await confirm(page, 'Roll back');
   assert.deepEqual(await rules(), []);
 });
