@@ -324,6 +324,15 @@ async fn a_replica_that_lost_its_disk_is_refused_until_it_is_removed_and_taken_i
     // Replica 3 stops. The other two replicas are a quorum.
     cluster.stop(3).await;
     cluster.register(2, "catalog", "v1", "b").await;
+    // For a moment after its last message, a leader still counts it as reachable.
+    let noticed = async || {
+        let status = operator.cluster_status().await.unwrap_or_default();
+        let replicas = status.replicas.iter();
+        replicas
+            .filter(|replica| replica.unanswered_by.contains(&3))
+            .count()
+    };
+    eventually("both to miss replica 3", noticed, |count| *count == 2).await;
     let refused = operator.remove_replica(1, false).await;
     let Err(Error::Refused(words)) = refused else {
         panic!("{refused:?}");
