@@ -23,7 +23,7 @@ mod alarm_times;
 /// The minimum time between two surveys without a viewer, and the time for each service.
 const IDLE_PACE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_millis(2));
 
-/// The same with viewers. It is about 30 times the work, so viewers take little time from writes.
+/// The same with viewers. The pause grows with the work, so that surveys leave time for writes.
 const VIEWED_PACE: (Duration, Duration) = (Duration::from_millis(150), Duration::from_micros(400));
 
 /// Half of the shortest period of the history.
