@@ -19,6 +19,7 @@ const PROTO: &[&str] = &[
     "trimtab/v1/routing_service.proto",
     "trimtab/v1/rollout_service.proto",
     "trimtab/v1/cluster_service.proto",
+    "trimtab/v1/source_service.proto",
     "trimtab/v1/monitoring.proto",
     "trimtab/internal/v1/peer_service.proto",
     "trimtab/internal/v1/snapshot_file.proto",

@@ -281,6 +281,8 @@ pub struct AlarmsResponse {
     pub mass_expiries: ::prost::alloc::vec::Vec<super::super::v1::MassExpiry>,
     #[prost(bool, tag = "2")]
     pub has_certificate_alarm: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub silent_sources: ::prost::alloc::vec::Vec<super::super::v1::SourceStatus>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallerCount {

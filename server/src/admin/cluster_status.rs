@@ -109,6 +109,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         address,
         reachable: true,
         role: role(&status).into(),
+        sources: Vec::new(),
         stuck_followers: status.stuck_followers,
         term: status.term,
         commit_index: status.commit,

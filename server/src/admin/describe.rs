@@ -329,6 +329,7 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
         errors: faults.map_or(0, |faults| faults.errors),
         instance: Some(convert::instance(instance)),
         lease: instance.lease.0,
+        origin: None,
         ttl: Some(convert::duration(Duration::from_millis(
             instance.ttl().as_millis(),
         ))),

@@ -39,6 +39,7 @@ pub(crate) fn route(route: &Route) -> v1::Route {
 /// The route that instances keep, in case the registry loses its data.
 pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute {
     v1::KnownRoute {
+        rolled_back_groups: Vec::new(),
         service: view.service.to_string(),
         cluster_id,
         revision: view.route_revision.0,

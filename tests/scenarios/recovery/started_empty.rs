@@ -134,6 +134,7 @@ async fn report_route_of_v1(cluster: &Cluster) {
                 nanos: 0,
             }),
             first_registration: None,
+            rolled_back_groups: Vec::new(),
         }),
         ..RegisterRequest::default()
     };

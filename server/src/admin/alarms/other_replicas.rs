@@ -16,6 +16,7 @@ pub(crate) fn answer(
     AlarmsResponse {
         mass_expiries: mass_expiry::own_of(context, services),
         has_certificate_alarm: with_certificates && certificates::has_alarm(context),
+        silent_sources: Vec::new(),
     }
 }
 

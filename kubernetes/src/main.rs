@@ -1,0 +1,3 @@
+//! Registers the Pods of a Kubernetes cluster as instances.
+
+fn main() {}
