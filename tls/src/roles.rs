@@ -20,6 +20,8 @@ pub enum Role {
     Service(Arc<str>),
     /// A person or a deploy script.
     Operator(Arc<str>),
+    /// The sync of the source with this name. It sets the instances of that source.
+    Source(Arc<str>),
     /// May only read. The name tells readers apart, so that one can be revoked.
     Reader(Option<Arc<str>>),
 }
@@ -100,7 +102,8 @@ fn builtin_role(identity: &Identity) -> Option<Role> {
 }
 
 impl Role {
-    /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `reader/NAME` or `reader`.
+    /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
+    /// `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let wrong = || {
             MappingError(format!(
@@ -120,6 +123,7 @@ impl Role {
             }
             Some(("service", name)) => Ok(Role::Service(name.into())),
             Some(("operator", name)) => Ok(Role::Operator(name.into())),
+            Some(("source", name)) => Ok(Role::Source(name.into())),
             Some(("reader", name)) => Ok(Role::Reader(Some(name.into()))),
             _ => Err(wrong()),
         }
@@ -130,13 +134,14 @@ impl Role {
         match self {
             Role::Service(found) if **found == *NAME => Role::Service(name.into()),
             Role::Operator(found) if **found == *NAME => Role::Operator(name.into()),
+            Role::Source(found) if **found == *NAME => Role::Source(name.into()),
             Role::Reader(Some(found)) if **found == *NAME => Role::Reader(Some(name.into())),
             role => role.clone(),
         }
     }
 
     fn has_placeholder(&self) -> bool {
-        matches!(self, Role::Service(name) | Role::Operator(name) | Role::Reader(Some(name)) if **name == *NAME)
+        matches!(self, Role::Service(name) | Role::Operator(name) | Role::Source(name) | Role::Reader(Some(name)) if **name == *NAME)
     }
 }
 
@@ -147,6 +152,7 @@ impl fmt::Display for Role {
             Role::Replica(None) => f.write_str("replica"),
             Role::Service(name) => write!(f, "service/{name}"),
             Role::Operator(name) => write!(f, "operator/{name}"),
+            Role::Source(name) => write!(f, "source/{name}"),
             Role::Reader(Some(name)) => write!(f, "reader/{name}"),
             Role::Reader(None) => f.write_str("reader"),
         }

@@ -13,6 +13,8 @@ pub enum Access {
     Report,
     /// Registers instances of the client's own service, and keeps them registered.
     Register,
+    /// Sets the instances of the client's own source.
+    Sync,
     /// Changes routes, instances, services or replicas, or saves the state.
     Operate,
     /// Speaks for a replica.
@@ -51,9 +53,10 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
     match subject {
         _ if access == Access::Probe => true,
         Subject::PlainText | Subject::Role(Role::Replica(_)) => true,
-        Subject::Role(Role::Operator(_)) if is_expired => reads,
+        Subject::Role(Role::Operator(_) | Role::Source(_)) if is_expired => reads,
         Subject::Role(Role::Operator(_)) => access != Access::Replicate,
         Subject::Role(Role::Service(_)) => reads || access == Access::Register,
+        Subject::Role(Role::Source(_)) => reads || access == Access::Sync,
         Subject::Role(Role::Reader(_)) => reads,
         Subject::Anonymous => access == Access::Read,
         Subject::Stranger | Subject::Unauthenticated => false,
@@ -66,6 +69,7 @@ impl Access {
         match self {
             Access::Probe | Access::Read | Access::Report => "reader",
             Access::Register => "service/NAME",
+            Access::Sync => "source/NAME",
             Access::Operate => "operator/NAME",
             Access::Replicate => "replica/ID",
         }

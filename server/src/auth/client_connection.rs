@@ -286,6 +286,24 @@ impl ClientConnection {
         }
     }
 
+    /// Checks that a sync acts for its own source.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED.
+    pub fn require_source(&self, source: &str) -> Result<(), Status> {
+        match &self.subject {
+            Subject::Role(Role::Source(own)) if **own != *source => {
+                let message = format!(
+                    "{} may set the instances of source {own}, not of {}. Use another certificate: --tls DIR",
+                    self.name(),
+                    chosen_name(source)
+                );
+                Err(self.refusal("Sync", None, message))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// The refusal of an instance that is new or would change, because the certificate of the
     /// client has expired.
     pub fn changed_instance_refusal(&self, service: &ServiceName, instance: &InstanceId) -> Status {
