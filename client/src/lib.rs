@@ -214,8 +214,3 @@ pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
 };
 pub use shutdown::shutdown_signal;
-
-/// Compiles the examples of `docs/rust.md`.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/rust.md")]
-struct RustPage;

@@ -24,3 +24,9 @@ pub mod simulated_caller;
 pub mod time_limit;
 pub mod traffic;
 pub mod watch_stream;
+
+/// Compiles the examples of `docs/rust.md`. A published crate cannot include a file outside
+/// its directory.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/rust.md")]
+struct RustPage;
