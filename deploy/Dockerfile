@@ -1,15 +1,25 @@
+# The image of deploy/release, for a machine with Docker and without Rust: static programs, and no shell.
 # Build from the project's root: docker build -f deploy/Dockerfile -t trimtab .
-FROM rust:1-slim AS build
+FROM rust:1-alpine AS build
+RUN apk add --no-cache bash build-base findutils jq
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked -p trimtab
+RUN cargo build --release --locked -p trimtab -p trimtab-kubernetes
+# The same files as in deploy/packages/image.
+RUN mkdir -p /image/etc /image/usr/bin /image/usr/share/doc/trimtab /image/var/lib \
+ && install -d -m 1777 /image/tmp \
+ && install -d -m 0700 -o 970 -g 970 /image/var/lib/trimtab \
+ && cp target/release/trimtab target/release/trimtab-kubernetes /image/usr/bin \
+ && cp LICENSE /image/usr/share/doc/trimtab \
+ && SOURCE_DATE_EPOCH=0 deploy/packages/licenses "$(rustc --print host-tuple)" >/image/usr/share/doc/trimtab/THIRD-PARTY-LICENSES \
+ && echo 'trimtab:x:970:970::/var/lib/trimtab:/sbin/nologin' >/image/etc/passwd \
+ && echo 'trimtab:x:970:' >/image/etc/group
 
-FROM debian:stable-slim
-COPY --from=build /src/target/release/trimtab /usr/bin/trimtab
-# /certs is for compose.yaml: a new volume gets the owner of the directory.
-RUN useradd --system --uid 970 --create-home --home-dir /var/lib/trimtab trimtab && install -d -o trimtab -m 0700 /certs
-USER 970
-VOLUME /var/lib/trimtab
+FROM scratch
+COPY --from=build /image /
+USER 970:970
+WORKDIR /var/lib/trimtab
+ENV PATH=/usr/bin
 EXPOSE 7070
 ENTRYPOINT ["/usr/bin/trimtab"]
 CMD ["serve"]

@@ -1,8 +1,9 @@
-# Three replicas on one machine, reachable from it at 127.0.0.1:7071, 7072 and 7073. The first start makes certificates,
-# in the volume "certs". Copy the operator's to use the command line:
+# Three replicas on one machine, reachable from it at 127.0.0.1:7071, 7072 and 7073. The first command makes
+# certificates in the volume "certs": run it only once. The second copies the operator's, for the command line.
 #
-#   docker compose -f deploy/compose.yaml up --build -d
-#   docker compose -f deploy/compose.yaml cp certificates:/certs/operator-admin operator
+#   docker compose -f deploy/compose.yaml up --build certificates
+#   docker compose -f deploy/compose.yaml cp certificates:/var/lib/trimtab/operator-admin operator
+#   docker compose -f deploy/compose.yaml up -d
 #   trimtab --tls operator -e 127.0.0.1:7071,127.0.0.1:7072,127.0.0.1:7073 cluster status
 #
 # Each replica sees only the directory with its own certificate. This needs Docker 26 or newer. In production keep the key
@@ -15,9 +16,6 @@ x-image: &image
 
 x-replica: &replica
   <<: *image
-  depends_on:
-    certificates:
-      condition: service_completed_successfully
   restart: unless-stopped
   # A stopping replica says goodbye to its callers and instances first.
   stop_grace_period: 30s
@@ -31,9 +29,10 @@ x-settings: &settings
 services:
   certificates:
     <<: *image
-    entrypoint: ["sh", "-euc"]
-    command: ["test -e /certs/ca || trimtab cert cluster registry-1 registry-2 registry-3 --out /certs"]
-    volumes: ["certs:/certs"]
+    # With a profile, it runs only when a command names it.
+    profiles: [setup]
+    command: [cert, cluster, registry-1, registry-2, registry-3, --out, /var/lib/trimtab]
+    volumes: ["certs:/var/lib/trimtab"]
   registry-1:
     <<: *replica
     environment:

@@ -1,0 +1,70 @@
+# Makes the packages of a tag, and attaches them to a draft release. docs/install.md has the other steps.
+name: Release
+
+on:
+  push:
+    tags: ["v[0-9]*"]
+  # A trial: it makes the packages, and no release.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  packages:
+    strategy:
+      matrix:
+        include:
+          - { runner: ubuntu-24.04, target: x86_64-unknown-linux-musl }
+          - { runner: ubuntu-24.04-arm, target: aarch64-unknown-linux-musl }
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    env:
+      TARGET: ${{ matrix.target }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Install the tools
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends umoci
+          python3 -m venv "$RUNNER_TEMP/zig"
+          "$RUNNER_TEMP/zig/bin/pip" install --requirement deploy/packages/requirements.txt
+          echo "$RUNNER_TEMP/zig/bin" >>"$GITHUB_PATH"
+          rustup target add "$TARGET"
+          # deploy/packages/check makes a user namespace.
+          sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
+      - run: deploy/release "$TARGET"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: ${{ matrix.target }}
+          path: target/dist/${{ matrix.target }}
+          if-no-files-found: error
+
+  crates:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: deploy/packages/crates
+
+  # The only job that may write. It runs no code of the repository or of a dependency.
+  draft:
+    if: github.event_name == 'push'
+    needs: [packages, crates]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          merge-multiple: true
+      # If the tag is not the version in Cargo.toml, no file matches, and this fails.
+      - run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "Trimtab ${GITHUB_REF_NAME#v}" "trimtab-${GITHUB_REF_NAME#v}"-{x86_64,aarch64}-*
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
