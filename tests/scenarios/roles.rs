@@ -61,6 +61,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Cluster/ListClients", OPERATES),
     ("trimtab.v1.Cluster/ListRevoked", READS),
     ("trimtab.v1.Cluster/PromoteReplica", OPERATES),
+    ("trimtab.v1.Cluster/ReadmitReplica", OPERATES),
     ("trimtab.v1.Cluster/RemoveReplica", OPERATES),
     ("trimtab.v1.Cluster/Revoke", OPERATES),
     ("trimtab.v1.Cluster/SaveSnapshot", OPERATES),

@@ -5004,6 +5004,29 @@ pub struct RemoveReplicaResponse {
     pub id: u64,
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmitReplicaRequest {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadmitReplicaResponse {
+    #[prost(bool, tag = "1")]
+    pub changed: bool,
+    #[prost(message, optional, tag = "2")]
+    #[serde(flatten)]
+    pub members: ::core::option::Option<Members>,
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+}
+#[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipRequest {
     #[prost(uint64, tag = "1")]
@@ -5581,6 +5604,30 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("trimtab.v1.Cluster", "RemoveReplica"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn readmit_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadmitReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadmitReplicaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Cluster/ReadmitReplica",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Cluster", "ReadmitReplica"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn transfer_leadership(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
@@ -5726,6 +5773,13 @@ pub mod cluster_server {
             request: tonic::Request<super::RemoveReplicaRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveReplicaResponse>,
+            tonic::Status,
+        >;
+        async fn readmit_replica(
+            &self,
+            request: tonic::Request<super::ReadmitReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadmitReplicaResponse>,
             tonic::Status,
         >;
         async fn transfer_leadership(
@@ -6089,6 +6143,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RemoveReplicaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Cluster/ReadmitReplica" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadmitReplicaSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::ReadmitReplicaRequest>
+                    for ReadmitReplicaSvc<T> {
+                        type Response = super::ReadmitReplicaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadmitReplicaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::readmit_replica(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadmitReplicaSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7160,6 +7259,8 @@ pub struct Session {
     #[prost(message, optional, tag = "5")]
     #[serde(serialize_with = "crate::json::timestamp")]
     pub at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(string, repeated, tag = "6")]
+    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -92,6 +92,7 @@ static GRPC: &[Method] = &[
     row("/trimtab.v1.Cluster/AddReplica", Operate, Change, "trimtab cluster add"),
     row("/trimtab.v1.Cluster/PromoteReplica", Operate, Change, "trimtab cluster promote"),
     row("/trimtab.v1.Cluster/RemoveReplica", Operate, Change, "trimtab cluster remove"),
+    row("/trimtab.v1.Cluster/ReadmitReplica", Operate, Change, "trimtab cluster readmit"),
     row("/trimtab.v1.Cluster/TransferLeadership", Operate, Change, "trimtab cluster transfer"),
 
     row("/trimtab.internal.v1.Peer/Raft", Replicate, Peer, REPLICATES),

@@ -30,6 +30,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("GetRouteResponse.route", "flatten"),
     ("InstanceDetail.instance", "flatten"),
     ("PromoteReplicaResponse.members", "flatten"),
+    ("ReadmitReplicaResponse.members", "flatten"),
     ("RemoveReplicaResponse.members", "flatten"),
     // A policy has the same JSON as `trimtab_client::policy::Policy`.
     (

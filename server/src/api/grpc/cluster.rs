@@ -5,9 +5,10 @@ use trimtab_proto::v1::cluster_server::Cluster;
 use trimtab_proto::v1::{
     AddReplicaRequest, AddReplicaResponse, GetReplicaIdRequest, GetReplicaIdResponse,
     ListClientsRequest, ListClientsResponse, ListRevokedRequest, ListRevokedResponse,
-    PromoteReplicaRequest, PromoteReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
-    RevokeRequest, RevokeResponse, SaveSnapshotRequest, StatusRequest, StatusResponse,
-    TransferLeadershipRequest, TransferLeadershipResponse,
+    PromoteReplicaRequest, PromoteReplicaResponse, ReadmitReplicaRequest, ReadmitReplicaResponse,
+    RemoveReplicaRequest, RemoveReplicaResponse, RevokeRequest, RevokeResponse,
+    SaveSnapshotRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
+    TransferLeadershipResponse,
 };
 use trimtab_registry::text::Identity;
 
@@ -83,6 +84,13 @@ impl Cluster for ClusterService {
             .remove_replica(client, request.into_inner())
             .await?;
         Ok(Response::new(response))
+    }
+
+    async fn readmit_replica(
+        &self,
+        _request: Request<ReadmitReplicaRequest>,
+    ) -> Result<Response<ReadmitReplicaResponse>, Status> {
+        Err(Status::unimplemented("use remove, add and promote"))
     }
 
     async fn transfer_leadership(

@@ -72,6 +72,7 @@ pub(super) async fn session(
     Ok(Json(Session {
         identity: client.proven()?.to_string(),
         may_change: allows(&client.subject, Access::Operate, client.is_expired()),
+        services: Vec::new(),
         replica_id: context.id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         at: Some(convert::timestamp(context.now_ms())),
