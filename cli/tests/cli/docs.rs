@@ -51,9 +51,10 @@ fn variables_in_deployment_files_exist() {
     let help = run(&["serve", "--help"]).stdout + &run(&["run", "--help"]).stdout;
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
     let mut checked = BTreeSet::new();
-    let paths = fs::read_dir(directory)
+    let paths = fs::read_dir(&directory)
         .unwrap()
-        .map(|entry| entry.unwrap().path());
+        .map(|entry| entry.unwrap().path())
+        .chain([directory.join("kubernetes/chart/templates/replicas.yaml")]);
     for file in paths.filter(|path| path.is_file()) {
         let text = fs::read_to_string(file).unwrap();
         for rest in text.split("TRIMTAB_").skip(1) {
@@ -143,7 +144,8 @@ fn shell_lines(page: &str) -> Vec<String> {
 
 /// The arguments of each `trimtab` command in a shell line. `$` replaces quoted text.
 fn commands(line: &str) -> Vec<String> {
-    if line.starts_with("cargo ") {
+    // For these programs, `trimtab` is the name of a package.
+    if line.starts_with("cargo ") || line.starts_with("helm ") {
         return Vec::new();
     }
     let line: Vec<&str> = line.split(['\'', '"']).step_by(2).collect();

@@ -1,0 +1,67 @@
+{{- if .Values.certManager.enabled }}
+{{- $name := .Release.Name }}
+{{- $namespace := .Release.Namespace }}
+{{- $labels := include "trimtab.labels" (list . "certificates") }}
+{{- if not .Values.certManager.issuerRef }}
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: {{ $name }}-self-signed
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec: { selfSigned: {} }
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-ca
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  secretName: {{ $name }}-ca
+  isCA: true
+  commonName: Trimtab CA
+  duration: 87600h
+  # With a new key, the certificates from before and after a renewal would not trust each other.
+  privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Never }
+  issuerRef: { name: {{ $name }}-self-signed }
+---
+apiVersion: cert-manager.io/v1
+kind: Issuer
+metadata:
+  name: {{ $name }}-ca
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec: { ca: { secretName: {{ $name }}-ca } }
+{{- end }}
+{{- $roles := dict "replica" "replica" "sync" (print "source/" .Values.sync.source) "operator" "operator/admin" }}
+{{- range $owner, $role := $roles }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: {{ $name }}-{{ $owner }}
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  secretName: {{ $name }}-{{ $owner }}
+  uris: ["spiffe://trimtab/{{ $role }}"]
+  {{- if eq $owner "replica" }}
+  # For xDS clients and Prometheus, which verify the name that they connect to.
+  dnsNames:
+    {{- range $host := list $name (print $name "-replicas") (print "*." $name "-replicas") }}
+    {{- range list "" (print "." $namespace) (print "." $namespace ".svc") (print "." (include "trimtab.domain" $)) }}
+    - {{ print $host . | quote }}
+    {{- end }}
+    {{- end }}
+  usages: [digital signature, server auth, client auth]
+  {{- else }}
+  usages: [digital signature, client auth]
+  {{- end }}
+  duration: 2160h
+  # Trimtab raises an alarm when 30 % of the duration is left.
+  renewBefore: 1080h
+  privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
+  issuerRef: {{ $.Values.certManager.issuerRef | default (dict "name" (print $name "-ca")) | toJson }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,78 @@
+{{- $component := list . "replica" }}
+{{- $values := .Values.replicas }}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ .Release.Name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "trimtab.labels" $component | nindent 4 }}
+spec:
+  replicas: {{ $values.count }}
+  # The number of a Pod is the id of its replica, and ids begin at 1.
+  ordinals: { start: 1 }
+  serviceName: {{ .Release.Name }}-replicas
+  # The replicas create the cluster when all of them run.
+  podManagementPolicy: Parallel
+  # DNS keeps the old address of a Pod for 30 s. The next replica may stop only when all know the new one.
+  minReadySeconds: 35
+  selector:
+    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "trimtab.labels" $component | nindent 8 }}
+      {{- with $values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "trimtab.pod" (list . $values) | nindent 6 }}
+      automountServiceAccountToken: false
+      affinity:
+        podAntiAffinity:
+          {{- include "trimtab.spreading" $component | nindent 10 }}
+          {{- if $values.strictSpreading }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "trimtab.selector" $component | nindent 18 }}
+          {{- end }}
+      containers:
+        - name: replica
+          {{- include "trimtab.container" (list . $values) | nindent 10 }}
+          args: [serve]
+          env:
+            - name: TRIMTAB_ID
+              valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
+            - { name: TRIMTAB_PEERS, value: {{ include "trimtab.peers" . | quote }} }
+            - { name: TRIMTAB_LISTEN, value: "0.0.0.0:7070" }
+            - { name: TRIMTAB_XDS, value: "0.0.0.0:7080" }
+            - { name: TRIMTAB_HTTP, value: "0.0.0.0:7090" }
+            {{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
+            - name: TRIMTAB_HTTP_HOSTS
+              value: {{ .Release.Name }},{{ $service }},{{ $service }}.svc,{{ $service }}.svc.{{ .Values.clusterDomain }}
+            - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
+            - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
+            {{- range $values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          ports:
+            - { name: grpc, containerPort: 7070 }
+            - { name: xds, containerPort: 7080 }
+            - { name: http, containerPort: 7090 }
+          # Ready: a member that has caught up since its start. It stays ready without a quorum, and serves routes.
+          readinessProbe: { httpGet: { scheme: HTTPS, port: http, path: /readyz }, periodSeconds: 2, timeoutSeconds: 3 }
+          # Alive: the process answers, also while it waits for `trimtab cluster readmit`.
+          livenessProbe: { httpGet: { scheme: HTTPS, port: http, path: /livez }, timeoutSeconds: 5, failureThreshold: 6 }
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/trimtab }
+            - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }
+      volumes:
+        - name: tls
+          secret: { secretName: {{ .Release.Name }}-replica, defaultMode: 0440 }
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: { requests: { storage: {{ quote $values.storage.size }} } }
+        {{- with $values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}

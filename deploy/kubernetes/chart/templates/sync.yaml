@@ -1,0 +1,41 @@
+{{- $component := list . "sync" }}
+{{- $values := .Values.sync }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ .Release.Name }}-sync
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "trimtab.labels" $component | nindent 4 }}
+spec:
+  # The registry makes one active. The other waits.
+  replicas: 2
+  selector:
+    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "trimtab.labels" $component | nindent 8 }}
+      {{- with $values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "trimtab.pod" (list . $values) | nindent 6 }}
+      serviceAccountName: {{ .Release.Name }}-sync
+      affinity:
+        podAntiAffinity: {{- include "trimtab.spreading" $component | nindent 10 }}
+      containers:
+        - name: sync
+          {{- include "trimtab.container" (list . $values) | nindent 10 }}
+          command: [/usr/bin/trimtab-kubernetes]
+          env:
+            - { name: TRIMTAB_SOURCE, value: {{ quote $values.source }} }
+            - { name: TRIMTAB_NAMESPACES, value: {{ join "," $values.namespaces | quote }} }
+            - { name: TRIMTAB_ENDPOINTS, value: {{ include "trimtab.endpoints" . | quote }} }
+            - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
+            {{- range $values.env }}
+            - {{ toJson . }}
+            {{- end }}
+          volumeMounts:
+            - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }
+      volumes:
+        - name: tls
+          secret: { secretName: {{ .Release.Name }}-sync, defaultMode: 0440 }
