@@ -1,0 +1,83 @@
+"""Runs commands, and waits for conditions. All commands and their output go to logs/commands.log."""
+
+import json
+import re
+import shlex
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[4]
+CLUSTER = ROOT / "deploy/kubernetes/tests/cluster"
+COMMAND_SECONDS_MAX = 600
+
+
+class Failed(Exception):
+    """A check did not pass."""
+
+
+def require(condition, message):
+    if not condition:
+        raise Failed(message)
+
+
+def until(what, probe, seconds=120, interval=0.5):
+    """Waits until `probe` returns true. Returns the seconds that this took."""
+    began = time.monotonic()
+    while not probe():
+        require(time.monotonic() - began < seconds, f"not within {seconds} s: {what}")
+        time.sleep(interval)
+    return time.monotonic() - began
+
+
+def log(name):
+    return open(f"../logs/{name}.log", "a")
+
+
+def start(name, command, **options):
+    """Starts a program with pipes for stdin and stdout. Its errors go to the log `name`."""
+    with log(name) as errors:
+        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, **options)
+
+
+def execute(command, stdin="", may_fail=False):
+    """Runs a command to its end. Returns the CompletedProcess."""
+    line, began = shlex.join(map(str, command)), time.strftime("%T")
+    # With pipes, this would also wait for the jobs that a shell leaves in the background.
+    with tempfile.TemporaryFile("a+") as stdout, tempfile.TemporaryFile("a+") as stderr:
+        limited = ["timeout", "--foreground", str(COMMAND_SECONDS_MAX), *command]
+        done = subprocess.run(limited, input=stdin, stdout=stdout, stderr=stderr, text=True)
+        stdout.seek(0)
+        stderr.seek(0)
+        done.stdout, done.stderr = stdout.read(), stderr.read()
+    with log("commands") as file:
+        file.write(f"{began} {line}\n{done.stdout[:5000]}{done.stderr}{time.strftime('%T')} exit code {done.returncode}\n")
+    problem = " ".join((done.stderr or done.stdout).split())[-400:]
+    require(may_fail or done.returncode == 0, f"exit code {done.returncode} of {line.splitlines()[0]}: {problem}")
+    return done
+
+
+def kubectl(line, **options):
+    return execute(["kubectl", *shlex.split(line)], **options)
+
+
+def trimtab(line, **options):
+    return execute(["trimtab", *shlex.split(line)], **options)
+
+
+def kubectl_json(line):
+    return json.loads(kubectl(f"{line} --output json").stdout)
+
+
+def trimtab_json(line):
+    return json.loads(trimtab(f"{line} --output json --timeout 30s").stdout)
+
+
+def follow_guide(*headings):
+    """Runs the shell blocks below these headings of docs/kubernetes.md, in one shell."""
+    page = (ROOT / "docs/kubernetes.md").read_text()
+    sections = dict(section.split("\n", 1) for section in re.split(r"^#+ ", page, flags=re.MULTILINE)[1:])
+    blocks = [block for heading in headings for block in re.findall(r"```sh\n(.*?)```", sections[heading], re.DOTALL)]
+    require(len(blocks) >= len(headings), f"docs/kubernetes.md has too few commands below {headings}")
+    execute(["bash", "-euo", "pipefail", "-c", "".join(blocks)])

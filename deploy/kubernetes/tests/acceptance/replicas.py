@@ -1,0 +1,121 @@
+"""The checks of the chart and its StatefulSet."""
+
+import itertools
+import json
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import stage
+from commands import execute, follow_guide, kubectl, kubectl_json, require, trimtab, trimtab_json, until
+
+CHANGES = itertools.cycle(range(100, 1000))
+# Longer than the liveness probe needs to restart a container.
+WAIT_SECONDS = 75
+
+
+def change(flags="", **options):
+    """Makes a change that does not affect calls."""
+    return trimtab(f"policy catalog --eject-after {next(CHANGES)} --no-wait {flags}", **options)
+
+
+def installation(run):
+    began = time.monotonic()
+    follow_guide("Install")
+    seconds = time.monotonic() - began
+    # At once, and without a second try: `helm install --wait` must not return before there is a quorum.
+    variables = kubectl_json("--namespace shop get configmap trimtab-caller")["data"]
+    operator = {"TRIMTAB_ENDPOINTS": variables["TRIMTAB_ENDPOINTS"], "TRIMTAB_TLS": os.path.abspath("certs/operator")}
+    trimtab(f"auth revoke reader/unused --endpoints {operator['TRIMTAB_ENDPOINTS']} --tls certs/operator --timeout 5s")
+    level = kubectl_json("get namespace trimtab")["metadata"]["labels"].get("pod-security.kubernetes.io/enforce")
+    require(level == "restricted", f"the Pod Security level is {level}")
+    first, second = (execute("helm template trimtab deploy/kubernetes/chart".split()).stdout for _ in range(2))
+    require(first == second, "two runs of helm template differ")
+
+    follow_guide("Reach the registry", "Register Pods", "Call a service")
+    calls = [json.loads(line) for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()]
+    require(calls and not any(call["error"] for call in calls), "the caller of the example has no calls, or failed ones")
+    kubectl("--namespace shop delete deployment storefront")
+
+    os.environ.update(operator)
+    directory = os.path.abspath("certs/storefront")
+    run.traffic.start({name: value.replace(variables["TRIMTAB_TLS"], directory) for name, value in variables.items()})
+    stage.await_syncs()
+    run.traffic.from_now().require_only("v1")
+    return f"installed in {seconds:.0f} s under restricted, a change succeeded, two renderings are equal"
+
+
+def rolling_restart(run):
+    def uids():
+        return {pod["metadata"]["uid"] for pod in kubectl_json(f"get pods {stage.REPLICA_PODS}")["items"]}
+
+    def restart():
+        kubectl("--namespace trimtab rollout restart statefulset/trimtab")
+        kubectl("--namespace trimtab rollout status statefulset/trimtab --timeout 8m")
+        # Until DNS has forgotten the last old address.
+        time.sleep(35)
+
+    before, successes, failures = uids(), [time.monotonic()], 0
+    with ThreadPoolExecutor() as pool:
+        restarting = pool.submit(restart)
+        while not restarting.done():
+            if change(may_fail=True).returncode == 0:
+                successes.append(time.monotonic())
+            else:
+                failures += 1
+            time.sleep(0.2)
+        restarting.result()
+    require(not before & uids(), "a replica did not restart")
+    gap = max(later - earlier for earlier, later in itertools.pairwise([*successes, time.monotonic()]))
+    figures = f"{len(successes) - 1} changes, {failures} failed, at most {gap:.1f} s between two"
+    require(gap < 5, figures)
+    return figures
+
+
+def lost_volume(run):
+    def pod():
+        return kubectl_json("--namespace trimtab get pod trimtab-3")
+
+    kubectl("--namespace trimtab delete persistentvolumeclaim/data-trimtab-3 pod/trimtab-3")
+    kubectl("--namespace trimtab wait pod/trimtab-3 --for create --timeout 2m")
+    until("the new Pod runs", lambda: pod()["status"]["phase"] == "Running", interval=1)
+    end = time.monotonic() + WAIT_SECONDS
+    while time.monotonic() < end:
+        require(not stage.is_ready(pod()), "the replica is Ready without its data")
+        time.sleep(2)
+
+    began = time.monotonic()
+    trimtab("cluster readmit 3 --timeout 2m")
+    until("the Pod is Ready", lambda: stage.is_ready(pod()))
+    seconds = time.monotonic() - began
+    restarts = pod()["status"]["containerStatuses"][0]["restartCount"]
+    require(restarts == 0, f"{restarts} restarts")
+    # Without replica 1, a change needs the vote of replica 3.
+    with stage.frozen("trimtab-1"):
+        change()
+    until("all replicas answer", lambda: all(each["reachable"] for each in trimtab_json("cluster status")["replicas"]))
+    return f"waited {WAIT_SECONDS} s, not Ready, 0 restarts; Ready {seconds:.1f} s after readmit; its vote made a quorum"
+
+
+def all_volumes_lost(run):
+    def claims():
+        return {claim["spec"].get("volumeName") for claim in kubectl_json("--namespace trimtab get pvc")["items"]}
+
+    # The dark group gets the oldest Pods. So a guess would give it the calls.
+    stage.deploy(run, "v0")
+    kubectl("--namespace shop rollout restart deployment/catalog-v1")
+    stage.await_update()
+    before, volumes, calls = stage.instances("catalog"), claims(), run.traffic.from_now()
+
+    began = time.monotonic()
+    kubectl("--namespace trimtab delete pvc --all --wait=false")
+    kubectl(f"delete pods {stage.REPLICA_PODS}")
+    until("the instances return", lambda: stage.instances("catalog") == before, 300, 1)
+    seconds = time.monotonic() - began
+    require(not volumes & claims(), "a replica kept its volume")
+    until("both callers use the new registry", lambda: trimtab_json("status catalog")["services"][0]["callers_confirmed"] == 2, 180)
+    run.traffic.from_now().require_only("v1")
+    calls.require_only("v1")
+    require(stage.group_state("v0") == "dark", f"v0 is {stage.group_state('v0')}")
+    require(not stage.has_alarm("route_guessed"), "the route is a guess")
+    return f"{len(before)} instances returned after {seconds:.0f} s; the older group stayed dark, and got 0 calls"

@@ -1,0 +1,108 @@
+"""The checks of what a Pod's labels and a source may not do."""
+
+import json
+
+import stage
+from commands import ROOT, follow_guide, kubectl, kubectl_json, require, start, trimtab, trimtab_json, until
+
+PERMISSION_DENIED = 10
+
+
+def foreign_pods(run):
+    def has_warning(namespace, deployment):
+        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning")["items"]
+        ours = [event for event in events if "trimtab" in event.get("reportingComponent", "")]
+        return any(event["involvedObject"]["name"].startswith(deployment) for event in ours)
+
+    follow_guide("Add a namespace")
+    stage.await_syncs()
+    before, calls = stage.instances("catalog"), run.traffic.from_now()
+    # Both answer with their own names as release. The first claims the group that has all calls.
+    claims = [("outlet", "foreign", "v1"), ("shop", "invalid", "Not_Valid")]
+    for namespace, name, group in claims:
+        manifest = stage.example(name).replace(f"trimtab/group: {name}", f"trimtab/group: {group}")
+        stage.apply(run, manifest.replace("namespace: shop", f"namespace: {namespace}").replace("replicas: 3", "replicas: 1"))
+    for namespace, name, group in claims:
+        until(f"an Event about the {name} Pod", lambda: has_warning(namespace, f"catalog-{name}"), interval=1)
+        kubectl(f"--namespace {namespace} wait pods --selector trimtab/group={group} --for condition=ContainersReady --timeout 2m")
+    run.traffic.from_now().require_only("v1")
+    calls.require_only("v1")
+    require(stage.instances("catalog") == before, "the instances changed")
+    stage.deploy(run, "v4")
+    return "the Pod of another namespace and the Pod with an invalid label got 0 calls and an Event; 3 new Pods were registered"
+
+
+class Stream:
+    """The stream of a source, by grpcurl. It sends what no sync would send."""
+
+    def __init__(self, run, certificate, source):
+        leader = next(each for each in trimtab_json("cluster status")["replicas"] if each["role"] == "leader")
+        files = f"-cacert {certificate}/ca.crt -cert {certificate}/tls.crt -key {certificate}/tls.key".split()
+        protos = ["-import-path", ROOT / "proto", "-proto", "trimtab/v1/source_service.proto"]
+        flags = [*files, *protos, "-max-time", "60", "-d", "@"]
+        self.process = start("grpcurl", [ROOT / "target/clients/go/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"])
+        run.cleanup.callback(self.process.kill)
+        self.send({"open": {"source": source, "process": "acceptance"}})
+
+    def send(self, request):
+        print(json.dumps(request), file=self.process.stdin, flush=True)
+
+    def ask(self, request):
+        """Returns the response, or None if the stream has ended."""
+        self.send(request)
+        text = ""
+        for line in self.process.stdout:
+            text += line
+            if line == "}\n":
+                response, text = json.loads(text), ""
+                if "known" not in response:
+                    return response
+        return None
+
+    def activate(self):
+        until("the stream is active", lambda: (self.ask({"heartbeat": {}}) or {}).get("state", {}).get("active"), 30)
+
+    def set_instances(self, addresses):
+        """Returns the ids that were refused."""
+        fields = {"group": "main", "status": "INSTANCE_STATUS_READY"}
+        instances = [{"namespace": "team", "instance": {"id": id, "address": address} | fields} for id, address in addresses.items()]
+        response = self.ask({"instances": {"service": "mixed", "instances": instances}})
+        require(response and "result" in response, f"the response to a set is {response}")
+        return {refused["instanceId"] for refused in response["result"].get("refused", [])}
+
+
+def other_source(run):
+    for role in ["source/a", "source/b", "service/mixed"]:
+        trimtab(f"cert issue {role} --out certs/{role}")
+    program = "--service mixed --group main --id by-run --port 8099 --tls certs/service/mixed -- python3 -m http.server 8099"
+    process = start("run", ["trimtab", "run", *program.split()])
+    run.cleanup.callback(process.wait)
+    run.cleanup.callback(process.terminate)
+    trimtab("wait mixed main --timeout 1m")
+    for source in "ab":
+        trimtab(f"source allow mixed {source}/team")
+        run.cleanup.callback(trimtab, f"source remove {source} --force", may_fail=True)
+    b = Stream(run, "certs/source/b", "b")
+    b.activate()
+    require(not b.set_instances({"of-b": "127.0.0.2:80"}), "source b cannot set its instance")
+    before = stage.instances("mixed")
+    require(len(before) == 2, f"the instances are {before}")
+
+    commands = ["switch catalog v1", "instance drain mixed of-b", "instance drain mixed by-run", "source remove b"]
+    for command in commands:
+        code = trimtab(f"{command} --tls certs/source/a", may_fail=True).returncode
+        require(code == PERMISSION_DENIED, f"exit code {code} of {command}")
+    a = Stream(run, "certs/source/a", "a")
+    a.activate()
+    refused = a.set_instances({"of-b": "127.0.0.3:80", "by-run": "127.0.0.4:80", "of-a": "127.0.0.5:80"})
+    require(refused == {"of-b", "by-run"}, f"the refused instances are {refused}")
+    a.set_instances({"at-b": "127.0.0.2:80", "at-run": "127.0.0.1:8099"})
+    a.set_instances({})
+    require(a.ask({"services": {}}), "the empty list of services got no response")
+
+    impostor = Stream(run, "certs/source/a", "b")
+    impostor.process.communicate()
+    # grpcurl adds 64 to the status code.
+    require(impostor.process.returncode == 64 + 7, f"exit code {impostor.process.returncode} of grpcurl as another source")
+    require(stage.instances("mixed") == before, f"the instances changed to {stage.instances('mixed')}")
+    return f"source/a was refused {len(commands)} commands and the stream of b; its sets with foreign ids and addresses changed 0 of 2 instances"

@@ -1,0 +1,83 @@
+"""Two callers of the service catalog: the client crate, and grpcio by xDS."""
+
+import json
+import os
+import threading
+import time
+from collections import Counter
+
+from commands import ROOT, require, start, until
+
+PYTHON = ROOT / "target/clients/python/bin/python"
+# Calls per second of each caller.
+RATE = 50
+CALLERS = {
+    "crate": ["trimtab", "demo", "caller", "catalog", "--rate", str(RATE)],
+    "grpcio": [PYTHON, ROOT / "cli/src/commands/demo/caller.py", "xds:///catalog", str(RATE)],
+}
+
+
+class Traffic:
+    def __init__(self):
+        # The ended calls of each caller, in the order in which they began. A call that hangs holds back the later ones.
+        self.calls = {name: [] for name in CALLERS}
+        self.began = None
+
+    def start(self, variables):
+        self.began = time.time()
+        for name, command in CALLERS.items():
+            process = start(name, command, env=os.environ | variables)
+            threading.Thread(target=self.read, args=[process, self.calls[name]], daemon=True).start()
+        until("the first calls", lambda: all(self.calls.values()))
+
+    @staticmethod
+    def read(process, calls):
+        early = {}
+        for call in map(json.loads, process.stdout):
+            early[call["number"]] = call
+            while len(calls) in early:
+                calls.append(early.pop(len(calls)))
+
+    def from_now(self):
+        return Period(self, time.time())
+
+
+class Period:
+    """The calls that began after a time."""
+
+    def __init__(self, traffic, began):
+        self.traffic, self.began = traffic, began
+
+    def calls(self):
+        """Waits for the calls in flight. Returns the calls of each caller."""
+        now, callers = time.time(), self.traffic.calls
+        require(self.traffic.began, "the callers did not start")
+        until("both callers end a call", lambda: all(calls and calls[-1]["began"] > now for calls in callers.values()), 60, 0.05)
+        return {name: [call for call in calls if call["began"] >= self.began] for name, calls in callers.items()}
+
+    def shares(self, release, count):
+        """Waits for `count` calls of each caller. Returns the percentage of them that `release` answered."""
+        until(f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), 60 + 2 * count / RATE)
+        releases = {name: Counter(call["release"] for call in calls[:count]) for name, calls in self.calls().items()}
+        return {name: 100 * counts[release] / count for name, counts in releases.items()}
+
+    def require_only(self, release, count=200):
+        """Waits for `count` calls of each caller. `release` must have answered all calls of this period."""
+        self.shares(release, count)
+        for name, calls in self.calls().items():
+            others = Counter(call["release"] or call["error"] for call in calls if call["release"] != release)
+            require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
+
+    def require_no_failure(self):
+        """Returns the figures."""
+        figures, errors = [], []
+        for name, calls in self.calls().items():
+            failed = [call for call in calls if call["error"]]
+            figures.append(f"{name} {len(failed)} of {len(calls):,}")
+            errors += [f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}" for call in failed[:1]]
+            expected = RATE * (time.time() - max(self.began, self.traffic.began))
+            if len(calls) < expected / 2:
+                errors.append(f"{name} should have made {expected:.0f} calls")
+        summary = f"failed calls: {', '.join(figures)}"
+        require(not errors, f"{summary} ({'; '.join(errors)})")
+        return summary
