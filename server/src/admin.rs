@@ -27,6 +27,7 @@ mod history;
 pub(crate) mod members;
 pub(crate) mod monitor;
 pub(crate) mod overview;
+pub(crate) mod principal;
 pub(crate) mod revocation;
 pub(crate) mod rollouts;
 pub(crate) mod save_snapshot;
@@ -36,8 +37,8 @@ mod unsupported_settings;
 
 /// Executes the requests of operators. A replica has one; clones share its limits.
 ///
-/// It does not check roles: the request must be authorized before. The `client` of a change is the
-/// proven identity that the history records.
+/// The method of a request must be authorized before. It checks only which services a deployer
+/// changes (`principal`).
 #[derive(Clone, Debug)]
 pub(crate) struct Admin {
     context: Context,

@@ -2,7 +2,8 @@
 //!
 //! Before that, the replica answers only `Identify`, and sends the same request to the others. A
 //! replica whose data directory was emptied by mistake finds out here. The others know its id with
-//! another disk id, and it is refused. Otherwise it could vote twice in one term.
+//! another disk id, so it waits for `trimtab cluster readmit`. Otherwise it could vote twice in one
+//! term.
 //!
 //! A replica that creates a cluster alone first listens for 1.2 s. If it was a member of another
 //! cluster, those members still try to reach it. If one does, the replica creates no cluster and
@@ -100,7 +101,7 @@ pub async fn bootstrap(
             }
         }
         Decision::Join(cluster_id) => start::join(storage, cluster_id)?,
-        Decision::Wait(_) => {}
+        Decision::Wait(_) | Decision::WaitForAdmission(_) => {}
     }
     markers.remove_rejoin()?;
     Ok(Bootstrapped {
@@ -123,7 +124,7 @@ async fn decide(
     let mut way = match markers.members()? {
         Some(members) if matches!(way, InitialCluster::New(_)) => {
             tracing::warn!(
-                "replica {} lost its data earlier, and waits until the cluster at {} adds it again. To create a new cluster instead, remove {} and start the replica again",
+                "replica {} lost its data earlier, and waits until the cluster at {} readmits it. To create a new cluster instead, remove {} and start the replica again",
                 own.id,
                 members.join(","),
                 rejoin.display()
@@ -141,7 +142,14 @@ async fn decide(
                 let is_sole = founders.len() == 1;
                 let wait = if is_sole { listen_for } else { Duration::ZERO };
                 server.set_waiting_for("members that may know it");
-                server.contacted(cluster_id(founders), wait).await
+                let contact = server.contacted(cluster_id(founders), wait).await;
+                // A founder has just answered that it is in no other cluster, so its messages are
+                // old.
+                let is_founder = |member: &OtherMember| {
+                    let founder = founders.get(&member.id);
+                    founder.is_some_and(|founder| founder.address == member.address)
+                };
+                contact.filter(|member| !is_founder(member))
             }
             _ => None,
         };
@@ -152,7 +160,7 @@ async fn decide(
             return Ok(decision);
         };
         tracing::warn!(
-            "replica {} has an empty data directory, but replica {} at {} knows it as a member of cluster {:016x}. It waits until this cluster adds it again. To create a new cluster instead, stop the other replicas, remove {}, and start this replica again",
+            "replica {} has an empty data directory, but replica {} at {} knows it as a member of cluster {:016x}. It waits until this cluster readmits it. To create a new cluster instead, stop the other replicas, remove {}, and start this replica again",
             own.id,
             member.id,
             member.address,
@@ -209,9 +217,18 @@ async fn ask_until_decided(
                 decide_join(own, &join_all(asked).await)?
             }
         };
-        let Decision::Wait(waiting_for) = decision else {
-            return Ok(decision);
+        // A cluster adds no replica that is about to create another one. This is not stored: if
+        // all replicas lose their data one after another, they must create a new cluster.
+        let mut answer = identify_response(own, way);
+        let waiting_for = match decision {
+            Decision::Wait(waiting_for) => waiting_for,
+            Decision::WaitForAdmission(waiting_for) => {
+                answer.founders.clear();
+                waiting_for
+            }
+            Decision::Join(_) | Decision::Found(_) => return Ok(decision),
         };
+        server.set_answer(answer);
         if server.set_waiting_for(&waiting_for) {
             tracing::info!(
                 replica = own.id,

@@ -350,6 +350,8 @@ impl Node {
         let configured = configured.map(|(_, address)| address).chain(&config.join);
         let check_peers = configured_peers::check(context.clone(), configured.cloned().collect());
         tasks.spawn(closing.clone().run_until_cancelled_owned(check_peers));
+        let check_connections = peers.clone().replace_misdirected_connections();
+        tasks.spawn(closing.clone().run_until_cancelled_owned(check_connections));
         tasks.spawn(save_callers(context.clone(), config.data_dir.clone()));
         let (no_leader, stop) = (context.no_leader.clone(), context.stop.clone());
         let revoked = context.tls.as_ref().map(|tls| tls.credentials.revoked());

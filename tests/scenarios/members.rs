@@ -295,26 +295,16 @@ async fn a_replica_without_a_vote_serves_reads_and_watches_and_no_write_waits_fo
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_lost_its_disk_is_refused_until_it_is_removed_and_taken_in_anew() {
+async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.stop(2).await;
     cluster.destroy(2);
-    let refused = Node::start(cluster.founding(2))
-        .await
-        .expect_err("replica 2 is still a member");
-    let words = refused.to_string();
-    assert!(words.contains("trimtab cluster remove 2"), "{words}");
 
     let operator = cluster.operator();
     let lead = cluster.leader().await;
     let removed = operator.remove_replica(2, false).await.expect("removed");
     assert_eq!(removed.members().voters, [1, 3]);
-    // A removed replica cannot start as an initial member. It must join the cluster.
-    let refused = Node::start(cluster.founding(2))
-        .await
-        .expect_err("replica 2 is no longer a member");
-    assert!(refused.to_string().contains("--join"), "{refused}");
 
     cluster.join(2).await;
     promote(&operator, 2, None).await;

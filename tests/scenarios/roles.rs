@@ -14,10 +14,14 @@ use trimtab_tests::cluster::Cluster;
 const REPLICA: &str = "replica/1";
 const OPERATOR: &str = "operator/ann";
 const SERVICE: &str = "service/cart";
+const DEPLOYER: &str = "deployer/cart/catalog";
+const BACKUP: &str = "backup/cron";
 const READER: &str = "reader";
 /// The certificates of these roles have expired. Their grace periods have not.
 const EXPIRED_OPERATOR: &str = "operator/expired";
 const EXPIRED_SERVICE: &str = "service/expired";
+const EXPIRED_DEPLOYER: &str = "deployer/expired";
+const EXPIRED_BACKUP: &str = "backup/expired";
 
 const READS: &[&str] = &[
     REPLICA,
@@ -26,12 +30,18 @@ const READS: &[&str] = &[
     READER,
     EXPIRED_OPERATOR,
     EXPIRED_SERVICE,
+    DEPLOYER,
+    EXPIRED_DEPLOYER,
 ];
+/// These roles may not read.
+const BACKUP_JOBS: &[&str] = &[BACKUP, EXPIRED_BACKUP];
 const REGISTERS: &[&str] = &[REPLICA, OPERATOR, SERVICE, EXPIRED_SERVICE];
+const DEPLOYS: &[&str] = &[REPLICA, OPERATOR, DEPLOYER];
+const SAVES: &[&str] = &[REPLICA, OPERATOR, BACKUP];
 const OPERATES: &[&str] = &[REPLICA, OPERATOR];
 const REPLICATES: &[&str] = &[REPLICA];
 
-/// The roles that may send each request.
+/// The roles that may send each request, except `GetReplicaId`, which all may send.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Discovery/ListServices", READS),
     ("trimtab.v1.Discovery/Resolve", READS),
@@ -42,29 +52,28 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Registration/RegisterBatch", REGISTERS),
     ("trimtab.v1.Registration/SetStatus", REGISTERS),
     ("trimtab.v1.Routing/Acks", READS),
-    ("trimtab.v1.Routing/AdjustInstance", OPERATES),
+    ("trimtab.v1.Routing/AdjustInstance", DEPLOYS),
     ("trimtab.v1.Routing/Describe", READS),
     ("trimtab.v1.Routing/DescribeAll", READS),
     ("trimtab.v1.Routing/Forget", OPERATES),
     ("trimtab.v1.Routing/GetRevision", READS),
     ("trimtab.v1.Routing/GetRoute", READS),
     ("trimtab.v1.Routing/History", READS),
-    ("trimtab.v1.Routing/Rollback", OPERATES),
-    ("trimtab.v1.Routing/Shift", OPERATES),
-    ("trimtab.v1.Routing/Teardown", OPERATES),
+    ("trimtab.v1.Routing/Rollback", DEPLOYS),
+    ("trimtab.v1.Routing/Shift", DEPLOYS),
+    ("trimtab.v1.Routing/Teardown", DEPLOYS),
     ("trimtab.v1.Rollouts/GetRollout", READS),
     ("trimtab.v1.Rollouts/ListRollouts", READS),
-    ("trimtab.v1.Rollouts/StartRollout", OPERATES),
-    ("trimtab.v1.Rollouts/SteerRollout", OPERATES),
+    ("trimtab.v1.Rollouts/StartRollout", DEPLOYS),
+    ("trimtab.v1.Rollouts/SteerRollout", DEPLOYS),
     ("trimtab.v1.Cluster/AddReplica", OPERATES),
-    ("trimtab.v1.Cluster/GetReplicaId", READS),
     ("trimtab.v1.Cluster/ListClients", OPERATES),
     ("trimtab.v1.Cluster/ListRevoked", READS),
     ("trimtab.v1.Cluster/PromoteReplica", OPERATES),
     ("trimtab.v1.Cluster/ReadmitReplica", OPERATES),
     ("trimtab.v1.Cluster/RemoveReplica", OPERATES),
     ("trimtab.v1.Cluster/Revoke", OPERATES),
-    ("trimtab.v1.Cluster/SaveSnapshot", OPERATES),
+    ("trimtab.v1.Cluster/SaveSnapshot", SAVES),
     ("trimtab.v1.Cluster/Status", READS),
     ("trimtab.v1.Cluster/TransferLeadership", OPERATES),
     ("trimtab.internal.v1.Peer/Poll", REPLICATES),
@@ -144,16 +153,18 @@ async fn is_refused(channel: &Channel, request: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_role_may_send_its_requests_and_no_others() {
-    let allowed: BTreeMap<&str, &[&str]> = ALLOWED.iter().copied().collect();
+    let all = [READS, BACKUP_JOBS].concat();
+    let mut allowed: BTreeMap<&str, &[&str]> = ALLOWED.iter().copied().collect();
+    allowed.insert("trimtab.v1.Cluster/GetReplicaId", &all);
     let cluster = Cluster::start_secure(1).await;
     let certificates = cluster.certificates();
     let hour = Duration::from_secs(3_600);
-    for role in [EXPIRED_OPERATOR, EXPIRED_SERVICE] {
+    for role in all.iter().filter(|role| role.ends_with("/expired")) {
         let ended_certificate_began = SystemTime::now() - 3 * hour / 2;
         certificates.issue(role, ended_certificate_began, hour, &certificates.of(role));
     }
     let mut wrong = Vec::new();
-    for role in READS {
+    for role in &all {
         let channel = cluster.channel_as(1, role);
         for request in requests() {
             let Some(roles) = allowed.get(&*request) else {

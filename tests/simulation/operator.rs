@@ -95,7 +95,7 @@ impl World {
                 self.counts.members_promoted += 1;
                 self.counts.members_replaced += u64::from(replacing.is_some());
             }
-            Change::Remove { .. } => self.counts.members_removed += 1,
+            Change::Remove { .. } | Change::RemoveDisk { .. } => self.counts.members_removed += 1,
         }
     }
 
@@ -380,5 +380,6 @@ fn is_taken(change: &Change, members: &Arc<Members>) -> bool {
         Change::Add { id, member } => known.has(*id, member.disk_id),
         Change::Promote { id, .. } => members.roles.voters.contains(id),
         Change::Remove { id, .. } => known.get(*id).is_none(),
+        Change::RemoveDisk { id, disk_id } => !known.has(*id, *disk_id),
     }
 }

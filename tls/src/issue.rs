@@ -146,6 +146,15 @@ impl Authority {
 }
 
 impl Issued {
+    /// The names and contents of `ca.crt`, `tls.key` and `tls.crt`.
+    pub fn files(&self) -> [(&'static str, &str); 3] {
+        [
+            (CA_FILE, &self.ca),
+            (KEY_FILE, &self.key),
+            (CERTIFICATE_FILE, &self.certificate),
+        ]
+    }
+
     /// Writes `tls.crt`, `tls.key` and `ca.crt` to a directory. Replaces earlier files, each at
     /// once. Keeps their owner, and further CAs if the directory trusts this one already.
     ///

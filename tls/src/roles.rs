@@ -18,8 +18,14 @@ pub enum Role {
     Replica(Option<u64>),
     /// An instance of this service, or a process that only calls others.
     Service(Arc<str>),
-    /// A person or a deploy script.
+    /// A person that runs the registry.
     Operator(Arc<str>),
+    /// A deploy script, or a team, that may change these services. Never empty.
+    ///
+    /// Slashes separate them in the identity, because a SPIFFE ID cannot have commas.
+    Deployer(Vec<Arc<str>>),
+    /// A job that may only save snapshots. The name tells jobs apart.
+    Backup(Arc<str>),
     /// The sync of the source with this name. It sets the instances of that source.
     Source(Arc<str>),
     /// May only read. The name tells readers apart, so that one can be revoked.
@@ -40,7 +46,8 @@ pub struct RoleMapping {
 
 #[derive(Clone, Debug)]
 struct Mapping {
-    role: Role,
+    /// A valid role. It may have the placeholder.
+    role: String,
     pattern: String,
 }
 
@@ -103,18 +110,22 @@ fn builtin_role(identity: &Identity) -> Option<Role> {
 
 impl Role {
     /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
-    /// `reader/NAME` or `reader`.
+    /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let wrong = || {
             MappingError(format!(
-                "{text:?} is not a role; write replica/1, service/catalog, operator/ann or reader/dashboard"
+                "{text:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, source/kubernetes or replica/1"
             ))
         };
+        let is_name =
+            |name: &str| name == NAME || (!name.is_empty() && name.chars().all(is_allowed));
         match text.split_once('/') {
             None if text == "replica" => Ok(Role::Replica(None)),
             None if text == "reader" => Ok(Role::Reader(None)),
-            Some((_, "")) => Err(wrong()),
-            Some((_, name)) if name != NAME && !name.chars().all(is_allowed) => Err(wrong()),
+            Some(("deployer", services)) if services.split('/').all(is_name) => Ok(Role::Deployer(
+                services.split('/').map(Into::into).collect(),
+            )),
+            Some((_, name)) if !is_name(name) => Err(wrong()),
             Some(("replica", id)) => {
                 // Only one way to write a number, so that it can be revoked.
                 let number = id.parse().ok();
@@ -124,24 +135,10 @@ impl Role {
             Some(("service", name)) => Ok(Role::Service(name.into())),
             Some(("operator", name)) => Ok(Role::Operator(name.into())),
             Some(("source", name)) => Ok(Role::Source(name.into())),
+            Some(("backup", name)) => Ok(Role::Backup(name.into())),
             Some(("reader", name)) => Ok(Role::Reader(Some(name.into()))),
             _ => Err(wrong()),
         }
-    }
-
-    /// Replaces the placeholder by the segment that it stands for.
-    fn with_name(&self, name: &str) -> Role {
-        match self {
-            Role::Service(found) if **found == *NAME => Role::Service(name.into()),
-            Role::Operator(found) if **found == *NAME => Role::Operator(name.into()),
-            Role::Source(found) if **found == *NAME => Role::Source(name.into()),
-            Role::Reader(Some(found)) if **found == *NAME => Role::Reader(Some(name.into())),
-            role => role.clone(),
-        }
-    }
-
-    fn has_placeholder(&self) -> bool {
-        matches!(self, Role::Service(name) | Role::Operator(name) | Role::Source(name) | Role::Reader(Some(name)) if **name == *NAME)
     }
 }
 
@@ -152,6 +149,8 @@ impl fmt::Display for Role {
             Role::Replica(None) => f.write_str("replica"),
             Role::Service(name) => write!(f, "service/{name}"),
             Role::Operator(name) => write!(f, "operator/{name}"),
+            Role::Deployer(services) => write!(f, "deployer/{}", services.join("/")),
+            Role::Backup(name) => write!(f, "backup/{name}"),
             Role::Source(name) => write!(f, "source/{name}"),
             Role::Reader(Some(name)) => write!(f, "reader/{name}"),
             Role::Reader(None) => f.write_str("reader"),
@@ -167,7 +166,7 @@ impl Mapping {
                 "write ROLE=PATTERN, for example service/{name}=spiffe://corp/ns/*/sa/{name}",
             );
         };
-        let role = Role::parse(role)?;
+        Role::parse(role)?;
         if !pattern.starts_with("spiffe://") && !pattern.starts_with("dns:") {
             return error("a pattern begins with spiffe:// or dns:");
         }
@@ -177,9 +176,9 @@ impl Mapping {
         if !whole || !stars {
             return error("{name} and * stand for a whole segment between two separators");
         }
-        match (role.has_placeholder(), names) {
+        match (role.contains(NAME), names) {
             (true, 1) | (false, 0) => Ok(Mapping {
-                role,
+                role: role.to_owned(),
                 pattern: if pattern.starts_with("dns:") {
                     pattern.to_ascii_lowercase()
                 } else {
@@ -205,7 +204,8 @@ impl Mapping {
                 _ => return None,
             }
         }
-        given.next().is_none().then(|| self.role.with_name(found))
+        let role = Role::parse(&self.role.replace(NAME, found)).ok();
+        role.filter(|_| given.next().is_none())
     }
 }
 
@@ -244,6 +244,10 @@ mod tests {
             ("spiffe://trimtab/replica/2", Some("replica/2")),
             ("spiffe://trimtab/service/catalog", Some("service/catalog")),
             ("spiffe://trimtab/operator/ann", Some("operator/ann")),
+            ("spiffe://trimtab/deployer/b/a", Some("deployer/b/a")),
+            ("spiffe://trimtab/deployer/a/", Some("reader")),
+            ("spiffe://trimtab/deployer", Some("reader")),
+            ("spiffe://trimtab/backup/cron", Some("backup/cron")),
             ("spiffe://trimtab/service/a/b", Some("reader")),
             ("spiffe://trimtab/replica/0", Some("reader")),
             ("spiffe://trimtab/replica/01", Some("reader")),
@@ -271,6 +275,7 @@ mod tests {
             "service/{name}=spiffe://corp/ns/*/sa/{name}",
             "service/{name}=dns:{name}.Shop.corp",
             "replica/1=dns:registry-1.corp",
+            "deployer/{name}/edge=spiffe://corp/ci/{name}",
         ];
         for (identity, expected) in [
             ("spiffe://corp/ns/infra/sa/trimtab", Some("replica")),
@@ -278,6 +283,8 @@ mod tests {
             ("spiffe://corp/ns/shop/sa/cart/x", Some("reader")),
             ("spiffe://corp/ns/shop/sa/", Some("reader")),
             ("spiffe://evil/ns/shop/sa/cart", None),
+            ("spiffe://corp/ci/cart", Some("deployer/cart/edge")),
+            ("spiffe://corp/ci/cart/pay", Some("reader")),
             ("spiffe://corp/people/ann", Some("operator/ann")),
             ("dns:cart.shop.corp", Some("service/cart")),
             ("dns:cart-7.shop.corp", Some("service/cart-7")),

@@ -16,6 +16,8 @@ use crate::output::Output;
 use crate::output::format::format_time;
 use crate::registration_args::check_service;
 
+mod kubernetes;
+
 pub(crate) const EXAMPLES: &str = "\
 A certificate is a directory with three files: tls.crt, tls.key and ca.crt. Every command, replica,
 caller and instance uses one with --tls DIR or TRIMTAB_TLS=DIR. Files of another CA work too:
@@ -26,6 +28,8 @@ Examples:
   trimtab serve --id 1 --listen 10.0.0.1:7070 --tls certs/replica-1
   trimtab cert issue service/catalog --out catalog-tls    for instances of catalog
   trimtab cert issue replica/1 --host registry-1 --out certs/replica-1   renews it
+  trimtab cert issue deployer/cart/catalog --out deploy-tls   may change these two services
+  trimtab cert kubernetes --namespace trimtab | kubectl apply -f -
   trimtab cert show certs/replica-1";
 
 /// How long a certificate is valid that replaces none.
@@ -45,6 +49,9 @@ pub(crate) struct CertArgs {
 enum Verb {
     /// Make a CA, and certificates for all replicas and for you
     Cluster(ClusterArgs),
+    /// Print the Secrets for the Helm chart, and make a certificate for you. Repeat it to renew
+    /// them
+    Kubernetes(kubernetes::KubernetesArgs),
     /// Make a certificate, or replace one
     Issue(IssueArgs),
     /// Show whose certificate it is, what its owner may do, and when it ends
@@ -68,11 +75,12 @@ struct ClusterArgs {
 
 #[derive(Debug, Args)]
 struct IssueArgs {
-    /// replica/ID, service/NAME, operator/NAME or reader/NAME
+    /// service/NAME, deployer/SERVICE[/SERVICE...], operator/NAME, reader/NAME, backup/NAME,
+    /// source/NAME or replica/ID
     #[arg(value_name = "ROLE", value_parser = parse_role)]
     role: Role,
 
-    /// The directory of the CA that `trimtab cert cluster` made
+    /// The directory of the CA that `trimtab cert cluster` or `trimtab cert kubernetes` made
     #[arg(long, default_value = "certs/ca", value_name = "DIR")]
     ca: PathBuf,
 
@@ -99,6 +107,10 @@ struct ShowArgs {
 fn parse_role(text: &str) -> Result<Role, String> {
     if let Some(service) = text.strip_prefix("service/") {
         check_service("service", service)?;
+    }
+    if let Some(services) = text.strip_prefix("deployer/") {
+        let mut services = services.split('/');
+        services.try_for_each(|service| check_service("service", service))?;
     }
     Role::parse(text).map_err(|error| error.to_string())
 }
@@ -132,6 +144,7 @@ struct Described {
 pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Result<(), CliError> {
     match &args.verb {
         Verb::Cluster(args) => cluster(args, output),
+        Verb::Kubernetes(args) => kubernetes::run(args, output),
         Verb::Issue(args) => {
             let authority = Authority::read(&args.ca).map_err(invalid)?;
             if matches!(args.role, Role::Replica(_)) && args.host.is_empty() {

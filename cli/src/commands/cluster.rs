@@ -19,6 +19,9 @@ The other commands return when the change is made. Only one change runs at a tim
 command safely. Before `add`, start the new replica with `trimtab serve --join`. Without a vote, a
 replica serves callers and instances, and no change waits for it.
 
+`readmit` repairs a replica that lost its data or was removed. First start it with an empty data
+directory and its usual settings.
+
 Examples:
   trimtab cluster status
   trimtab cluster status --output json | jq .leader_id
@@ -26,6 +29,7 @@ Examples:
   trimtab cluster promote 4
   trimtab cluster promote 4 --replacing 2
   trimtab cluster remove 2
+  trimtab cluster readmit 3
   trimtab cluster transfer 3";
 
 #[derive(Debug, Args)]
@@ -68,6 +72,17 @@ enum Verb {
         /// Remove it even if too few other replicas with a vote can be reached
         #[arg(long)]
         force: bool,
+        #[command(flatten)]
+        author: AuthorArgs,
+    },
+    /// Take back a replica that waits with an empty data directory: remove, add and promote it
+    Readmit {
+        /// The replica
+        #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
+        id: u64,
+        /// The address of the replica [default: the one that it had]
+        #[arg(long, value_name = "HOST:PORT")]
+        address: Option<String>,
         #[command(flatten)]
         author: AuthorArgs,
     },
@@ -132,6 +147,19 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
                 changed_text(*id, "is removed", change.changed, change.members())
             })
         }
+        Verb::Readmit {
+            id,
+            address,
+            author,
+        } => {
+            let admin = by(author);
+            let change = admin.readmit_replica(*id, address.as_deref()).await;
+            context
+                .output
+                .result(&change.map_err(of_readmission)?, |change| {
+                    changed_text(*id, "is readmitted", change.changed, change.members())
+                })
+        }
         Verb::Transfer { id } => {
             let leadership = admin.transfer_leadership(*id).await.map_err(of_replica)?;
             let text =
@@ -158,6 +186,15 @@ fn of_replica(error: Error) -> CliError {
     match &error {
         Error::NotFound(_) => CliError::new(ExitCode::NotFound, error.to_string()),
         _ => error.into(),
+    }
+}
+
+/// A readmission has several steps. After a timeout, some of them may be made.
+fn of_readmission(error: Error) -> CliError {
+    match &error {
+        Error::Deadline { .. } => CliError::new(ExitCode::OutcomeUnknown, error.to_string())
+            .hint("repeat the command: it continues where it ended"),
+        _ => of_replica(error),
     }
 }
 

@@ -43,4 +43,5 @@ mod route;
 mod security;
 mod serve;
 mod snapshot;
+mod statefulset;
 mod teardown;

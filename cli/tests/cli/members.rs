@@ -178,8 +178,7 @@ fn second_registry_steps_back_when_members_of_the_first_return() {
     grown.other_members_go_on();
     grown.until_noted();
     // The process keeps running, and waits until the first registry adds it again.
-    grown.until_done(&["cluster", "remove", "1"]);
-    grown.until_done(&["cluster", "add", &founder.endpoint]);
+    grown.until_done(&["cluster", "readmit", "1"]);
     founder.replica().line();
     assert_eq!(grown.history(&founder.endpoint), history);
     // A subdirectory keeps the data of the second registry.

@@ -79,7 +79,7 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let message = fs::read_to_string(&log).unwrap();
     assert_eq!(ended.code(), Some(1), "{message}");
     let step = |text| message.find(text).unwrap_or_else(|| panic!("{message}"));
-    assert!(step("trimtab snapshot save") < step("trimtab cluster remove"));
+    assert!(step("trimtab snapshot save") < step("trimtab cluster readmit"));
 
     // A supervisor would start it again.
     let again = run(&[&serve[..], &[data]].concat());
@@ -88,11 +88,9 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let saved = format!("{data}.snap");
     let save = run(&["snapshot", "save", &saved, "--data-dir", data]);
     assert_eq!(save.code, Some(0), "{}", save.stderr);
-    succeeds(&trio, &[2, 3], &["cluster", "remove", "1"]);
     let (empty, others) = (format!("{data}.new"), trio.processes.endpoints_of(&[2, 3]));
     let _replaced = start(&[&serve[..], &[&empty, "--join", &others]].concat());
-    succeeds(&trio, &[2, 3], &["cluster", "add", &address]);
-    succeeds(&trio, &[2, 3], &["cluster", "promote", "1"]);
+    succeeds(&trio, &[2, 3], &["cluster", "readmit", "1"]);
 }
 
 struct KillOnDrop(std::process::Child);

@@ -12,6 +12,9 @@ use trimtab_tests::replica_processes::ReplicaProcesses;
 
 use crate::process::{Done, run, trimtab};
 
+mod kubernetes_secrets;
+mod small_roles;
+
 /// Three replicas with certificates from `trimtab cert cluster`.
 struct SecureCluster {
     replicas: ReplicaProcesses,

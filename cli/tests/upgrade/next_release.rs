@@ -80,14 +80,12 @@ const CHANGES: &[(&str, &str, &str)] = &[
     ),
     (
         "server/src/admin/changes.rs",
-        "self.decide(Command::Shift(command), dry_run)",
-        "self.decide(
-            match command.change.reason.as_str() {
-                \"force\" => Command::ForceShift(command),
-                _ => Command::Shift(command),
-            },
-            dry_run,
-        )",
+        "Command::Shift(command), dry_run",
+        "match command.change.reason.as_str() {
+            \"force\" => Command::ForceShift(command),
+            _ => Command::Shift(command),
+        },
+        dry_run",
     ),
     // The field, in the command.
     (

@@ -161,6 +161,15 @@ test('a reader sees commands instead of buttons', async (t) => {
   assert.equal(await button(page, 'Drain').count(), 0);
 });
 
+test('a deployer sees buttons only for its services', async (t) => {
+  await Promise.all(['print', 'scan'].map((service) => registry.servers(service, 'v1', 1)));
+  const deployer = await registry.proxy('--tls', await registry.certificate('deployer/print'));
+  await button(await open(t, '/services/print', deployer), 'Drain').waitFor();
+  const other = await open(t, '/services/scan', deployer);
+  await other.getByText('trimtab instance drain scan v1-1').waitFor();
+  assert.equal(await button(other, 'Drain').count(), 0);
+});
+
 test('a rule that is set by HTTP is shown, and a rollback of its group removes it', async (t) => {
   await twoReleases('search');
   const rule = { condition: { header: { name: 'x-tester', value: { exact: 'alice' } } }, group: 'v2', fallback: false };

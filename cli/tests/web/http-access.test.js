@@ -11,15 +11,19 @@ import { Registry, until } from './processes.js';
 const ALLOWED = 'allowed';
 /** The table of docs/http-api.md. The proxy uses the main port, which has no probes and no metrics. */
 const RIGHTS = {
-  'operator': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED },
-  'reader': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
-  'service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
-  'no certificate': { probe: ALLOWED, metrics: 403, read: 403, change: 403 },
-  'anonymous allowed': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403 },
-  'proxy of an operator': { probe: 404, metrics: 404, read: ALLOWED, change: ALLOWED },
-  'proxy of a reader': { probe: 404, metrics: 404, read: ALLOWED, change: 403 },
-  'proxy without its token': { probe: 401, metrics: 401, read: 401, change: 401 },
-  'proxy with a wrong token': { probe: 401, metrics: 401, read: 401, change: 401 },
+  'operator': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
+  'deployer': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: 403 },
+  'deployer of another service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  'backup': { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
+  'source': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  'reader': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  'service': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  'no certificate': { probe: ALLOWED, metrics: 403, read: 403, change: 403, forget: 403 },
+  'anonymous allowed': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: 403, forget: 403 },
+  'proxy of an operator': { probe: 404, metrics: 404, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
+  'proxy of a reader': { probe: 404, metrics: 404, read: ALLOWED, change: 403, forget: 403 },
+  'proxy without its token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
+  'proxy with a wrong token': { probe: 401, metrics: 401, read: 401, change: 401, forget: 401 },
 };
 const UNDESCRIBED = ['/', '/services/pay', '/cluster', '/assets/main.js', '/openapi.json'];
 const KINDS = { '/livez': 'probe', '/readyz': 'probe', '/metrics': 'metrics' };
@@ -59,7 +63,7 @@ function routesOf(description) {
       if (!requestBody) return { path, kind: KINDS[path] ?? 'read' };
       const { required = [] } = requestBody.content['application/json'].schema;
       const fields = Object.fromEntries(required.map((name) => [name, REQUIRED_FIELDS[name]]));
-      return { path, kind: 'change', json: { ...fields, retry: true } };
+      return { path, kind: path.endsWith('/forget') ? 'forget' : 'change', json: { ...fields, retry: true } };
     });
   });
   return [...described, ...UNDESCRIBED.map((path) => ({ path, kind: 'read' }))];
@@ -75,6 +79,10 @@ before(async () => {
   proxy = await strict.proxy();
   clients = {
     'operator': direct(strict, join(strict.directory, 'certs/operator-admin')),
+    'deployer': direct(strict, await strict.certificate('deployer/pay')),
+    'deployer of another service': direct(strict, await strict.certificate('deployer/mail')),
+    'backup': direct(strict, await strict.certificate('backup/cron')),
+    'source': direct(strict, await strict.certificate('source/kubernetes')),
     'reader': direct(strict, reader),
     'service': direct(strict, await strict.certificate('service/pay')),
     'no certificate': direct(strict),
@@ -106,6 +114,13 @@ for (const [name, rights] of Object.entries(RIGHTS)) {
   });
 }
 
+test('a deployer cannot name another service beside its own', async () => {
+  for (const action of ['switch', 'rollback', 'rollout']) {
+    const json = { group: 'v2', with: { mail: 'v2' }, dry_run: true };
+    assert.equal(await statusOf(clients.deployer, { path: `/api/v1/services/pay/${action}`, json }), 403, action);
+  }
+});
+
 test('the audit file has a change that a role may not make', async () => {
   const lines = () => readFileSync(join(strict.directory, 'audit.json'), 'utf8').split('\n');
   await until('the line', () => lines().some((line) => line.includes('reader/ann') && line.includes('canary')));
@@ -124,7 +139,7 @@ for (const name of ['operator', 'proxy of an operator']) {
     ];
     const forms = ['application/x-www-form-urlencoded', 'multipart/form-data; boundary=x', 'text/plain'];
     const earlier = await histories();
-    for (const route of routes.filter(({ kind }) => kind === 'read' || kind === 'change')) {
+    for (const route of routes.filter(({ kind }) => ['read', 'change', 'forget'].includes(kind))) {
       for (const headers of foreign) {
         assert.equal(await statusOf(client, route, headers), 403, `${route.path} ${JSON.stringify(headers)}`);
       }

@@ -1,4 +1,4 @@
-//! Adds, promotes and removes replicas of the registry.
+//! Adds, promotes, removes and readmits replicas of the registry.
 
 use std::time::Duration;
 
@@ -13,12 +13,15 @@ use trimtab_client::registry::Retry;
 /// The default deadline of a change of the replicas. It is written to the disks of a quorum.
 const MEMBERS_DEADLINE: Duration = Duration::from_secs(16);
 
+/// The default time in which a readmitted replica must catch up. It may need a large snapshot.
+const CATCH_UP_DEADLINE: Duration = Duration::from_secs(60);
+
 /// The interval of checks whether a replica has caught up.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
 impl AdminClient {
-    /// Adds the replica at `address` as a learner. It must run with `--join` and an empty data
-    /// directory.
+    /// Adds the replica at `address` as a learner. It must run with an empty data directory, and
+    /// with members of this cluster in `--join` or `--peers`.
     pub async fn add_replica(&self, address: &str) -> Result<wire::AddReplicaResponse, Error> {
         let (actor, reason) = self.author.clone();
         let request = wire::AddReplicaRequest {
@@ -88,6 +91,55 @@ impl AdminClient {
                 async move { cluster(channel).remove_replica(request).await }
             })
             .await
+    }
+
+    /// Takes back a replica that now runs with an empty data directory: removes the member `id`,
+    /// adds the replica, and makes it a voter when it has caught up. `address` is needed only if
+    /// the replica has moved. After any error, a repeated call continues the work.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: the replica does not answer, or votes with its data.
+    /// [`Error::Deadline`]: it has not caught up in time.
+    pub async fn readmit_replica(
+        &self,
+        id: u64,
+        address: Option<&str>,
+    ) -> Result<wire::PromoteReplicaResponse, Error> {
+        let (actor, reason) = self.author.clone();
+        let request = wire::ReadmitReplicaRequest {
+            id,
+            address: address.unwrap_or_default().to_owned(),
+            actor,
+            reason,
+        };
+        let deadline = self.time_for("ReadmitReplica", MEMBERS_DEADLINE)?;
+        self.cluster
+            .call("ReadmitReplica", Retry::Idempotent, deadline, |channel| {
+                let request = request.clone();
+                async move { cluster(channel).readmit_replica(request).await }
+            })
+            .await?;
+        self.until_caught_up(id).await?;
+        self.promote_replica(id, None).await
+    }
+
+    async fn until_caught_up(&self, id: u64) -> Result<(), Error> {
+        let deadline = self.time_for("Status", CATCH_UP_DEADLINE)?;
+        let started = Instant::now();
+        while started.elapsed() + CATCH_UP_PAUSE < deadline {
+            let replicas = self.cluster_status().await?.replicas;
+            if replicas
+                .iter()
+                .any(|replica| replica.id == id && replica.caught_up)
+            {
+                return Ok(());
+            }
+            sleep(CATCH_UP_PAUSE).await;
+        }
+        Err(Error::Deadline {
+            waiting_for: format!("the catch-up of replica {id}"),
+            after: deadline,
+        })
     }
 
     /// Transfers the leadership to the replica `to`, or to the replica with the newest log.

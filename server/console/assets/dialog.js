@@ -12,7 +12,7 @@ import { weightBar } from './groups.js';
 import { command, facts, loadingState, notice, warnings } from './parts.js';
 import { redraw } from './redraw.js';
 import { rolloutState } from './rollout.js';
-import { session } from './session.js';
+import { mayChange, session } from './session.js';
 
 const SHARES = [100, 500, 2500, 5000];
 /** The registry accepts 512 bytes, and one unit of this length has at most 3. */
@@ -35,13 +35,13 @@ dialog.addEventListener('close', () => {
 });
 
 /**
- * A client that may only read gets the command instead.
+ * A client that may not change the service gets the command instead.
  * @param {Action} action
  * @param {string} [style] More classes of the button.
  */
 export function actionButton(action, style) {
   if (!session.value) return null;
-  if (!session.value.may_change) return command(commandLine(action.words));
+  if (!mayChange(session.value, action.service)) return command(commandLine(action.words));
   const attributes = { key: action.title, class: style, title: action.title, 'aria-haspopup': 'dialog' };
   return h('button.button', { ...attributes, onclick: () => open(action) }, action.label);
 }

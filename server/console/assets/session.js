@@ -18,3 +18,7 @@ export const session = new Polled(15_000, async () => {
 export function now() {
   return Date.now() + clockOffsetMs;
 }
+
+/** @type {(client: Session, service: string) => boolean} */
+export const mayChange = ({ may_change, services }, service) =>
+  may_change && (services.length === 0 || services.includes(service));

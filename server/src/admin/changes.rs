@@ -11,8 +11,8 @@ use trimtab_proto::v1::{
 use trimtab_registry::command::{Command, Shift, Teardown};
 use trimtab_registry::outcome::{Effect, Outcome, Routed};
 use trimtab_registry::rejection::Invalid;
-use trimtab_registry::text::Identity;
 
+use crate::admin::principal::Principal;
 use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use crate::admin::{Admin, error_rate_guard, unsupported_settings};
 use crate::convert;
@@ -26,18 +26,21 @@ impl Admin {
     /// Changes routes. Refuses to give more calls to a release that clearly fails more of them.
     pub(crate) async fn shift(
         &self,
-        client: Identity,
+        client: Principal,
         request: ShiftRequest,
     ) -> Result<ShiftResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::shift(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        let (failures, notes) = self.find_failures(&command).await?;
+        let command = convert::shift(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
+        let (failures, notes) = self.find_failures(&client, &command).await?;
         if let (Some(failures), false) = (&failures, command.change.force) {
             let hint = "To change the route anyway, use --force";
             return Err(Status::failed_precondition(format!("{failures}. {hint}")));
         }
-        match self.decide(Command::Shift(command), dry_run).await? {
+        match self
+            .decide_for(&client, Command::Shift(command), dry_run)
+            .await?
+        {
             Outcome::Shifted(outcome) => {
                 let (revision, changes) = routed(&outcome);
                 let notes = notes.into_iter().filter(|_| !changes.is_empty());
@@ -58,13 +61,16 @@ impl Admin {
     /// Takes calls back from a group, or restores an earlier route.
     pub(crate) async fn rollback(
         &self,
-        client: Identity,
+        client: Principal,
         request: RollbackRequest,
     ) -> Result<RollbackResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::rollback(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        match self.decide(Command::Rollback(command), dry_run).await? {
+        let command = convert::rollback(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
+        match self
+            .decide_for(&client, Command::Rollback(command), dry_run)
+            .await?
+        {
             Outcome::RolledBack(outcome) => {
                 let (revision, changes) = routed(&outcome);
                 Ok(RollbackResponse {
@@ -81,7 +87,7 @@ impl Admin {
     /// Ends a group. Refuses while callers may still use it.
     pub(crate) async fn teardown(
         &self,
-        client: Identity,
+        client: Principal,
         request: TeardownRequest,
     ) -> Result<TeardownResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
@@ -92,13 +98,16 @@ impl Admin {
             })
         });
         let quiet = quiet.transpose()?;
-        let mut command =
-            convert::teardown(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        let mut command = convert::teardown(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
         // The dry run comes first, because the reasons of `apply` are more precise.
-        self.decide(Command::Teardown(command.clone()), true)
+        self.decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
         let notes = self.check_unused(&mut command, quiet).await?;
-        match self.decide(Command::Teardown(command), dry_run).await? {
+        match self
+            .decide_for(&client, Command::Teardown(command), dry_run)
+            .await?
+        {
             Outcome::TornDown {
                 revision,
                 instances,
@@ -116,14 +125,14 @@ impl Admin {
     /// Drains an instance, ends its drain, or overrides its capacity.
     pub(crate) async fn adjust_instance(
         &self,
-        client: Identity,
+        client: Principal,
         request: AdjustInstanceRequest,
     ) -> Result<AdjustInstanceResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::adjust(request, client, self.context.now_ms()).map_err(from_invalid)?;
+        let command = convert::adjust(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
         match self
-            .decide(Command::AdjustInstance(command), dry_run)
+            .decide_for(&client, Command::AdjustInstance(command), dry_run)
             .await?
         {
             Outcome::Adjusted {
@@ -143,13 +152,16 @@ impl Admin {
     /// Deletes services without instances.
     pub(crate) async fn forget(
         &self,
-        client: Identity,
+        client: Principal,
         request: ForgetRequest,
     ) -> Result<ForgetResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::forget(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        match self.decide(Command::Forget(command), dry_run).await? {
+        let command = convert::forget(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
+        match self
+            .decide_for(&client, Command::Forget(command), dry_run)
+            .await?
+        {
             Outcome::Forgotten { revision, services } => {
                 let forgotten: Vec<String> = services.iter().map(ToString::to_string).collect();
                 Ok(ForgetResponse {
@@ -172,7 +184,11 @@ impl Admin {
 
     /// Finds a release that would get more calls although it clearly fails more of them. Load is
     /// not part of the replicated state, so `apply` cannot check this. Also returns warnings.
-    async fn find_failures(&self, shift: &Shift) -> Result<(Option<String>, Vec<String>), Status> {
+    async fn find_failures(
+        &self,
+        client: &Principal,
+        shift: &Shift,
+    ) -> Result<(Option<String>, Vec<String>), Status> {
         // During a rollout, `apply` refuses a shift with a better reason, or it is a repair.
         let registry = self.context.handle.registry();
         let services = shift.shifts.iter().map(|shift| shift.service.clone());
@@ -191,7 +207,7 @@ impl Admin {
         // requests. `force` skips the other guards, which are checked later.
         let mut plan = shift.clone();
         plan.change.force = true;
-        let changes = match self.decide(Command::Shift(plan), true).await? {
+        let changes = match self.decide_for(client, Command::Shift(plan), true).await? {
             Outcome::Shifted(planned) if planned.effect == Effect::Changed => planned.changes,
             _ => return Ok((None, warnings)),
         };

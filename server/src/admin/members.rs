@@ -9,8 +9,8 @@ use tonic::{Code, Request, Response, Status};
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::{
     AddReplicaRequest, AddReplicaResponse, Members, PromoteReplicaRequest, PromoteReplicaResponse,
-    RemoveReplicaRequest, RemoveReplicaResponse, TransferLeadershipRequest,
-    TransferLeadershipResponse,
+    ReadmitReplicaRequest, ReadmitReplicaResponse, RemoveReplicaRequest, RemoveReplicaResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use trimtab_registry::text::{Actor, Identity, Reason};
 
@@ -21,6 +21,8 @@ use crate::raft::membership::{Member, Record};
 use crate::raft::transport::identify_at;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
+
+mod readmit;
 
 /// How long a request waits for a leader: one or two elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -80,6 +82,17 @@ impl Admin {
         let forward =
             |mut leader: Leader, request| async move { leader.remove_replica(request).await };
         run_on_leader(&self.context, client, request, remove, forward).await
+    }
+
+    /// Takes back a replica that lost its data, without a vote.
+    pub(crate) async fn readmit_replica(
+        &self,
+        client: Requester,
+        request: ReadmitReplicaRequest,
+    ) -> Result<ReadmitReplicaResponse, Status> {
+        let forward =
+            |mut leader: Leader, request| async move { leader.readmit_replica(request).await };
+        run_on_leader(&self.context, client, request, readmit::readmit, forward).await
     }
 
     /// Makes another replica the leader.
@@ -245,7 +258,7 @@ async fn identify_new_replica(context: &Context, address: &str) -> Result<(u64, 
         let asked = identify_at(&own.dialer, &at, 0, own.id, own.contact.disk_id).await;
         asked.map_err(|error| {
             Status::failed_precondition(format!(
-                "no replica answers at {at}: {error}; start it there with --join and an empty data directory"
+                "no replica answers at {at}: {error}; start it there with an empty data directory, and with --join or the --peers of this cluster"
             ))
         })
     };
@@ -267,7 +280,7 @@ async fn identify_new_replica(context: &Context, address: &str) -> Result<(u64, 
     }
     if !found.founders.is_empty() {
         return Err(Status::failed_precondition(format!(
-            "replica {id} at {address} waits to create its own cluster with replicas {:?}; start it with --join instead of --peers",
+            "replica {id} at {address} waits to create its own cluster with replicas {:?}. If it has just started, repeat the command. Otherwise start it with --join instead of --peers",
             found.founders
         )));
     }

@@ -21,11 +21,11 @@ use trimtab_registry::rejection::{Invalid, Rejection, RolloutRefusal};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Rollout;
 use trimtab_registry::state::Registry;
-use trimtab_registry::text::Identity;
 
 use crate::admin::Admin;
 use crate::admin::changes::{is_dry_run, routed};
 use crate::admin::describe_rollout::describe;
+use crate::admin::principal::Principal;
 use crate::callers::connected::DNS;
 use crate::convert;
 use crate::raft::transport::requests::Client;
@@ -41,13 +41,15 @@ impl Admin {
     /// Starts a rollout, or joins the one with the same canaries.
     pub(crate) async fn start_rollout(
         &self,
-        client: Identity,
+        client: Principal,
         request: StartRolloutRequest,
     ) -> Result<StartRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::start_rollout(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        let outcome = self.decide(Command::StartRollout(command), dry_run).await?;
+        let command = convert::start_rollout(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
+        let outcome = self
+            .decide_for(&client, Command::StartRollout(command), dry_run)
+            .await?;
         let (mut rollout, joined, outcome) = self.describe_outcome(outcome).await?;
         self.warn_of_dns_callers(&mut rollout).await;
         Ok(StartRolloutResponse {
@@ -62,13 +64,15 @@ impl Admin {
     /// Pauses, resumes, promotes or aborts a rollout.
     pub(crate) async fn steer_rollout(
         &self,
-        client: Identity,
+        client: Principal,
         request: SteerRolloutRequest,
     ) -> Result<SteerRolloutResponse, Status> {
         let dry_run = is_dry_run(request.options.as_ref());
-        let command =
-            convert::steer_rollout(request, client, self.context.now_ms()).map_err(from_invalid)?;
-        let outcome = self.decide(Command::SteerRollout(command), dry_run).await?;
+        let command = convert::steer_rollout(request, client.identity(), self.context.now_ms())
+            .map_err(from_invalid)?;
+        let outcome = self
+            .decide_for(&client, Command::SteerRollout(command), dry_run)
+            .await?;
         let (rollout, _, outcome) = self.describe_outcome(outcome).await?;
         Ok(SteerRolloutResponse {
             rollout: Some(rollout),

@@ -3,7 +3,9 @@
 use self::Api::{Get, Grpc, Post};
 use self::Kind::{Change, Follow, Keepalive, LongRead, Lookup, Peer, Stream, Subscription};
 use crate::admission::refusal::Refusal;
-use crate::auth::access::Access::{self, Operate, Probe, Read, Register, Replicate, Report};
+use crate::auth::access::Access::{
+    self, Backup, Deploy, Identify, Operate, Probe, Read, Register, Replicate, Report,
+};
 use crate::callers::connected::Protocol::{self, Watch, Xds};
 
 /// A gRPC method or an HTTP route.
@@ -70,24 +72,24 @@ static GRPC: &[Method] = &[
     row("/trimtab.v1.Routing/Describe", Read, LongRead, READS),
     row("/trimtab.v1.Routing/DescribeAll", Read, LongRead, READS),
     row("/trimtab.v1.Routing/Acks", Read, Follow, READS),
-    row("/trimtab.v1.Routing/Shift", Operate, Change, "trimtab switch, canary, shift or policy"),
-    row("/trimtab.v1.Routing/Rollback", Operate, Change, "trimtab rollback"),
-    row("/trimtab.v1.Routing/Teardown", Operate, Change, "trimtab teardown"),
-    row("/trimtab.v1.Routing/AdjustInstance", Operate, Change,
+    row("/trimtab.v1.Routing/Shift", Deploy, Change, "trimtab switch, canary, shift or policy"),
+    row("/trimtab.v1.Routing/Rollback", Deploy, Change, "trimtab rollback"),
+    row("/trimtab.v1.Routing/Teardown", Deploy, Change, "trimtab teardown"),
+    row("/trimtab.v1.Routing/AdjustInstance", Deploy, Change,
         "trimtab instance drain, undrain or capacity"),
     row("/trimtab.v1.Routing/Forget", Operate, Change, "trimtab forget"),
 
     row("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS),
     row("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS),
-    row("/trimtab.v1.Rollouts/StartRollout", Operate, Change, "trimtab rollout start"),
-    row("/trimtab.v1.Rollouts/SteerRollout", Operate, Change,
+    row("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start"),
+    row("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
         "trimtab rollout pause, resume, promote or abort"),
 
     row("/trimtab.v1.Cluster/Status", Read, LongRead, READS),
-    row("/trimtab.v1.Cluster/GetReplicaId", Read, Lookup, READS),
+    row("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READS),
     row("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),
     row("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth callers"),
-    row("/trimtab.v1.Cluster/SaveSnapshot", Operate, LongRead, "trimtab snapshot save"),
+    row("/trimtab.v1.Cluster/SaveSnapshot", Backup, LongRead, "trimtab snapshot save"),
     row("/trimtab.v1.Cluster/Revoke", Operate, Change, "trimtab auth revoke or restore"),
     row("/trimtab.v1.Cluster/AddReplica", Operate, Change, "trimtab cluster add"),
     row("/trimtab.v1.Cluster/PromoteReplica", Operate, Change, "trimtab cluster promote"),
@@ -147,22 +149,24 @@ static HTTP: &[Method] = &[
     get("/api/v1/services/{service}/rollout", Read, LongRead),
     get("/api/v1/services/{service}/timeline", Read, Lookup),
 
-    post("/api/v1/services/{service}/canary", "trimtab canary"),
-    post("/api/v1/services/{service}/shift", "trimtab shift"),
-    post("/api/v1/services/{service}/switch", "trimtab switch"),
-    post("/api/v1/services/{service}/policy", "trimtab policy"),
-    post("/api/v1/services/{service}/rules", "trimtab route"),
-    post("/api/v1/services/{service}/rollback", "trimtab rollback"),
-    post("/api/v1/services/{service}/teardown", "trimtab teardown"),
-    post("/api/v1/services/{service}/forget", "trimtab forget"),
-    post("/api/v1/services/{service}/rollout", "trimtab rollout start"),
-    post("/api/v1/services/{service}/rollout/pause", STEERS),
-    post("/api/v1/services/{service}/rollout/resume", STEERS),
-    post("/api/v1/services/{service}/rollout/promote", STEERS),
-    post("/api/v1/services/{service}/rollout/abort", STEERS),
-    post("/api/v1/services/{service}/instances/{instance}/drain", "trimtab instance drain"),
-    post("/api/v1/services/{service}/instances/{instance}/undrain", "trimtab instance undrain"),
-    post("/api/v1/services/{service}/instances/{instance}/capacity", "trimtab instance capacity"),
+    post("/api/v1/services/{service}/canary", Deploy, "trimtab canary"),
+    post("/api/v1/services/{service}/shift", Deploy, "trimtab shift"),
+    post("/api/v1/services/{service}/switch", Deploy, "trimtab switch"),
+    post("/api/v1/services/{service}/policy", Deploy, "trimtab policy"),
+    post("/api/v1/services/{service}/rules", Deploy, "trimtab route"),
+    post("/api/v1/services/{service}/rollback", Deploy, "trimtab rollback"),
+    post("/api/v1/services/{service}/teardown", Deploy, "trimtab teardown"),
+    post("/api/v1/services/{service}/forget", Operate, "trimtab forget"),
+    post("/api/v1/services/{service}/rollout", Deploy, "trimtab rollout start"),
+    post("/api/v1/services/{service}/rollout/pause", Deploy, STEERS),
+    post("/api/v1/services/{service}/rollout/resume", Deploy, STEERS),
+    post("/api/v1/services/{service}/rollout/promote", Deploy, STEERS),
+    post("/api/v1/services/{service}/rollout/abort", Deploy, STEERS),
+    post("/api/v1/services/{service}/instances/{instance}/drain", Deploy, "trimtab instance drain"),
+    post("/api/v1/services/{service}/instances/{instance}/undrain", Deploy,
+        "trimtab instance undrain"),
+    post("/api/v1/services/{service}/instances/{instance}/capacity", Deploy,
+        "trimtab instance capacity"),
 ];
 
 const fn row(path: &'static str, access: Access, kind: Kind, action: &'static str) -> Method {
@@ -182,10 +186,10 @@ const fn get(path: &'static str, access: Access, kind: Kind) -> Method {
     }
 }
 
-const fn post(path: &'static str, action: &'static str) -> Method {
+const fn post(path: &'static str, access: Access, action: &'static str) -> Method {
     Method {
         api: Post,
-        ..row(path, Operate, Change, action)
+        ..row(path, access, Change, action)
     }
 }
 
@@ -225,7 +229,11 @@ impl Method {
     /// Whether memory pressure never delays it. Without TLS, only the method tells that a client is
     /// an operator or a replica.
     pub(super) fn is_essential(&self) -> bool {
-        matches!(self.access, Operate | Probe | Replicate) || self.kind == Keepalive
+        self.kind == Keepalive
+            || matches!(
+                self.access,
+                Access::Sync | Deploy | Backup | Operate | Probe | Replicate
+            )
     }
 }
 

@@ -7,6 +7,8 @@ use trimtab_tls::Role;
 pub enum Access {
     /// Asks whether the replica runs and is ready. Probes have no certificate.
     Probe,
+    /// Asks which replica of which cluster answers. Each command begins with it.
+    Identify,
     /// Reads services, instances, routes and the state of the cluster.
     Read,
     /// Reports the load of instances. It influences warnings, and checks that refuse a change.
@@ -15,7 +17,12 @@ pub enum Access {
     Register,
     /// Sets the instances of the client's own source.
     Sync,
-    /// Changes routes, instances, services or replicas, or saves the state.
+    /// Changes routes, rollouts or instances. `Admin` checks which services a deployer may change.
+    Deploy,
+    /// Saves the state.
+    Backup,
+    /// Changes what concerns all services: replicas, revocations, sources, and which services
+    /// exist.
     Operate,
     /// Speaks for a replica.
     Replicate,
@@ -49,16 +56,21 @@ pub fn issue_command(role: &Role) -> String {
 /// has not. Then it may read and keep its instances registered, so that calls continue. Replicas go
 /// on too: without them no instance stays registered.
 pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
-    let reads = matches!(access, Access::Read | Access::Report);
+    let reads = matches!(access, Access::Identify | Access::Read | Access::Report);
     match subject {
         _ if access == Access::Probe => true,
         Subject::PlainText | Subject::Role(Role::Replica(_)) => true,
-        Subject::Role(Role::Operator(_) | Role::Source(_)) if is_expired => reads,
+        Subject::Role(Role::Operator(_) | Role::Source(_) | Role::Deployer(_)) if is_expired => {
+            reads
+        }
         Subject::Role(Role::Operator(_)) => access != Access::Replicate,
         Subject::Role(Role::Service(_)) => reads || access == Access::Register,
         Subject::Role(Role::Source(_)) => reads || access == Access::Sync,
+        Subject::Role(Role::Deployer(_)) => reads || access == Access::Deploy,
+        Subject::Role(Role::Backup(_)) if is_expired => access == Access::Identify,
+        Subject::Role(Role::Backup(_)) => matches!(access, Access::Identify | Access::Backup),
         Subject::Role(Role::Reader(_)) => reads,
-        Subject::Anonymous => access == Access::Read,
+        Subject::Anonymous => matches!(access, Access::Identify | Access::Read),
         Subject::Stranger | Subject::Unauthenticated => false,
     }
 }
@@ -67,9 +79,11 @@ impl Access {
     /// The role that an error names.
     pub fn needed_role(self) -> &'static str {
         match self {
-            Access::Probe | Access::Read | Access::Report => "reader",
+            Access::Probe | Access::Identify | Access::Read | Access::Report => "reader",
             Access::Register => "service/NAME",
             Access::Sync => "source/NAME",
+            Access::Deploy => "deployer/SERVICE or operator/NAME",
+            Access::Backup => "backup/NAME or operator/NAME",
             Access::Operate => "operator/NAME",
             Access::Replicate => "replica/ID",
         }

@@ -153,15 +153,16 @@ impl ClientConnection {
         Some(&self.certificate.as_ref()?.identity)
     }
 
-    /// Whether it has proven that it is an operator or a replica.
+    /// Whether it has proven that it is an operator, a deployer or a replica. Their requests repair
+    /// outages, so they must pass under overload.
     pub fn is_privileged(&self) -> bool {
         matches!(
             self.subject,
-            Subject::Role(Role::Operator(_) | Role::Replica(_))
+            Subject::Role(Role::Operator(_) | Role::Deployer(_) | Role::Replica(_))
         )
     }
 
-    /// Whether it is known to be neither an operator nor a replica. Without TLS, it may be one.
+    /// Whether it is known not to be privileged. Without TLS, it may be.
     pub fn is_tenant(&self) -> bool {
         !self.is_privileged() && self.subject != Subject::PlainText
     }
@@ -237,7 +238,7 @@ impl ClientConnection {
         });
         let is_expired = self.is_expired();
         if allows(&self.subject, access, is_expired) {
-            if access == Access::Operate {
+            if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
                 self.write_request(request, None, false);
             }
             return Ok(());
@@ -281,6 +282,32 @@ impl ClientConnection {
                     self.name()
                 );
                 Err(self.refusal("Registration", Some(service.as_str()), message))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The services of a deployer. `None` for all other clients.
+    pub fn deployed_services(&self) -> Option<&[Arc<str>]> {
+        match &self.subject {
+            Subject::Role(Role::Deployer(services)) => Some(services),
+            _ => None,
+        }
+    }
+
+    /// Checks that a deployer may change `service`. `why` continues the message of a refusal.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED.
+    pub fn require_deployer_of(&self, service: &ServiceName, why: &str) -> Result<(), Status> {
+        match self.deployed_services() {
+            Some(own) if !own.iter().any(|own| **own == *service.as_str()) => {
+                let message = format!(
+                    "{} may change {}, not {service}{why}. Use another certificate: --tls DIR",
+                    self.name(),
+                    own.join(", ")
+                );
+                Err(self.refusal("Change", Some(service.as_str()), message))
             }
             _ => Ok(()),
         }

@@ -26,6 +26,8 @@ pub(super) type IdentifyResult = Result<IdentifyResponse, String>;
 pub(super) enum Decision {
     /// Ask again. The text says what the replica waits for.
     Wait(String),
+    /// A cluster exists, and does not have this replica as a member. Ask again, as after `Wait`.
+    WaitForAdmission(String),
     /// A cluster has this replica as a member. Join it with an empty log.
     Join(u64),
     /// All founders answered. Create the cluster.
@@ -35,7 +37,7 @@ pub(super) enum Decision {
 /// Decides for a founder. `addresses` has all founders. `answers` has the answers of the others.
 ///
 /// A cluster is created by all founders or by none. Otherwise a founder that lost its disk could
-/// vote twice in one term.
+/// vote twice in one term. If a founder has a cluster already, this replica can only join that.
 pub(super) fn decide_new_cluster(
     own: &NewReplica,
     addresses: &BTreeMap<u64, String>,
@@ -48,7 +50,7 @@ pub(super) fn decide_new_cluster(
             disk_id: own.disk_id,
         },
     )]);
-    let (mut silent, mut doubts, mut clusters) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut silent, mut doubts, mut members) = (Vec::new(), Vec::new(), Vec::new());
     for (id, answer) in answers {
         let Ok(answer) = answer else {
             silent.push(*id);
@@ -59,8 +61,7 @@ pub(super) fn decide_new_cluster(
             continue;
         }
         if answer.cluster_id != 0 {
-            check_known(own, *id, answer)?;
-            clusters.push(answer.cluster_id);
+            members.push(Ok(answer.clone()));
         }
         let member = Member {
             address: answer.address.clone(),
@@ -69,15 +70,17 @@ pub(super) fn decide_new_cluster(
         founders.insert(*id, member);
     }
     let is_whole = silent.is_empty() && doubts.is_empty();
-    if is_whole
-        && clusters
-            .iter()
-            .all(|cluster| *cluster == cluster_id(&founders))
-    {
+    let has_same_founders = |member: &IdentifyResponse| {
+        member.cluster_id == cluster_id(&founders) && member.known_disk == own.disk_id
+    };
+    if is_whole && members.iter().flatten().all(has_same_founders) {
         return Ok(Decision::Found(founders));
     }
-    if let Some(cluster) = clusters.first() {
-        return Ok(Decision::Join(*cluster));
+    if !members.is_empty() {
+        return Ok(match decide_join(own, &members)? {
+            Decision::Wait(waiting_for) => Decision::WaitForAdmission(waiting_for),
+            decision => decision,
+        });
     }
     let mut reasons = doubts;
     if !silent.is_empty() {
@@ -130,7 +133,7 @@ fn founder_problem(
     })
 }
 
-/// Decides for a replica started with `--join`: it joins as soon as a member knows it.
+/// Decides for a replica that creates no cluster: it joins as soon as a member knows it.
 pub(super) fn decide_join(
     own: &NewReplica,
     answers: &[IdentifyResult],
@@ -145,7 +148,7 @@ pub(super) fn decide_join(
             .find(|answer| (answer.cluster_id, answer.removed) != (first.cluster_id, first.removed))
     {
         return Ok(Decision::Wait(format!(
-            "the replicas at {} and {} to agree on the cluster and its members. If one of them was removed, take its address out of --join",
+            "the replicas at {} and {} to agree on the cluster and its members. If one of them was removed, take its address out of --join or --peers",
             first.address, other.address
         )));
     }
@@ -158,45 +161,28 @@ pub(super) fn decide_join(
     {
         return Ok(Decision::Join(knows.cluster_id));
     }
-    if let Some(member) = members.clone().find(|answer| answer.known_disk != 0) {
-        return Ok(Decision::Wait(format!(
-            "replica {id} to be removed, because the cluster knows it with another data \
-             directory: if that one is lost, run `trimtab cluster remove {id} --endpoints {at}`, \
-             then `trimtab cluster add {} --endpoints {at}`",
-            own.address,
-            id = own.id,
-            at = member.address
-        )));
-    }
-    let endpoints = members
-        .next()
-        .map(|member| format!(" --endpoints {}", member.address));
-    let silent: Vec<&str> = answers
-        .iter()
-        .filter_map(|answer| answer.as_ref().err().map(String::as_str))
-        .collect();
-    Ok(Decision::Wait(if silent.len() == answers.len() {
-        format!("a member to answer: {}", silent.join("; "))
-    } else {
-        format!(
-            "a member to add it: `trimtab cluster add {}{}`",
-            own.address,
-            endpoints.unwrap_or_default()
-        )
+    let knows_other_disk = members.clone().find(|answer| answer.known_disk != 0);
+    let NewReplica { id, address, .. } = own;
+    Ok(Decision::Wait(match (knows_other_disk, members.next()) {
+        (Some(member), _) => format!(
+            "`trimtab cluster readmit {id}`: the cluster at {} knows replica {id} with another \
+             data directory. If that one is not lost, start the replica with it instead",
+            member.address
+        ),
+        (None, Some(member)) => format!(
+            "the cluster at {} to add it: `trimtab cluster add {address}`, or `trimtab cluster \
+             readmit {id}` if it was a member before",
+            member.address
+        ),
+        (None, None) => {
+            let problems = answers.iter().map(|answer| match answer {
+                Ok(answer) => format!("the replica at {} has no cluster either", answer.address),
+                Err(error) => error.clone(),
+            });
+            let problems: Vec<String> = problems.collect();
+            format!("a member to answer: {}", problems.join("; "))
+        }
     }))
-}
-
-/// A member must know this replica with the disk id that it has now.
-fn check_known(own: &NewReplica, by: u64, answer: &IdentifyResponse) -> Result<(), BootstrapError> {
-    let id = own.id;
-    if answer.removed {
-        return Err(BootstrapError::Removed { id });
-    }
-    match answer.known_disk {
-        known if known == own.disk_id => Ok(()),
-        0 => Err(BootstrapError::Unknown { id, by }),
-        _ => Err(BootstrapError::LostDisk { id, by }),
-    }
 }
 
 fn list(ids: &[u64]) -> String {
@@ -289,14 +275,19 @@ mod tests {
     }
 
     #[test]
-    fn replica_that_lost_its_disk_or_membership_is_refused() {
-        let lost = judged(Ok(founded(2, 99)), Ok(fresh(3))).expect_err("another disk");
-        assert!(
-            lost.to_string().contains("trimtab cluster remove 1"),
-            "{lost}"
-        );
-        let unknown = judged(Ok(founded(2, 0)), Ok(fresh(3))).expect_err("not known");
-        assert!(unknown.to_string().contains("--join"), "{unknown}");
+    fn founder_that_lost_its_disk_or_membership_waits_for_readmission() {
+        for known_disk in [99, 0] {
+            let decision = judged(Ok(founded(2, known_disk)), Ok(fresh(3)));
+            let Ok(Decision::WaitForAdmission(words)) = decision else {
+                panic!("{decision:?}");
+            };
+            assert!(words.contains("`trimtab cluster readmit 1`"), "{words}");
+        }
+        // One member has not applied the readmission yet.
+        let mut answers = [founded(2, 99), founded(3, 11)];
+        answers.iter_mut().for_each(|answer| answer.cluster_id = 7);
+        let [second, third] = answers;
+        assert_eq!(judged(Ok(second), Ok(third)), Ok(Decision::Join(7)));
         let mut removed = founded(2, 0);
         removed.removed = true;
         let removed = judged(Ok(removed), Ok(fresh(3)));
@@ -323,6 +314,6 @@ mod tests {
         let asks = waits(decide_join(&own(), &[down(), Ok(founded(2, 0))]));
         assert!(asks.contains("trimtab cluster add a:1"), "{asks}");
         let other = waits(decide_join(&own(), &[Ok(founded(2, 99))]));
-        assert!(other.contains("remove 1"), "{other}");
+        assert!(other.contains("readmit 1"), "{other}");
     }
 }

@@ -3,21 +3,12 @@
 use std::io;
 
 use crate::raft::start::StartError;
+use crate::raft::storage::error::readmit_steps;
 
 /// Why a replica cannot create or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    #[error(
-        "replica {id} has an empty data directory, but replica {by} knows it with another one. Start it with its old directory. If that is lost, run `trimtab cluster remove {id}`, start it with --join instead of --peers, and run `trimtab cluster add` with its address"
-    )]
-    LostDisk { id: u64, by: u64 },
-    #[error(
-        "replica {by} belongs to a cluster that does not know replica {id}: start it with --join instead of --peers, and run `trimtab cluster add` with its address"
-    )]
-    Unknown { id: u64, by: u64 },
-    #[error(
-        "replica {id} was removed from the cluster: to bring it back, start it with an empty data directory and --join, and run `trimtab cluster add` with its address"
-    )]
+    #[error("replica {id} was removed from the cluster. To bring it back, {}", readmit_steps(.id))]
     Removed { id: u64 },
     #[error(transparent)]
     Start(#[from] StartError),

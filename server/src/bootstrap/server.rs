@@ -1,7 +1,6 @@
 //! gRPC server for the time before this replica has a cluster. Also detects members of another
 //! cluster that contact it.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpListener;
@@ -33,6 +32,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) struct BootstrapServer {
     server: JoinHandle<()>,
     closing: CancellationToken,
+    answer: watch::Sender<IdentifyResponse>,
     waiting_for: watch::Sender<String>,
     contact: watch::Receiver<Option<OtherMember>>,
 }
@@ -48,8 +48,9 @@ impl BootstrapServer {
         let closing = CancellationToken::new();
         let (waiting_for, status_text) = watch::channel(String::new());
         let (contacts, contact) = watch::channel(None);
+        let answer = watch::Sender::new(answer);
         let asked = BootstrapPeer {
-            answer: Arc::new(answer),
+            answer: answer.subscribe(),
             waiting_for: status_text.clone(),
             contacts,
         };
@@ -70,6 +71,7 @@ impl BootstrapServer {
         Self {
             server,
             closing,
+            answer,
             waiting_for,
             contact,
         }
@@ -86,6 +88,11 @@ impl BootstrapServer {
         };
         let contacted = timeout(wait, contact.wait_for(is_other)).await;
         contacted.ok()?.ok()?.clone()
+    }
+
+    /// Replaces the answer to `Identify`.
+    pub(super) fn set_answer(&self, answer: IdentifyResponse) {
+        self.answer.send_replace(answer);
     }
 
     /// Sets the status text returned to clients until the replica has a cluster. Returns whether it
@@ -114,7 +121,7 @@ impl Drop for BootstrapServer {
 }
 
 struct BootstrapPeer {
-    answer: Arc<IdentifyResponse>,
+    answer: watch::Receiver<IdentifyResponse>,
     waiting_for: watch::Receiver<String>,
     contacts: watch::Sender<Option<OtherMember>>,
 }
@@ -133,7 +140,7 @@ impl Peer for BootstrapPeer {
         &self,
         _request: Request<IdentifyRequest>,
     ) -> Result<Response<IdentifyResponse>, Status> {
-        Ok(Response::new((*self.answer).clone()))
+        Ok(Response::new(self.answer.borrow().clone()))
     }
 
     async fn raft(

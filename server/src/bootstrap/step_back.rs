@@ -122,12 +122,9 @@ fn log_step_back(member: &OtherMember, own: &LocalReplica, markers: &MarkerFiles
     warn!(
         "replica {own_id} gives up the cluster that it created without data: replica {id} at \
          {address} knows it as replica {receiver} of cluster {cluster_id:016x}. To return to that \
-         cluster: `trimtab cluster remove {receiver} --endpoints {address}`, `trimtab cluster add \
-         {own_address} --endpoints {address}`, then `trimtab cluster promote {own_id} --endpoints \
-         {address}`. To keep the new cluster instead: stop this replica, run `mv {kept}/* \
-         {directory}`, and start it again",
+         cluster: `trimtab cluster readmit {own_id} --endpoints {address}`. To keep the new \
+         cluster instead: stop this replica, run `mv {kept}/* {directory}`, and start it again",
         own_id = own.id,
-        own_address = own.contact.address,
         kept = markers.archive_directory(own.cluster_id).display(),
         directory = markers.directory().display(),
     );

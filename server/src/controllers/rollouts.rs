@@ -15,10 +15,10 @@ use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
-use trimtab_registry::text::Identity;
 use trimtab_rollout::{Controller, Decision, Poll, TICK};
 
 use crate::admin::Admin;
+use crate::admin::principal::Principal;
 use crate::raft::transport::requests::Client;
 use crate::replica::context::Context;
 
@@ -134,6 +134,6 @@ async fn tear_down_if_healthy(admin: &Admin, request: TeardownRequest) -> Result
         let reason = format!("the service has an alarm: {}", alarm.message);
         return Err(Status::failed_precondition(reason));
     }
-    admin.teardown(Identity::default(), request).await?;
+    admin.teardown(Principal::default(), request).await?;
     Ok(())
 }

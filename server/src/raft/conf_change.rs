@@ -26,6 +26,7 @@ use trimtab_registry::revision::Revision;
 
 use super::entry::{EntryError, malformed};
 use super::membership::{MEMBERS_MAX, Member, Record, VOTERS_MAX, member_flaw};
+use super::storage::error::readmit_steps;
 
 const WHAT: &str = "a change of members";
 
@@ -56,6 +57,8 @@ pub enum Change {
         /// Remove it even if the others cannot form a quorum.
         force: bool,
     },
+    /// Removes a member only if it has this disk id. A repeated request spares its successor.
+    RemoveDisk { id: u64, disk_id: u64 },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,14 +79,14 @@ pub enum ChangeError {
     #[error("another change of the replicas is in progress; wait, then repeat the command")]
     InProgress,
     #[error(
-        "replica {id} is a member already, with another data directory; if that one is lost, run `trimtab cluster remove {id}` first, else start the new replica with another id"
+        "replica {id} is a member already, with another data directory; if that one is lost, run `trimtab cluster readmit {id}`, else start the new replica with another id"
     )]
     OtherDisk { id: u64 },
     #[error(
         "replica {id} has the data directory of replica {other}; start it with its own empty one"
     )]
     DiskTaken { id: u64, other: u64 },
-    #[error("replica {id} was removed from this cluster; start it with an empty data directory")]
+    #[error("replica {id} was removed from this cluster; {}", readmit_steps(.id))]
     DiskRemoved { id: u64 },
     #[error(
         "replica {other} has the address {address} already; start replica {id} with another one"
@@ -269,7 +272,9 @@ impl fmt::Display for Change {
                     None => Ok(()),
                 }
             }
-            Self::Remove { id, .. } => write!(f, "remove replica {id}"),
+            Self::Remove { id, .. } | Self::RemoveDisk { id, .. } => {
+                write!(f, "remove replica {id}")
+            }
         }
     }
 }
@@ -285,7 +290,7 @@ impl Change {
             Self::Promote { id, replacing } if *replacing == Some(*id) => Err(
                 ChangeError::Invalid(format!("replica {id} cannot take its own place")),
             ),
-            Self::Promote { .. } | Self::Remove { .. } => Ok(()),
+            Self::Promote { .. } | Self::Remove { .. } | Self::RemoveDisk { .. } => Ok(()),
         }
     }
 }

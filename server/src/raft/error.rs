@@ -5,7 +5,7 @@ use trimtab_registry::rejection::Rejection;
 use super::entry::EntryError;
 use super::message::MessageError;
 use crate::raft::conf_change::ChangeError;
-use crate::raft::storage::error::REPLACE_REPLICA;
+use crate::raft::storage::error::{REPLACE_REPLICA, readmit_steps};
 
 /// Why a command or a read has no result.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -65,7 +65,7 @@ pub enum FatalError {
     )]
     MembershipChange { index: u64, reason: String },
     #[error(
-        "replica {id} was removed from the cluster, so it has stopped; to bring it back, start it with an empty data directory and --join, then run `trimtab cluster add`"
+        "replica {id} was removed from the cluster, so it has stopped. To bring it back, {}", readmit_steps(.id)
     )]
     Removed { id: u64 },
     #[error("the snapshot of entry {index} cannot be used: {reason}")]

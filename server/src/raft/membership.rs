@@ -100,12 +100,14 @@ struct MemberEntry {
     since: u64,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 struct Removed {
     #[prost(uint64, tag = 1)]
     id: u64,
     #[prost(fixed64, tag = 2)]
     disk_id: u64,
+    #[prost(string, tag = 3)]
+    address: String,
 }
 
 impl Membership {
@@ -173,6 +175,12 @@ impl Membership {
         self.get(id).is_none() && self.removed.iter().any(|removed| removed.id == id)
     }
 
+    /// The address of the last removed member with this id.
+    pub fn former_address(&self, id: u64) -> Option<&str> {
+        let removed = self.removed.iter().rfind(|removed| removed.id == id)?;
+        Some(&removed.address)
+    }
+
     /// The index of the entry that added each member.
     pub(super) fn since(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.members.iter().map(|(id, entry)| (*id, entry.since))
@@ -187,8 +195,12 @@ impl Membership {
         let removed: Vec<u64> = self.members.keys().copied().collect();
         for id in removed.into_iter().filter(|id| !names(conf, *id)) {
             if let Some(entry) = self.members.remove(&id) {
-                let disk_id = entry.member.disk_id;
-                self.removed.push(Removed { id, disk_id });
+                let Member { address, disk_id } = entry.member;
+                self.removed.push(Removed {
+                    id,
+                    disk_id,
+                    address,
+                });
             }
         }
         let excess = self.removed.len().saturating_sub(REMOVED_MAX);

@@ -26,7 +26,7 @@ pub enum MessageError {
         expected_cluster: u64,
     },
     #[error(
-        "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, remove it with `trimtab cluster remove {id}` and let it join again with an empty one"
+        "the message is for replica {id} with data directory {found:016x}, this one has {expected:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {id}`"
     )]
     OtherDisk { id: u64, found: u64, expected: u64 },
     #[error(
@@ -34,7 +34,7 @@ pub enum MessageError {
     )]
     NotAMember { from: u64 },
     #[error(
-        "replica {from} is known with another data directory than {disk_id:016x}; if its directory was lost, remove it with `trimtab cluster remove {from}` and let it join again with an empty one"
+        "replica {from} is known with another data directory than {disk_id:016x}; if its directory was lost, start it with an empty one, and run `trimtab cluster readmit {from}`"
     )]
     Impostor { from: u64, disk_id: u64 },
     #[error("message type {found} is not one that replicas send each other")]

@@ -23,6 +23,7 @@ pub mod error;
 mod identify;
 mod probe;
 pub mod requests;
+mod reused_addresses;
 pub mod runtime;
 mod snapshot_sender;
 pub mod stream;
@@ -123,6 +124,13 @@ struct Peer {
     channel: Channel,
     /// Whether it failed to answer the last [`Peers::ask`].
     is_silent: Arc<AtomicBool>,
+}
+
+impl Peer {
+    /// Whether both are clones of one value, and so use the same connections.
+    fn is_same(&self, other: &Peer) -> bool {
+        Arc::ptr_eq(&self.is_silent, &other.is_silent)
+    }
 }
 
 impl Peers {
@@ -228,6 +236,11 @@ impl Peers {
     /// Whether the configuration has an address of this replica.
     pub fn is_configured(&self, id: u64) -> bool {
         self.read().configured.contains_key(&id)
+    }
+
+    /// The address of a replica in the configuration.
+    pub fn configured_address(&self, id: u64) -> Option<String> {
+        self.read().configured.get(&id).cloned()
     }
 
     pub fn address(&self, id: u64) -> Option<String> {

@@ -149,7 +149,9 @@ impl Host {
         let makes_way = match change {
             Change::Add { .. } => false,
             Change::Promote { replacing, .. } => replacing == Some(own),
-            Change::Remove { id, .. } => id == own && self.replica().roles().voters != [own],
+            Change::Remove { id, .. } | Change::RemoveDisk { id, .. } => {
+                id == own && self.replica().roles().voters != [own]
+            }
         };
         if makes_way {
             self.done.out.answer(id, path, Reply::NotDone);

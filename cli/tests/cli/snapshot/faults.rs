@@ -45,7 +45,7 @@ fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
         ] {
             let refused = run(arguments);
             assert_eq!(refused.code, Some(1), "{}", refused.stderr);
-            let way_out = "run `trimtab cluster remove ID`";
+            let way_out = "run `trimtab cluster readmit ID`";
             assert!(refused.stderr.contains(way_out), "{}", refused.stderr);
             assert!(files() == left, "{arguments:?} changed the files");
         }

@@ -35,8 +35,8 @@ pub(crate) fn of_member(own: u64, member: &OtherMember) -> Alarm {
     Alarm {
         advice: format!(
             "To stay in this cluster: `trimtab cluster remove {receiver} --endpoints {address}`. \
-             To return to the other one: stop replica {own}, move its data directory away, and \
-             start it again"
+             To return to the other one: stop replica {own}, move its data directory away, start \
+             it again, and run `trimtab cluster readmit {receiver} --endpoints {address}`"
         ),
         ..of_replica(own, AlarmKind::OtherCluster, message)
     }
@@ -56,8 +56,7 @@ pub(crate) fn of_peer(own: u64, own_cluster: u64, peer: &OtherPeer) -> Alarm {
     Alarm {
         advice: format!(
             "Keep one cluster. Stop the replicas of the other, start them with empty data \
-             directories and with --join instead of --peers, and add them with `trimtab cluster \
-             add`. If {address} is no peer any more, take it out of the settings of replica {own}"
+             directories, and add them with `trimtab cluster add`. If {address} is no peer any more, take it out of the settings of replica {own}"
         ),
         ..of_replica(own, AlarmKind::OtherCluster, message)
     }

@@ -88,9 +88,11 @@ impl Cluster for ClusterService {
 
     async fn readmit_replica(
         &self,
-        _request: Request<ReadmitReplicaRequest>,
+        request: Request<ReadmitReplicaRequest>,
     ) -> Result<Response<ReadmitReplicaResponse>, Status> {
-        Err(Status::unimplemented("use remove, add and promote"))
+        let client = requester(&request)?;
+        let response = self.admin.readmit_replica(client, request.into_inner());
+        Ok(Response::new(response.await?))
     }
 
     async fn transfer_leadership(

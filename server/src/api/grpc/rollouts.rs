@@ -8,7 +8,7 @@ use trimtab_proto::v1::{
 };
 
 use crate::admin::Admin;
-use crate::auth::client_connection::ClientConnection;
+use crate::admin::principal::Principal;
 
 #[derive(Debug)]
 pub(crate) struct RolloutsService {
@@ -27,7 +27,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<StartRolloutRequest>,
     ) -> Result<Response<StartRolloutResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.start_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
@@ -36,7 +36,7 @@ impl Rollouts for RolloutsService {
         &self,
         request: Request<SteerRolloutRequest>,
     ) -> Result<Response<SteerRolloutResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.steer_rollout(client, request.into_inner());
         Ok(Response::new(response.await?))
     }

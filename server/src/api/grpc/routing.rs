@@ -14,8 +14,8 @@ use trimtab_proto::v1::{
 };
 
 use crate::admin::Admin;
+use crate::admin::principal::Principal;
 use crate::admission::quota::Quota;
-use crate::auth::client_connection::ClientConnection;
 
 #[derive(Debug)]
 pub(crate) struct RoutingService {
@@ -36,7 +36,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<ShiftRequest>,
     ) -> Result<Response<ShiftResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.shift(client, request.into_inner()).await?;
         Ok(Response::new(response))
     }
@@ -45,7 +45,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.rollback(client, request.into_inner()).await?;
         Ok(Response::new(response))
     }
@@ -54,7 +54,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<TeardownRequest>,
     ) -> Result<Response<TeardownResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.teardown(client, request.into_inner()).await?;
         Ok(Response::new(response))
     }
@@ -63,7 +63,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<AdjustInstanceRequest>,
     ) -> Result<Response<AdjustInstanceResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self
             .admin
             .adjust_instance(client, request.into_inner())
@@ -75,7 +75,7 @@ impl Routing for RoutingService {
         &self,
         request: Request<ForgetRequest>,
     ) -> Result<Response<ForgetResponse>, Status> {
-        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let client = Principal::of(request.extensions())?;
         let response = self.admin.forget(client, request.into_inner()).await?;
         Ok(Response::new(response))
     }

@@ -12,8 +12,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use trimtab_proto::v1::ChangeOptions;
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::text::Identity;
 
+use crate::admin::principal::Principal;
 use crate::admission::http_error::HttpError;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
@@ -30,8 +30,7 @@ pub(super) struct Query<T>(pub(super) T);
 /// A request to change the service in the path.
 pub(super) struct Change<T> {
     pub(super) service: String,
-    /// What the certificate of the client proved.
-    pub(super) client: Identity,
+    pub(super) client: Principal,
     pub(super) options: Option<ChangeOptions>,
     /// The fields of the body that are not in `options`.
     pub(super) body: T,
@@ -109,6 +108,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         }
         let Service(service) = Service::from_request_parts(&mut parts, &()).await?;
         let client = ClientConnection::of(&parts.extensions)?;
+        let principal = Principal::of(&parts.extensions)?;
         let from = parts
             .headers
             .get(FROM)
@@ -125,7 +125,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
         let options: Options = typed(options.collect())?;
         Ok(Change {
             service: service.to_string(),
-            client: client.proven()?,
+            client: principal,
             options: Some(ChangeOptions {
                 actor: options.actor.unwrap_or(default_actor),
                 reason: options.reason,

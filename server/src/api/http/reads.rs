@@ -69,10 +69,11 @@ pub(super) async fn session(
     extensions: Extensions,
 ) -> Answer<Session> {
     let client = ClientConnection::of(&extensions)?;
+    let services = client.deployed_services().unwrap_or_default();
     Ok(Json(Session {
         identity: client.proven()?.to_string(),
-        may_change: allows(&client.subject, Access::Operate, client.is_expired()),
-        services: Vec::new(),
+        may_change: allows(&client.subject, Access::Deploy, client.is_expired()),
+        services: services.iter().map(ToString::to_string).collect(),
         replica_id: context.id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         at: Some(convert::timestamp(context.now_ms())),

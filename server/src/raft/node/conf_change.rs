@@ -87,6 +87,10 @@ impl Replica {
             Change::Add { id, member } => self.check_add(*id, member)?,
             Change::Promote { id, replacing } => self.check_promote(*id, *replacing)?,
             Change::Remove { id, force } => self.check_remove(*id, *force)?,
+            Change::RemoveDisk { id, disk_id } if self.membership().has(*id, *disk_id) => {
+                self.check_remove(*id, false)?
+            }
+            Change::RemoveDisk { .. } => None,
         };
         let Some((steps, added)) = checked else {
             return Ok(ChangeProposal::Unchanged);

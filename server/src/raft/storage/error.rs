@@ -6,9 +6,16 @@ use std::path::{Path, PathBuf};
 use crate::raft::storage::records::Identity;
 
 /// The steps that replace a replica whose data cannot be used. They continue a sentence.
-pub(crate) const REPLACE_REPLICA: &str = "replace this replica: run `trimtab cluster remove ID`, start it with \
-    an empty data directory and with --join instead of --peers, run `trimtab cluster add` with its address, and \
-    then `trimtab cluster promote ID`";
+pub(crate) const REPLACE_REPLICA: &str = "replace this replica: start it with an empty data \
+    directory, and run `trimtab cluster readmit ID`";
+
+/// The steps that bring a removed replica back. They continue a sentence.
+pub(crate) fn readmit_steps(id: &u64) -> String {
+    format!(
+        "start it with an empty data directory (on Kubernetes: delete its PersistentVolumeClaim \
+         and its Pod), and run `trimtab cluster readmit {id}`"
+    )
+}
 
 /// Why the data directory could not be opened, read or written.
 ///

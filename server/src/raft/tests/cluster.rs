@@ -449,7 +449,7 @@ async fn message_for_another_replica_cluster_or_disk_is_refused() {
                 to_disk: 99,
                 ..request()
             },
-            "trimtab cluster remove 1",
+            "trimtab cluster readmit 1",
         ),
     ];
     for (wrong, word) in refusals {

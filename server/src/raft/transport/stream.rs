@@ -122,13 +122,13 @@ impl PeerStreams {
         }
     }
 
-    /// Closes streams to replicas that were removed or moved.
+    /// Closes streams to replicas that were removed or moved, or that have new connections.
     fn close_outdated(&mut self) {
         self.changes = self.peers.changes();
         let peers = &self.peers;
         self.streams.retain(|id, stream| {
             let now = peers.recipient(*id);
-            now.is_some_and(|now| now.contact == stream.peer.contact)
+            now.is_some_and(|now| now.is_same(&stream.peer))
         });
     }
 }

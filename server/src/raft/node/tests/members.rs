@@ -199,7 +199,7 @@ fn removed_replica_stops_when_it_learns_of_the_removal() {
     assert_eq!(cluster.voters(2), [1, 2, 4]);
     if let Some(ended) = cluster.ended(3) {
         assert_eq!(*ended, FatalError::Removed { id: 3 });
-        assert!(ended.to_string().contains("trimtab cluster add"));
+        assert!(ended.to_string().contains("trimtab cluster readmit 3"));
     }
 }
 

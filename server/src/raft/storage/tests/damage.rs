@@ -88,7 +88,7 @@ fn error_for_damage_names_the_place_and_the_next_step() {
         told.starts_with(&format!("a disk/{name} is damaged (at byte 512: ")),
         "{told}"
     );
-    assert!(told.contains("run `trimtab cluster remove ID`"), "{told}");
+    assert!(told.contains("run `trimtab cluster readmit ID`"), "{told}");
 }
 
 #[test]

@@ -1,0 +1,133 @@
+//! `trimtab cert kubernetes`: prints the Secrets that the Helm chart needs without cert-manager.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::{Value, json};
+use trimtab_tls::Role;
+use trimtab_tls::issue::{Authority, Issued};
+
+use super::{failed, invalid, issue, not_written, parse_host, user_name, with_common_hosts};
+use crate::args::positive_duration;
+use crate::error::{CliError, ExitCode};
+use crate::output::Output;
+
+#[derive(Debug, Args)]
+pub(super) struct KubernetesArgs {
+    /// The namespace of the Helm release
+    #[arg(long, value_parser = parse_label)]
+    namespace: String,
+
+    /// The name of the Helm release. The Secrets are NAME-replica and NAME-sync
+    #[arg(long, default_value = "trimtab", value_parser = parse_label)]
+    name: String,
+
+    /// The name of this Kubernetes cluster in the registry, as in the values of the chart
+    #[arg(long, default_value = "kubernetes", value_parser = parse_label, value_name = "NAME")]
+    source: String,
+
+    /// The DNS domain of the Kubernetes cluster
+    #[arg(long, default_value = "cluster.local", value_parser = parse_host, value_name = "DOMAIN")]
+    cluster_domain: String,
+
+    /// Another DNS name or IP address of the replicas, such as that of a load balancer. Can be
+    /// given several times
+    #[arg(long, value_name = "HOST", value_parser = parse_host)]
+    host: Vec<String>,
+
+    /// Where to keep the CA and your certificate. A CA that is there is used again
+    #[arg(long, default_value = "certs", value_name = "DIR")]
+    out: PathBuf,
+
+    /// How long the certificates are valid
+    #[arg(long, default_value = "365d", value_parser = positive_duration, value_name = "DURATION")]
+    lifetime: Duration,
+}
+
+/// Accepts a DNS label of RFC 1123, as Kubernetes does for names.
+fn parse_label(text: &str) -> Result<String, &'static str> {
+    let is_allowed = |byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    let is_label = (1..=63).contains(&text.len())
+        && text.bytes().all(is_allowed)
+        && text.trim_matches('-') == text;
+    is_label
+        .then(|| text.to_owned())
+        .ok_or("must be 1 to 63 of [a-z0-9-], starting and ending with a letter or digit")
+}
+
+pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError> {
+    let (ca, yours) = (args.out.join("ca"), args.out.join("operator"));
+    let is_new = !ca.exists();
+    if is_new && yours.exists() {
+        let (ca, yours) = (ca.display(), yours.display());
+        let message = format!("{yours} exists, but its CA is not in {ca}");
+        let hint = "put the CA back. For a new registry, name another directory with --out";
+        return Err(CliError::new(ExitCode::Refused, message).hint(hint));
+    }
+    let authority = if is_new {
+        create_authority(&ca)?
+    } else {
+        Authority::read(&ca).map_err(invalid)?
+    };
+    let issue = |role, hosts: &[String]| issue(&authority, &role, hosts, args.lifetime);
+    // The Pods of a StatefulSet mount the same Secret, so the replicas share an identity.
+    let replica = issue(Role::Replica(None), &replica_hosts(args))?;
+    let sync = issue(Role::Source(args.source.as_str().into()), &[])?;
+    let operator = issue(Role::Operator(user_name().into()), &[])?;
+    operator.write(&yours).map_err(not_written(&yours))?;
+
+    let items = [
+        secret(args, "replica", &replica),
+        secret(args, "sync", &sync),
+    ];
+    let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
+    output.result(&list, |list| format!("{list:#}\n"))?;
+    let origin = if is_new {
+        "a new CA. Keep a copy: renewals need it. Its key is in no Secret"
+    } else {
+        "the existing CA has signed new certificates"
+    };
+    output.note(&format!(
+        "{}: {origin}\nFor yourself: export TRIMTAB_TLS={}",
+        ca.display(),
+        yours.display()
+    ));
+    Ok(())
+}
+
+fn create_authority(directory: &Path) -> Result<Authority, CliError> {
+    let authority = Authority::new().map_err(failed)?;
+    authority.write(directory).map_err(not_written(directory))?;
+    Ok(authority)
+}
+
+/// Each form of the names of the chart's two Services, and of the Pods in the headless one.
+fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
+    let (name, namespace, domain) = (&args.name, &args.namespace, &args.cluster_domain);
+    let mut hosts = args.host.clone();
+    for short in [
+        name.clone(),
+        format!("{name}-replicas"),
+        format!("*.{name}-replicas"),
+    ] {
+        hosts.extend([
+            format!("{short}.{namespace}.svc.{domain}"),
+            format!("{short}.{namespace}.svc"),
+            format!("{short}.{namespace}"),
+            short,
+        ]);
+    }
+    with_common_hosts(&hosts)
+}
+
+fn secret(args: &KubernetesArgs, suffix: &str, issued: &Issued) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Secret",
+        "type": "kubernetes.io/tls",
+        "metadata": { "name": format!("{}-{suffix}", args.name), "namespace": args.namespace },
+        "stringData": BTreeMap::from(issued.files()),
+    })
+}

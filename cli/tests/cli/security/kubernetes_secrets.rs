@@ -1,0 +1,64 @@
+//! `trimtab cert kubernetes`: its Secrets work as mounted volumes, also after a renewal.
+
+use std::fs;
+use std::path::Path;
+
+use serde_json::Value;
+use trimtab_tests::replica_processes::ReplicaProcesses;
+
+use crate::process::{run, trimtab};
+
+/// Writes the files of a Secret, as the kubelet does.
+fn mount(secret: &Value, directory: &Path) -> String {
+    fs::create_dir_all(directory).unwrap();
+    for (name, contents) in secret["stringData"].as_object().unwrap() {
+        fs::write(directory.join(name), contents.as_str().unwrap()).unwrap();
+    }
+    directory.to_str().unwrap().to_owned()
+}
+
+#[test]
+fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name);
+    let certs = path("certs").to_str().unwrap().to_owned();
+    let command = [
+        "cert",
+        "kubernetes",
+        "--namespace",
+        "infra",
+        "--out",
+        &certs,
+    ];
+    let first = run(&command).json();
+    let renewed = run(&command).json();
+    let ca_key = fs::read_to_string(path("certs/ca/ca.key")).unwrap();
+    assert!(!first.to_string().contains(ca_key.lines().nth(2).unwrap()));
+    let (replica, sync) = (&first["items"][0], &renewed["items"][1]);
+    assert_eq!(replica["metadata"]["name"], "trimtab-replica");
+    assert_eq!(sync["metadata"]["name"], "trimtab-sync");
+    assert_eq!(sync["metadata"]["namespace"], "infra");
+    assert_ne!(replica, &renewed["items"][0]);
+
+    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
+    let tls = mount(replica, &path("replica"));
+    replicas.start(1, trimtab(&[]), &["--tls", &tls]).line();
+    let sync = mount(sync, &path("sync"));
+    let shown = run(&["cert", "show", &sync, "--output", "json"]).json();
+    assert_eq!(shown["role"], "source/kubernetes");
+    for tls in [sync, format!("{certs}/operator")] {
+        let status = run(&[
+            "status",
+            "--endpoints",
+            &replicas.endpoints(),
+            "--tls",
+            &tls,
+        ]);
+        assert_eq!(status.code, Some(0), "{}", status.stderr);
+    }
+
+    // A new CA would cut the running replicas off.
+    fs::remove_dir_all(path("certs/ca")).unwrap();
+    let refused = run(&command);
+    assert_eq!((refused.code, &*refused.stdout), (Some(5), ""));
+}

@@ -1,0 +1,172 @@
+//! Replicas whose settings never change, as in a StatefulSet: lost volumes, probes, and host names
+//! with old addresses.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, SocketAddrV4, TcpStream};
+
+use serde_json::{Value, json};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::proxy::Proxy;
+
+use crate::process::{Done, Trio, run, start, trimtab};
+
+/// The status code of a probe. `None`: no answer.
+fn probe(http: SocketAddr, path: &str) -> Option<u16> {
+    let mut stream = TcpStream::connect(http).ok()?;
+    let request = format!("GET {path} HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).ok()?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).ok()?;
+    response.split(' ').nth(1)?.parse().ok()
+}
+
+/// Starts a replica with an empty directory. Returns its HTTP address when it waits for `readmit`.
+fn lose_volume(trio: &mut Trio, id: u64) -> SocketAddr {
+    trio.processes.kill(id);
+    fs::remove_dir_all(trio.processes.data_dir(id)).unwrap();
+    let http = unused_address();
+    trio.processes
+        .start(id, trimtab(&[]), &["--http", &http.to_string()]);
+    let command = format!("trimtab cluster readmit {id}");
+    wait_until("the replica to name the command", || {
+        let status = trio.run(&[id], &["cluster", "status", "--timeout", "1s"]);
+        status.stderr.contains(&command).then_some(())
+    });
+    http
+}
+
+/// Runs `trimtab cluster` until its exit code is `code`. An election may delay that.
+fn cluster(trio: &Trio, code: i32, arguments: &[&str]) -> Done {
+    let arguments = [&["cluster"], arguments, &["--output", "json"]].concat();
+    wait_until(&arguments.join(" "), || {
+        Some(trio.run(&[1, 2], &arguments)).filter(|done| done.code == Some(code))
+    })
+}
+
+fn changes(trio: &Trio) -> usize {
+    let history = cluster(trio, 0, &["history"]).json();
+    history.as_array().unwrap().len()
+}
+
+#[test]
+fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
+    let mut trio = Trio::start();
+    let address = trio.processes.address(3).to_owned();
+    let (remove, add) = (["remove", "3"], ["add", &address]);
+    // An interrupted `readmit` leaves the same members as these commands.
+    for earlier in [&[][..], &[remove], &[remove, add]] {
+        let http = lose_volume(&mut trio, 3);
+        assert_eq!(probe(http, "/livez"), Some(200));
+        assert_eq!(probe(http, "/readyz"), Some(503));
+        for step in earlier {
+            cluster(&trio, 0, step);
+        }
+        let members = cluster(&trio, 0, &["readmit", "3"]).json();
+        assert_eq!(members["voters"], json!([1, 2, 3]), "after {earlier:?}");
+        assert_eq!(probe(http, "/readyz"), Some(200));
+    }
+
+    // A removed replica stops. It returns only without its data.
+    cluster(&trio, 0, &remove);
+    assert_eq!(trio.processes.wait(3).code(), Some(1));
+    let refused = cluster(&trio, 5, &["readmit", "3"]).stderr;
+    assert!(refused.contains("empty data directory"), "{refused}");
+    lose_volume(&mut trio, 3);
+    cluster(&trio, 0, &["readmit", "3"]);
+
+    // Without replica 1, a change needs the vote of replica 3.
+    trio.processes.kill(1);
+    cluster(&trio, 0, &["remove", "1"]);
+}
+
+#[test]
+fn readmit_changes_nothing_unless_the_replica_waits_and_the_others_have_a_quorum() {
+    let mut trio = Trio::start();
+    for id in ["1", "2", "3"] {
+        let refused = cluster(&trio, 5, &["readmit", id]).stderr;
+        assert!(refused.contains("runs with its data"), "{refused}");
+    }
+    cluster(&trio, 4, &["readmit", "9"]);
+    trio.processes.kill(3);
+    let refused = cluster(&trio, 5, &["readmit", "3"]).stderr;
+    assert!(refused.contains("no replica answers"), "{refused}");
+    let other = trio.processes.address(2).to_owned();
+    let refused = cluster(&trio, 5, &["readmit", "3", "--address", &other]).stderr;
+    assert!(refused.contains("not replica 3"), "{refused}");
+
+    lose_volume(&mut trio, 3);
+    trio.processes.kill(2);
+    // Exit code 6: replica 1 has noticed that it has no quorum.
+    cluster(&trio, 6, &["status"]);
+    let refused = trio.run(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
+    assert_ne!(refused.code, Some(0), "{}", refused.stdout);
+    trio.start_replica(2);
+    trio.processes.process(2).line();
+    assert_eq!(changes(&trio), 0);
+}
+
+#[test]
+fn replicas_that_lose_their_volumes_one_after_another_create_a_new_cluster() {
+    let mut trio = Trio::start();
+    lose_volume(&mut trio, 3);
+    lose_volume(&mut trio, 2);
+    trio.processes.kill(1);
+    fs::remove_dir_all(trio.processes.data_dir(1)).unwrap();
+    trio.start_replica(1);
+    for id in 1..=3 {
+        assert!(trio.processes.process(id).line().contains("ready"));
+    }
+}
+
+#[test]
+fn connection_to_an_old_address_that_another_replica_has_now_is_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let listen = [(); 3].map(|()| unused_address().to_string());
+    // The proxy stands for the DNS record of replica 3: a change affects only new connections.
+    let record = Proxy::start(&[&listen[2]]);
+    // An IPv4 address as one number goes through the resolver, as a host name does.
+    let address: SocketAddrV4 = record.address().parse().unwrap();
+    let name = format!("{}:{}", address.ip().to_bits(), address.port());
+    let peers = format!("1={},2={},3={name}", listen[0], listen[1]);
+    let serve = |id: usize| {
+        let (number, data) = (id.to_string(), directory.path().join(id.to_string()));
+        let flags = [
+            "--listen",
+            &listen[id - 1],
+            "--data-dir",
+            data.to_str().unwrap(),
+        ];
+        start(&[&["serve", "--id", &number, "--peers", &peers], &flags[..]].concat())
+    };
+    let mut replicas = [1, 2, 3].map(serve);
+    for replica in &replicas {
+        replica.line();
+    }
+    let until_answers_are_of = |expected: Value| {
+        wait_until(&format!("the answers of {expected}"), || {
+            let status = run(&[
+                "cluster",
+                "status",
+                "--output",
+                "json",
+                "--endpoints",
+                &listen[0],
+            ]);
+            let status: Value = serde_json::from_str(&status.stdout).ok()?;
+            let answered = status["replicas"].as_array()?.iter();
+            let answered = answered.filter(|replica| replica["reachable"] == true);
+            let ids: Value = answered.map(|replica| replica["id"].clone()).collect();
+            (ids == expected).then_some(())
+        });
+    };
+
+    record.set_targets(&[&listen[1]]);
+    replicas[2].kill();
+    replicas[2] = serve(3);
+    until_answers_are_of(json!([1, 2, 2]));
+    record.set_targets(&[&listen[2]]);
+    until_answers_are_of(json!([1, 2, 3]));
+    assert!(replicas[2].line().contains("ready"));
+}

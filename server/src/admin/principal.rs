@@ -1,0 +1,116 @@
+//! The client of a change, and the check that a deployer changes only its own services.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use trimtab_registry::command::{Command, SteerRollout, Target};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::RolloutRefusal;
+use trimtab_registry::rollout::Rollout;
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::admin::Admin;
+use crate::auth::client_connection::ClientConnection;
+use crate::replica::errors::from_rejection;
+
+/// The client that requests a change. The default is the replica itself.
+#[derive(Debug, Default)]
+pub(crate) struct Principal {
+    identity: Identity,
+    /// Set if the client is a deployer.
+    deployer: Option<Arc<ClientConnection>>,
+}
+
+impl Principal {
+    /// The client that sent a request.
+    pub(crate) fn of(extensions: &http::Extensions) -> Result<Principal, Status> {
+        let client = ClientConnection::of(extensions)?;
+        Ok(Principal {
+            identity: client.proven()?,
+            deployer: client.deployed_services().is_some().then_some(client),
+        })
+    }
+
+    /// What its certificate proved, for the history.
+    pub(super) fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+}
+
+impl Admin {
+    /// As [`Admin::decide`], for the commands that deployers may send too.
+    pub(super) async fn decide_for(
+        &self,
+        client: &Principal,
+        mut command: Command,
+        dry_run: bool,
+    ) -> Result<Outcome, Status> {
+        if let Some(deployer) = &client.deployer {
+            // A follower may not know a rollout that has just started.
+            self.context.handle.operator_read_barrier().await?;
+            authorize(deployer, &self.context.handle.registry(), &mut command)?;
+        }
+        self.decide(command, dry_run).await
+    }
+}
+
+/// Checks the services that a command names, and those that it reaches through a rollout.
+fn authorize(
+    deployer: &ClientConnection,
+    registry: &Registry,
+    command: &mut Command,
+) -> Result<(), Status> {
+    let alone = |service: &ServiceName| deployer.require_deployer_of(service, "");
+    let with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
+        alone(service)?;
+        let why = format!(", which is in one rollout with {service}");
+        let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
+        canaries.try_for_each(|canary| deployer.require_deployer_of(&canary.service, &why))
+    };
+    // A change of weights ends a live rollout for all its services, and may roll them back.
+    let weights = |service: &ServiceName| with_rollout(service, registry.rollouts().live(service));
+    match command {
+        Command::Shift(asked) => asked
+            .shifts
+            .iter()
+            .try_for_each(|shift| match shift.target {
+                Target::Keep => alone(&shift.service),
+                _ => weights(&shift.service),
+            }),
+        Command::Rollback(asked) => asked
+            .targets
+            .iter()
+            .try_for_each(|one| weights(&one.service)),
+        Command::StartRollout(asked) => asked
+            .canaries
+            .iter()
+            .try_for_each(|one| weights(&one.service)),
+        Command::SteerRollout(asked) => {
+            // An abort also takes back a rollout that has ended.
+            let newest = registry.rollouts().of(&asked.service).next();
+            with_rollout(&asked.service, newest)?;
+            pin_rollout(asked, newest.map(Arc::as_ref))
+        }
+        Command::Teardown(asked) => alone(&asked.service),
+        Command::AdjustInstance(asked) => alone(&asked.service),
+        _ => Err(Status::permission_denied(format!(
+            "{} cannot make this change: it needs operator/NAME",
+            deployer.name()
+        ))),
+    }
+}
+
+/// Keeps a request from steering a rollout that starts after the check.
+fn pin_rollout(asked: &mut SteerRollout, checked: Option<&Rollout>) -> Result<(), Status> {
+    let refusal = match checked.map(|rollout| rollout.id) {
+        Some(id) if asked.expected_id.is_none_or(|expected| expected <= id) => {
+            asked.expected_id.get_or_insert(id);
+            return Ok(());
+        }
+        Some(_) => RolloutRefusal::Changed,
+        None => RolloutRefusal::NoneOfService(asked.service.clone()),
+    };
+    Err(from_rejection(refusal.into()))
+}

@@ -1,0 +1,54 @@
+//! Replaces connections that reach another replica than the intended one.
+//!
+//! A restarted Pod can get the former IP address of another replica, while DNS still has the old
+//! records. TLS does not detect that if the replicas share an identity. A connection resolves its
+//! host name only once, so it would stay with the wrong replica.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::identify::identify;
+use super::{Peer, Peers};
+
+/// Time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Peers {
+    /// Checks the connections to all members that have a host name, until it is cancelled.
+    pub async fn replace_misdirected_connections(self) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let members: Vec<Peer> = self.read().members.values().cloned().collect();
+            let has_name = |peer: &&Peer| peer.contact.address.parse::<SocketAddr>().is_err();
+            join_all(members.iter().filter(has_name).map(|peer| self.check(peer))).await;
+        }
+    }
+
+    async fn check(&self, peer: &Peer) {
+        let (own, id, address) = (self.own(), peer.id, &peer.contact.address);
+        let ask = |client| identify(client, id, address, own.id, own.contact.disk_id);
+        let answers = join_all([peer.raft.clone(), peer.calls.clone()].map(ask)).await;
+        let mut answers = answers.into_iter().flatten();
+        let Some(other) = answers.find(|answer| answer.replica_id != id) else {
+            return;
+        };
+        let found = other.replica_id;
+        tracing::warn!(
+            peer = id,
+            address,
+            found,
+            "another replica answers; connecting again"
+        );
+        let mut known = self.write();
+        if let Some(member) = known.members.get_mut(&id).filter(|now| now.is_same(peer))
+            && let Some(reopened) = self.inner.open(id, peer.contact.clone())
+        {
+            *member = reopened;
+            self.inner.changes.fetch_add(1, Ordering::Release);
+        }
+    }
+}
