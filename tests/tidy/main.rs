@@ -9,6 +9,7 @@
 mod docs;
 mod generated;
 mod imports;
+mod packages;
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,53 @@
+//! Checks that the oldest Rust that README.md names is enough for all dependencies.
+
+use std::fs;
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::root;
+
+/// Cargo prefers versions that suit `rust-version`. If a requirement allows none, it locks a newer
+/// one, and only an old Rust reports that.
+#[test]
+fn no_dependency_needs_a_newer_rust_than_the_workspace() {
+    let about = cargo(&["--version", "--verbose"]);
+    let host = about.lines().find_map(|line| line.strip_prefix("host: "));
+    // The build has downloaded only the packages of this platform.
+    let platform = format!("--filter-platform={}", host.expect("a host"));
+    let metadata = cargo(&["metadata", "--format-version=1", "--frozen", &platform]);
+    let metadata: Value = serde_json::from_str(&metadata).expect("JSON");
+    let packages = metadata["packages"].as_array().expect("packages");
+
+    let ours = env!("CARGO_PKG_RUST_VERSION");
+    let needs = packages.iter().filter_map(|package| {
+        let needed = package["rust_version"].as_str()?;
+        Some((package["id"].as_str()?, needed))
+    });
+    let needs: Vec<(&str, &str)> = needs.collect();
+    assert!(needs.len() > 100, "{needs:?}");
+    let newer = needs
+        .iter()
+        .filter(|(_, needed)| numbers(needed) > numbers(ours));
+    let newer: Vec<_> = newer.collect();
+    assert!(newer.is_empty(), "not for Rust {ours}: {newer:#?}");
+
+    let readme = fs::read_to_string(root().join("README.md")).expect("readable");
+    let named = format!("Rust {ours}");
+    assert!(readme.contains(&named), "README.md must name {named}");
+}
+
+fn cargo(arguments: &[&str]) -> String {
+    let mut command = Command::new(env!("CARGO"));
+    let output = command.args(arguments).current_dir(root()).output();
+    let output = output.expect("cargo starts");
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "cargo {arguments:?}: {errors}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+/// The three numbers of a version. 1.90 is 1.90.0.
+fn numbers(version: &str) -> [u32; 3] {
+    let mut parts = version.split('.');
+    [(); 3].map(|()| parts.next().unwrap_or("0").parse().expect("a number"))
+}
