@@ -29,9 +29,9 @@ use crate::args::GlobalArgs;
 use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
-    auth, canary, cert, cluster, completions, console, demo, forget, history, instance, policy,
-    register, reroute, resolve, rollback, rollout, route, serve, services, shift, snapshot, status,
-    switch, teardown, watch, xds,
+    auth, canary, cert, cluster, completions, console, demo, forget, history, instance, man,
+    policy, register, reroute, resolve, rollback, rollout, route, serve, services, shift, snapshot,
+    status, switch, teardown, watch, xds,
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
@@ -140,6 +140,9 @@ enum Command {
     /// Print a completion script for a shell
     #[command(after_help = completions::EXAMPLES)]
     Completions(completions::CompletionsArgs),
+    /// Write the man pages to a directory
+    #[command(after_help = man::EXAMPLES)]
+    Man(man::ManArgs),
 }
 
 impl Command {
@@ -151,6 +154,7 @@ impl Command {
             | Self::Cert(_)
             | Self::Demo(_)
             | Self::Completions(_)
+            | Self::Man(_)
             | Self::Register(_)
             | Self::Xds(_) => false,
             #[cfg(unix)]
@@ -233,6 +237,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Snapshot(args) => snapshot::run(args, &context()?).await,
         Command::Demo(args) => demo::run(args, &cli.global, output).await,
         Command::Completions(args) => completions::run(args, output),
+        Command::Man(args) => man::run(args, output),
     }?;
     Ok(process::ExitCode::SUCCESS)
 }

@@ -1,0 +1,62 @@
+//! `trimtab man`: writes a man page for each command.
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use clap::{Args, Command, CommandFactory};
+use clap_mangen::Man;
+use clap_mangen::roff::{Roff, roman};
+
+use crate::error::{CliError, ExitCode};
+use crate::output::Output;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  trimtab man ~/.local/share/man/man1
+  man trimtab-rollout-start";
+
+#[derive(Debug, Args)]
+pub(crate) struct ManArgs {
+    /// Where to write the pages. It is created if it is missing
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+}
+
+pub(crate) fn run(args: &ManArgs, output: Output) -> Result<(), CliError> {
+    let mut command = crate::Cli::command().disable_help_subcommand(true);
+    // This gives each subcommand its full name and the global flags.
+    command.build();
+    let directory = args.directory.display();
+    let pages = fs::create_dir_all(&args.directory)
+        .and_then(|()| write_pages(&command, &args.directory))
+        .map_err(|error| CliError::new(ExitCode::Failed, format!("{directory}: {error}")))?;
+    output.result(&pages, |pages| {
+        format!("{directory}: {} man pages\n", pages.len())
+    })
+}
+
+/// Writes the pages of a command and of all its subcommands. Returns the names of the files.
+fn write_pages(command: &Command, directory: &Path) -> io::Result<Vec<String>> {
+    let source = concat!("Trimtab ", env!("CARGO_PKG_VERSION"));
+    let man = Man::new(command.clone().after_help(None)).source(source);
+    let mut page = Vec::new();
+    man.render(&mut page)?;
+    // `Man` would join the lines of the examples to one paragraph. `nf` keeps them.
+    if let Some(text) = command.get_after_help() {
+        let mut notes = Roff::new();
+        notes.control("SH", ["NOTES"]).control("nf", []);
+        for line in text.to_string().lines() {
+            notes.text([roman(line)]);
+        }
+        notes.control("fi", []).to_writer(&mut page)?;
+    }
+    fs::write(directory.join(man.get_filename()), page)?;
+
+    let mut names = vec![man.get_filename()];
+    for subcommand in command.get_subcommands() {
+        if !subcommand.is_hide_set() {
+            names.extend(write_pages(subcommand, directory)?);
+        }
+    }
+    Ok(names)
+}
