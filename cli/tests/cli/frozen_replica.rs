@@ -117,8 +117,9 @@ impl Trio {
             service: "catalog".into(),
             instance: Some(Instance {
                 id: format!("instance-of-{group}"),
+                // An instance without keepalives is removed when another one takes its address.
+                address: format!("127.0.0.1:{}", group.trim_start_matches('v')),
                 group,
-                address: "127.0.0.1:1".into(),
                 ..Instance::default()
             }),
             // The lease must not expire during the test.

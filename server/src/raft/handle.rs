@@ -121,7 +121,8 @@ impl Handle {
     /// Whether the registry of this replica may be outdated: no leader is known, or the process was
     /// paused for so long that another leader may have been elected.
     pub fn may_be_stale(&self) -> bool {
-        self.inner.shared.stall_detector.is_stalled() || !self.inner.status.borrow().has_leader()
+        let detector = &self.inner.shared.stall_detector;
+        detector.is_stalled(std::time::Instant::now()) || !self.inner.status.borrow().has_leader()
     }
 
     /// Proposes a command, whichever replica leads, and waits until it is applied here. So the

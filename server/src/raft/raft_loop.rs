@@ -62,16 +62,16 @@ impl StallDetector {
         }
     }
 
-    fn round_ended(&self) {
-        let now = self.began.elapsed().as_millis();
+    fn round_ended(&self, now: Instant) {
+        let now = now.saturating_duration_since(self.began).as_millis();
         let now = u64::try_from(now).unwrap_or(u64::MAX);
         self.last_ms.store(now, Ordering::Release);
     }
 
-    /// Whether the last round ended too long ago.
-    pub(super) fn is_stalled(&self) -> bool {
-        let last = Duration::from_millis(self.last_ms.load(Ordering::Acquire));
-        self.began.elapsed().saturating_sub(last) >= self.stall_limit
+    /// Whether the last round ended too long before `now`.
+    pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        let last = self.began + Duration::from_millis(self.last_ms.load(Ordering::Acquire));
+        now.saturating_duration_since(last) >= self.stall_limit
     }
 }
 
@@ -91,7 +91,7 @@ impl<O: ApplyListener> RaftLoop<O> {
     pub(super) fn run(&mut self) -> Result<(), FatalError> {
         self.ready_handler.round([], 0)?;
         self.publish();
-        self.shared.stall_detector.round_ended();
+        self.shared.stall_detector.round_ended(Instant::now());
         loop {
             let wait = self.ticker.until_next(Instant::now());
             let first = match self.inputs.recv_timeout(wait) {
@@ -99,12 +99,16 @@ impl<O: ApplyListener> RaftLoop<O> {
                 Err(RecvTimeoutError::Timeout) => None,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             };
-            if self.shared.stall_detector.is_stalled() {
-                self.ready_handler.report_stall();
-            }
             self.run_round(first)?;
+            // A process can stop at any line. With one time for both calls, a pause before it is
+            // reported now, and a pause after it in the next round.
+            let now = Instant::now();
+            if self.shared.stall_detector.is_stalled(now) {
+                self.ready_handler.report_stall();
+                self.ready_handler.round([], 0)?;
+            }
             self.publish();
-            self.shared.stall_detector.round_ended();
+            self.shared.stall_detector.round_ended(now);
             if let Some(task) = self.ready_handler.due_snapshot_task() {
                 self.start_snapshot_task(task)?;
             }

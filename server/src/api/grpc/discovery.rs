@@ -58,6 +58,7 @@ impl DiscoveryService {
         if request.linearizable {
             self.context.handle.read_barrier().await?;
         }
+        let possibly_stale = self.context.possibly_stale();
         let first = self.context.views.latest(&service);
         let is_known = request.known_revision == first.revision();
         let permit = match first.present() {
@@ -68,7 +69,6 @@ impl DiscoveryService {
             .is_some()
             .then(|| self.context.views.latest(&service));
         let published = newest.as_ref().unwrap_or(&first);
-        let possibly_stale = self.context.possibly_stale();
         let Some(present) = published.present() else {
             return Err(self.context.unknown_service(&service));
         };

@@ -129,6 +129,7 @@ async fn guard(
     next: Next,
 ) -> Result<Response, HttpError> {
     same_origin::check_origin(&request).map_err(Status::permission_denied)?;
+    let possibly_stale = context.possibly_stale();
     let mut response = next.run(request).await;
     let headers = response.headers_mut();
     for (name, value) in [
@@ -141,7 +142,7 @@ async fn guard(
             .entry(name)
             .or_insert(HeaderValue::from_static(value));
     }
-    if context.possibly_stale() {
+    if possibly_stale {
         headers.insert(STALE_HEADER, HeaderValue::from_static("true"));
     }
     Ok(response)
