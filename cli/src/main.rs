@@ -31,7 +31,7 @@ use crate::commands::wait as wait_command;
 use crate::commands::{
     auth, canary, cert, cluster, completions, console, demo, forget, history, instance, man,
     policy, register, reroute, resolve, rollback, rollout, route, serve, services, shift, snapshot,
-    status, switch, teardown, watch, xds,
+    source, status, switch, teardown, watch, xds,
 };
 use crate::context::Context;
 use crate::error::{CliError, EXIT_CODES_HELP};
@@ -119,6 +119,9 @@ enum Command {
     /// Drain one instance or change its capacity
     #[command(after_help = instance::EXAMPLES)]
     Instance(instance::InstanceArgs),
+    /// List the Kubernetes clusters that send instances, and allow their namespaces
+    #[command(after_help = source::EXAMPLES)]
+    Source(source::SourceArgs),
     /// Show and change the replicas of the registry
     #[command(after_help = cluster::EXAMPLES)]
     Cluster(cluster::ClusterArgs),
@@ -228,6 +231,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Rollback(args) => rollback::run(args, &context()?).await,
         Command::Teardown(args) => teardown::run(args, &context()?).await,
         Command::History(args) => history::run(args, &context()?).await,
+        Command::Source(args) => source::run(args, &context()?).await,
         Command::Forget(args) => forget::run(args, &context()?).await,
         Command::Instance(args) => instance::run(args, &context()?).await,
         Command::Cluster(args) => cluster::run(args, &context()?).await,

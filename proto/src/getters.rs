@@ -28,6 +28,7 @@ parsed! {
     JudgedCalls { latency_p50, latency_p95, latency_mean }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
+    SourceStatus { silent_for }
     Rollout { step_elapsed, step_time, teardown_in }
     RolloutPlan { step_time, bake, teardown_after }
 }

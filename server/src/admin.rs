@@ -31,6 +31,7 @@ pub(crate) mod principal;
 pub(crate) mod revocation;
 pub(crate) mod rollouts;
 pub(crate) mod save_snapshot;
+mod sources;
 mod stored_state;
 mod teardown_guard;
 mod unsupported_settings;

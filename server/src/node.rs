@@ -63,6 +63,7 @@ use crate::raft::transport::{LocalReplica, Peers};
 use crate::replica::context::{Context, NEW_FOR, ResponseCounts};
 use crate::replica::event_dispatch::EventDispatcher;
 use crate::replica::pressure_level::MemoryPressure;
+use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
 
@@ -226,6 +227,7 @@ impl Node {
         let reports = Arc::new(Reports::default());
         let disruptions = Arc::new(Disruptions::default());
         let timeline = Arc::new(Timeline::default());
+        let sources = Arc::new(SourceStreams::default());
         let lessor = Arc::new(LessorTask::new(config.leases));
         let (sender, forwarder) = forward::forwarder();
         let keepalives = KeepaliveStreams::new(config.id, Arc::clone(&lessor), sender);
@@ -247,6 +249,7 @@ impl Node {
             timeline: Arc::clone(&timeline),
             keepalives: Arc::clone(&keepalives),
             lessor: Arc::clone(&lessor),
+            sources: Arc::clone(&sources),
             tls: config.tls.clone(),
             connections: connections.clone(),
             started,
@@ -290,6 +293,7 @@ impl Node {
             views,
             callers,
             keepalives,
+            sources,
             lessor,
             reports,
             disruptions,

@@ -6,4 +6,5 @@ pub mod event_dispatch;
 pub mod pressure_level;
 pub mod server_state;
 pub mod size_quota;
+pub mod sources;
 pub mod timeline;

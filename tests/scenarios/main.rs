@@ -31,6 +31,7 @@ mod recovery;
 mod register_batch;
 mod roles;
 mod rules;
+mod sources;
 mod standard_services;
 mod status;
 mod watching;

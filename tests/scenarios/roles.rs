@@ -15,12 +15,14 @@ const REPLICA: &str = "replica/1";
 const OPERATOR: &str = "operator/ann";
 const SERVICE: &str = "service/cart";
 const DEPLOYER: &str = "deployer/cart/catalog";
+const SOURCE: &str = "source/prod";
 const BACKUP: &str = "backup/cron";
 const READER: &str = "reader";
 /// The certificates of these roles have expired. Their grace periods have not.
 const EXPIRED_OPERATOR: &str = "operator/expired";
 const EXPIRED_SERVICE: &str = "service/expired";
 const EXPIRED_DEPLOYER: &str = "deployer/expired";
+const EXPIRED_SOURCE: &str = "source/expired";
 const EXPIRED_BACKUP: &str = "backup/expired";
 
 const READS: &[&str] = &[
@@ -32,10 +34,13 @@ const READS: &[&str] = &[
     EXPIRED_SERVICE,
     DEPLOYER,
     EXPIRED_DEPLOYER,
+    SOURCE,
+    EXPIRED_SOURCE,
 ];
 /// These roles may not read.
 const BACKUP_JOBS: &[&str] = &[BACKUP, EXPIRED_BACKUP];
 const REGISTERS: &[&str] = &[REPLICA, OPERATOR, SERVICE, EXPIRED_SERVICE];
+const SYNCS: &[&str] = &[REPLICA, OPERATOR, SOURCE];
 const DEPLOYS: &[&str] = &[REPLICA, OPERATOR, DEPLOYER];
 const SAVES: &[&str] = &[REPLICA, OPERATOR, BACKUP];
 const OPERATES: &[&str] = &[REPLICA, OPERATOR];
@@ -66,6 +71,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.v1.Rollouts/ListRollouts", READS),
     ("trimtab.v1.Rollouts/StartRollout", DEPLOYS),
     ("trimtab.v1.Rollouts/SteerRollout", DEPLOYS),
+    ("trimtab.v1.Sources/AllowSource", OPERATES),
+    ("trimtab.v1.Sources/ListSources", READS),
+    ("trimtab.v1.Sources/RemoveSource", OPERATES),
+    ("trimtab.v1.Sources/Sync", SYNCS),
     ("trimtab.v1.Cluster/AddReplica", OPERATES),
     ("trimtab.v1.Cluster/ListClients", OPERATES),
     ("trimtab.v1.Cluster/ListRevoked", READS),
@@ -105,6 +114,7 @@ fn requests() -> Vec<String> {
         "trimtab/v1/registration_service.proto",
         "trimtab/v1/routing_service.proto",
         "trimtab/v1/rollout_service.proto",
+        "trimtab/v1/source_service.proto",
         "trimtab/v1/cluster_service.proto",
         "trimtab/internal/v1/peer_service.proto",
         "envoy/service/discovery/v3/ads.proto",

@@ -121,6 +121,7 @@ async fn reflection_describes_the_public_services_with_all_their_imports() {
         "trimtab.v1.Registration",
         "trimtab.v1.Rollouts",
         "trimtab.v1.Routing",
+        "trimtab.v1.Sources",
     ];
     assert_eq!(services, expected);
 

@@ -75,6 +75,7 @@ impl Former {
             policy: view.route.policy,
             rules: view.route.rules.clone(),
             bucket_order: view.route.bucket_order.clone(),
+            rolled_back: Vec::new(),
             first_registration_at_ms: view.first_registration_at_ms,
         }))
     }

@@ -21,6 +21,7 @@ pub mod proxy;
 pub mod replica_processes;
 pub mod server;
 pub mod simulated_caller;
+pub mod source;
 pub mod time_limit;
 pub mod traffic;
 pub mod watch_stream;

@@ -18,6 +18,9 @@ pub(crate) const EXAMPLES: &str = "\
 A service without instances keeps its route and its history until this command removes it. To end a
 service that has instances, or to remove a group, use `trimtab teardown`.
 
+The command also removes the Kubernetes namespaces that the service belongs to. The next namespace
+with Pods for this name then gets it.
+
 Examples:
   trimtab forget catalog
   trimtab forget --unused 30d --dry-run       services without instances and callers for 30 days

@@ -1,5 +1,6 @@
 //! `trimtab teardown`: shuts down a release that gets no more calls.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -7,7 +8,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
-use trimtab_proto::v1::{InstanceDetail, TeardownResponse};
+use trimtab_proto::v1::{GroupState, InstanceDetail, TeardownResponse};
 
 use crate::args::{ChangeArgs, duration, positive_duration};
 use crate::change;
@@ -32,6 +33,9 @@ pub(crate) const EXAMPLES: &str = "\
 The instances of the group drain, deregister and exit. A rollback to the group is then impossible.
 With --wait, the command first waits until the group is no longer in use, and returns when the
 instances are gone. Without --timeout, it waits for the group 30s longer than --quiet.
+
+Trimtab does not stop Kubernetes Pods. They get no new calls, and the group stays RETIRING until you
+delete them. --wait returns when their calls have ended, and names the Deployment to delete.
 
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
 or if the group was called within --quiet. --force overrules these checks, except the one for
@@ -73,6 +77,7 @@ pub(crate) struct TeardownArgs {
 struct Retirement {
     complete: bool,
     elapsed_ms: f64,
+    in_flight: u64,
     remaining: Vec<InstanceDetail>,
 }
 
@@ -130,7 +135,8 @@ async fn send_when_unused(
     }
 }
 
-/// Waits until the registry has deleted the group, at most for the time limit of the command.
+/// Waits until the registry has deleted the group, or only instances of sources without calls are
+/// left. Waits at most for the time limit of the command.
 /// `waited` is the time until the registry accepted the teardown.
 async fn for_retirement(
     args: &TeardownArgs,
@@ -149,10 +155,15 @@ async fn for_retirement(
             Ok(status) if status.possibly_stale => {}
             Ok(status) => {
                 let group = status.group(&args.group);
-                complete = group.is_none();
+                let is_gone = group.is_none();
+                let is_retiring = group.is_some_and(|group| group.state() == GroupState::Retiring);
                 in_flight = group.map_or(0, |group| group.in_flight);
                 remaining = status.instances;
                 remaining.retain(|detail| detail.instance().group == args.group);
+                let is_over = |time| sent.elapsed() >= waited.saturating_add(time);
+                let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(is_over);
+                let are_synced = remaining.iter().all(|detail| detail.origin.is_some());
+                complete = is_gone || (is_retiring && are_synced && is_unused);
             }
             // The service was deleted with its only group.
             Err(Error::NotFound(_)) => {
@@ -178,6 +189,7 @@ async fn for_retirement(
     Ok(Retirement {
         complete,
         elapsed_ms: sent.elapsed().as_micros() as f64 / 1_000.0,
+        in_flight,
         remaining,
     })
 }
@@ -186,8 +198,17 @@ impl Retirement {
     fn conclude(&self, args: &TeardownArgs, context: &Context) -> Result<(), CliError> {
         let elapsed = format_duration(Duration::from_micros((self.elapsed_ms * 1_000.0) as u64));
         if self.complete {
-            let gone = format!("{} is gone after {elapsed}", args.group);
-            context.output.ended("retirement", self, &gone);
+            let text = if self.remaining.is_empty() {
+                format!("{} is gone after {elapsed}", args.group)
+            } else {
+                format!(
+                    "{} gets no new calls, and has {} in flight after {elapsed}. Its Pods still run. To delete them:{}",
+                    args.group,
+                    format_count(self.in_flight),
+                    delete_commands(&self.remaining)
+                )
+            };
+            context.output.ended("retirement", self, &text);
             return Ok(());
         }
         if !self.remaining.is_empty() {
@@ -206,14 +227,30 @@ impl Retirement {
     }
 }
 
+/// One line for each workload of these instances.
+fn delete_commands(remaining: &[InstanceDetail]) -> String {
+    let origins = remaining.iter().filter_map(|detail| detail.origin.as_ref());
+    let lines = origins.map(|origin| {
+        format!(
+            "\n  kubectl delete {} --namespace {}    # source {}",
+            origin.workload, origin.namespace, origin.source
+        )
+    });
+    lines.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
 fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
     let told = match (outcome.dry_run, args.end_streams_after) {
         (true, _) => "would be told",
         (false, Some(_)) => "will be told",
         (false, None) => "told",
     };
+    let stopped = match outcome.instances {
+        0 => String::new(),
+        count => format!(": {} {told} to stop", instances(count as usize)),
+    };
     format!(
-        "{} of {} {}: {} {told} to stop, revision {}\n",
+        "{} of {} {}{stopped}, revision {}\n",
         args.group,
         args.service,
         if outcome.dry_run {
@@ -221,7 +258,6 @@ fn sentence(args: &TeardownArgs, outcome: &TeardownResponse) -> String {
         } else {
             "is being torn down"
         },
-        instances(outcome.instances as usize),
         outcome.revision
     )
 }

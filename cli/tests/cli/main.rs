@@ -43,5 +43,6 @@ mod route;
 mod security;
 mod serve;
 mod snapshot;
+mod sources;
 mod statefulset;
 mod teardown;

@@ -28,6 +28,7 @@ mod convert;
 mod fresh_reads;
 mod members;
 mod revocation;
+mod sources;
 mod stubs;
 
 pub mod acks;

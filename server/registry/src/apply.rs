@@ -1,6 +1,7 @@
 //! Applies commands: one file for each command.
 
 mod address_reuse;
+mod allow_source;
 mod drains;
 mod dry_run;
 mod expire_leases;
@@ -14,6 +15,7 @@ mod rollback;
 mod rollout;
 mod routing;
 mod shift;
+mod sync_instances;
 mod teardown;
 
 use crate::model::command::Command;
@@ -97,6 +99,9 @@ impl Registry {
             Command::StartRollout(asked) => self.start_rollout(at, asked),
             Command::SteerRollout(asked) => self.steer_rollout(at, asked),
             Command::MoveRollout(asked) => self.move_rollout(at, asked),
+            Command::SyncInstances(asked) => self.sync_instances(at, asked),
+            Command::AllowSource(asked) => self.allow_source(at, asked),
+            Command::RemoveSource(asked) => self.remove_source(at, asked),
             Command::SetClusterVersion(version) => Ok(self.set_cluster_version(*version)),
         }
     }

@@ -1,8 +1,9 @@
 //! The encoding of commands and snapshots: Protocol Buffers, with prost.
 //!
-//! `commands.rs`, `rollout.rs`, `rules.rs` and `state.rs` have a table for each type, with the
-//! number and the encoding of each field. A release ignores fields that it does not know, and stops
-//! at a command that it does not know. So these rules apply to each new field and command:
+//! `commands.rs`, `rollout.rs`, `rules.rs`, `source.rs` and `state.rs` have a table for each type,
+//! with the number and the encoding of each field. A release ignores fields that it does not know,
+//! and stops at a command that it does not know. So these rules apply to each new field and
+//! command:
 //! - Its number was never used before.
 //! - If it is absent, releases behave as before.
 //! - It is written only when the cluster version shows that all replicas know
@@ -12,12 +13,14 @@ mod commands;
 mod rollout;
 mod rules;
 pub mod snapshot;
+mod source;
 mod state;
 mod stored_service;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use prost::bytes::{Buf, Bytes};
 use thiserror::Error;
 
@@ -324,6 +327,23 @@ impl<W, K: Field<String> + Ord, T: Field<W>> Field<BTreeMap<String, W>> for BTre
         pairs
             .map(|(key, value)| Ok((K::from_wire(key)?, T::from_wire(value)?)))
             .collect()
+    }
+}
+
+impl<W, K, T> Field<BTreeMap<String, W>> for OrdMap<K, T>
+where
+    K: Field<String> + Ord + Clone,
+    T: Field<W> + Clone,
+{
+    fn to_wire(&self) -> BTreeMap<String, W> {
+        let pairs = self
+            .iter()
+            .map(|(key, value)| (key.to_wire(), value.to_wire()));
+        pairs.collect()
+    }
+
+    fn from_wire(wire: BTreeMap<String, W>) -> Result<Self, DecodeError> {
+        Ok(BTreeMap::<K, T>::from_wire(wire)?.into_iter().collect())
     }
 }
 

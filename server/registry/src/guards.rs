@@ -4,3 +4,4 @@ pub(crate) mod capacity;
 pub(crate) mod last_ready;
 pub(crate) mod repeated_requests;
 mod rollout;
+pub(crate) mod room;

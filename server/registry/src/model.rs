@@ -23,6 +23,7 @@ pub mod rollout;
 pub mod route;
 pub mod rule;
 pub mod service;
+pub mod source;
 pub mod state;
 pub mod text;
 pub(crate) mod validation_error;

@@ -27,6 +27,7 @@ pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;
 pub(crate) mod sick_instances;
+pub(crate) mod sources;
 
 /// Sorts the most severe alarms first. Alarms of one severity keep their order.
 pub(crate) fn sort(alarms: &mut [Alarm]) {

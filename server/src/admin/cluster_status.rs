@@ -8,7 +8,7 @@ use trimtab_proto::v1::{Alarm, GetReplicaIdResponse, ReplicaRole, ReplicaStatus,
 use crate::admin::Admin;
 use crate::admin::alarms::cluster::{self, self_declared_leader};
 use crate::admin::alarms::{self, mass_expiry, replica};
-use crate::admin::certificates;
+use crate::admin::{certificates, sources};
 use crate::convert;
 use crate::raft::status::{ConsensusStatus, Role};
 use crate::replica::context::Context;
@@ -109,7 +109,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         address,
         reachable: true,
         role: role(&status).into(),
-        sources: Vec::new(),
+        sources: sources::statuses(context, |_| true),
         stuck_followers: status.stuck_followers,
         term: status.term,
         commit_index: status.commit,

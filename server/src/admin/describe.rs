@@ -55,6 +55,8 @@ impl Admin {
             0..0,
             alarms::replica::for_services(&self.context, possibly_stale),
         );
+        let silent = alarms::sources::of_service(&view, &facts.silent_sources, details.now_ms);
+        described.alarms.extend(silent);
         alarms::sort(&mut described.alarms);
         for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
             let left = (self.context.keepalives).drain_left(&(service.clone(), group.clone()));
@@ -325,14 +327,14 @@ fn with_load(status: GroupStatus, load: Load) -> GroupStatus {
 fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
     let of_group = load.instances.get(instance.group());
     let faults = of_group.and_then(|instances| instances.get(instance.id()));
+    let has_lease = instance.origin().is_none();
+    let ttl = Duration::from_millis(instance.ttl().as_millis());
     InstanceDetail {
         errors: faults.map_or(0, |faults| faults.errors),
         instance: Some(convert::instance(instance)),
-        lease: instance.lease.0,
-        origin: None,
-        ttl: Some(convert::duration(Duration::from_millis(
-            instance.ttl().as_millis(),
-        ))),
+        lease: if has_lease { instance.lease.0 } else { 0 },
+        ttl: has_lease.then(|| convert::duration(ttl)),
+        origin: instance.origin().map(convert::origin),
         drained_by_operator: instance.force_drained,
         capacity_override: instance
             .capacity_override

@@ -100,6 +100,8 @@ impl Admin {
             let reasons = acks.warnings().chain(acks.doubts.clone());
             alarms.extend(alarms::callers::unknown(reasons));
         }
+        let silent = facts.silent_sources.iter();
+        alarms.extend(silent.filter_map(|source| alarms::sources::silent(source, now_ms)));
         if facts.has_certificate_alarm {
             alarms.push(certificates::summary());
         }

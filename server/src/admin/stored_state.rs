@@ -26,6 +26,7 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
+    pub(crate) is_route_guessed: bool,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
     /// The newest rollout, unless the route has changed since it ended. Its figures are those of
@@ -57,6 +58,7 @@ impl StoredState {
             rollout_alarms: rollouts
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service)),
+            is_route_guessed: service.is_route_guessed(),
             too_small: service.too_small_groups(),
             conflicts: registry.address_conflicts(name),
             claims: registry.unproven_claims(name),

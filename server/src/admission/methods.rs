@@ -85,6 +85,11 @@ static GRPC: &[Method] = &[
     row("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
         "trimtab rollout pause, resume, promote or abort"),
 
+    row("/trimtab.v1.Sources/Sync", Access::Sync, Stream, "sync of a source"),
+    row("/trimtab.v1.Sources/ListSources", Read, LongRead, READS),
+    row("/trimtab.v1.Sources/AllowSource", Operate, Change, "trimtab source allow or deny"),
+    row("/trimtab.v1.Sources/RemoveSource", Operate, Change, "trimtab source remove"),
+
     row("/trimtab.v1.Cluster/Status", Read, LongRead, READS),
     row("/trimtab.v1.Cluster/GetReplicaId", Identify, Lookup, READS),
     row("/trimtab.v1.Cluster/ListRevoked", Read, Lookup, READS),

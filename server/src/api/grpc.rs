@@ -11,5 +11,6 @@ pub(crate) mod reflection;
 pub mod registration;
 pub(crate) mod rollouts;
 pub(crate) mod routing;
+pub(crate) mod sources;
 mod watch_body;
 pub mod watch_protocol;

@@ -74,8 +74,7 @@ pub(crate) fn register(
     may_take: impl Fn(&Address) -> bool,
     at_ms: u64,
 ) -> Result<RegisterBatch, Invalid> {
-    let service = ServiceName::parse(&request.service)?;
-    check_unambiguous(&service)?;
+    let service = new_service(&request.service)?;
     let Some(wire) = request.instance else {
         return Err(Invalid::new("instance", "", "must be set"));
     };
@@ -123,16 +122,17 @@ pub(crate) fn register(
     Ok(RegisterBatch { first, others })
 }
 
-/// Checks that the name of a service cannot be that of a group, which is `GROUP.SERVICE`. Otherwise
-/// one service could get the callers of another one. The DNS zone is `trimtab`, so
-/// `catalog.trimtab` must not be a group either.
-fn check_unambiguous(service: &ServiceName) -> Result<(), Invalid> {
+/// Reads the name of a service that may be new. It must not be that of a group, which is
+/// `GROUP.SERVICE`. Otherwise one service could get the callers of another one. The DNS zone is
+/// `trimtab`, so `catalog.trimtab` must not be a group either.
+pub(crate) fn new_service(name: &str) -> Result<ServiceName, Invalid> {
+    let service = ServiceName::parse(name)?;
     let rule = match service.as_str() {
         "trimtab" => "must not be trimtab, which is the DNS zone",
         name if name.contains('.') => {
             "must have no dot: callers use GROUP.SERVICE for one group of a service"
         }
-        _ => return Ok(()),
+        _ => return Ok(service),
     };
     Err(Invalid::new("service", service, rule))
 }

@@ -9,6 +9,7 @@ use trimtab_registry::command::{
 use trimtab_registry::group::GroupState;
 use trimtab_registry::history::{ChangeKind, RouteChange};
 use trimtab_registry::instance::Capacity;
+use trimtab_registry::limits::GROUPS_MAX;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
@@ -38,8 +39,10 @@ pub(crate) fn route(route: &Route) -> v1::Route {
 
 /// The route that instances keep, in case the registry loses its data.
 pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute {
+    let groups = view.groups.iter();
+    let rolled_back = groups.filter(|(_, state)| *state == GroupState::RolledBack);
     v1::KnownRoute {
-        rolled_back_groups: Vec::new(),
+        rolled_back_groups: rolled_back.map(|(name, _)| name.to_string()).collect(),
         service: view.service.to_string(),
         cluster_id,
         revision: view.route_revision.0,
@@ -57,7 +60,10 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
     let told_ago_ms = told_ago.unwrap_or_default().as_millis();
     let order = route.bucket_order.iter().take(route.weights.len());
     let order = order.map(|group| GroupName::parse(group));
+    let rolled_back = known.rolled_back_groups.iter().take(GROUPS_MAX);
+    let rolled_back = rolled_back.map(|group| GroupName::parse(group));
     Ok(KnownRoute {
+        rolled_back: rolled_back.collect::<Result<_, _>>()?,
         bucket_order: order.collect::<Result<_, _>>()?,
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,

@@ -110,7 +110,7 @@ impl Leases {
             ..Self::new(self.settings)
         };
         for service in registry.services() {
-            for instance in service.instances() {
+            for instance in service.leased_instances() {
                 let key = instance.lease_key(service.name());
                 let granted = Granted {
                     ttl: lasts(instance.ttl()),

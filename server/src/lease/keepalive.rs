@@ -68,7 +68,7 @@ impl Streams {
             return false;
         };
         let instances = service
-            .instances()
+            .leased_instances()
             .filter(|instance| instance.group() == group);
         let leases = instances.map(|instance| instance.lease_key(service.name()));
         let leases: HashSet<LeaseKey> = leases.collect();

@@ -11,6 +11,7 @@ use trimtab_proto::v1::cluster_server::ClusterServer;
 use trimtab_proto::v1::registration_server::RegistrationServer;
 use trimtab_proto::v1::rollouts_server::RolloutsServer;
 use trimtab_proto::v1::routing_server::RoutingServer;
+use trimtab_proto::v1::sources_server::SourcesServer;
 
 use crate::admin::Admin;
 use crate::admission::limits::REQUEST_BYTES_MAX;
@@ -22,6 +23,7 @@ use crate::api::grpc::reflection;
 use crate::api::grpc::registration::RegistrationService;
 use crate::api::grpc::rollouts::RolloutsService;
 use crate::api::grpc::routing::RoutingService;
+use crate::api::grpc::sources::SourcesService;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::raft::transport::MESSAGE_BYTES_MAX;
@@ -39,6 +41,7 @@ pub(super) async fn serve(
     let registration = RegistrationServer::new(RegistrationService::new(context.clone()));
     let routing = RoutingServer::new(RoutingService::new(admin.clone()));
     let rollouts = RolloutsServer::new(RolloutsService::new(admin.clone()));
+    let sources = SourcesServer::new(SourcesService::new(context.clone(), admin.clone()));
     let cluster = ClusterServer::new(ClusterService::new(admin));
     let health = HealthService::Member(Box::new(context.clone())).into_server();
     let raft_runtime = context.peers.raft_runtime().clone();
@@ -52,6 +55,7 @@ pub(super) async fn serve(
         .add_service(registration.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(routing.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(rollouts.max_decoding_message_size(REQUEST_BYTES_MAX))
+        .add_service(sources.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(cluster.max_decoding_message_size(REQUEST_BYTES_MAX))
         .add_service(peer.max_decoding_message_size(MESSAGE_BYTES_MAX));
     // So `trimtab console` needs no other address or port than the other commands.

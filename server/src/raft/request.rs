@@ -62,6 +62,7 @@ impl Priority {
                     | Command::RegisterBatch(_)
                     | Command::SetStatus(_)
                     | Command::Deregister(_)
+                    | Command::SyncInstances(_)
             )
         };
         if commands.iter().any(is_of_instance) {

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::view::ServiceView;
 use trimtab_rollout::Controller;
 
@@ -33,7 +33,8 @@ use crate::raft::transport::Peers;
 use crate::replica::errors::from_rejection;
 use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::server_state::ServerState;
-use crate::replica::size_quota::Quota;
+use crate::replica::size_quota::{Quota, SnapshotSize};
+use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
 use crate::wall_clock;
@@ -70,6 +71,7 @@ pub struct Context {
     pub disruptions: Arc<Disruptions>,
     pub timeline: Arc<Timeline>,
     pub keepalives: Arc<KeepaliveStreams>,
+    pub sources: Arc<SourceStreams>,
     /// Expires leases while this replica leads.
     pub lessor: Arc<LessorTask>,
     /// The analysis of the rollouts, while this replica leads.
@@ -144,6 +146,19 @@ impl Context {
             "replica {} belongs to cluster {own:016x}, and the request is for cluster {wanted:016x}: use another endpoint",
             self.id
         )))
+    }
+
+    /// Why the registry is too large for this group, if it is new.
+    pub(crate) fn size_refusal(&self, service: &ServiceName, group: &GroupName) -> Option<String> {
+        let status = self.handle.status();
+        let snapshot = {
+            let status = status.borrow();
+            SnapshotSize {
+                index: status.snapshot_index,
+                bytes: status.snapshot_bytes,
+            }
+        };
+        (self.quota).refusal(snapshot, || self.handle.registry(), service, group)
     }
 
     /// Whether data read from now on may be stale. Call it before the read.

@@ -22,6 +22,7 @@ use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::raft::apply_listener::ApplyListener;
 use crate::raft::status::ConsensusStatus;
+use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::views::store::Views;
 use crate::wall_clock;
@@ -36,6 +37,7 @@ pub struct EventDispatcher {
     pub timeline: Arc<Timeline>,
     pub keepalives: Arc<KeepaliveStreams>,
     pub lessor: Arc<LessorTask>,
+    pub sources: Arc<SourceStreams>,
     /// `None`: connections have no TLS.
     pub tls: Option<Arc<TlsSettings>>,
     pub connections: OpenConnections,
@@ -159,5 +161,6 @@ impl ApplyListener for EventDispatcher {
     fn role_changed(&mut self, status: &ConsensusStatus) {
         self.lessor.role_changed(status);
         self.keepalives.role_changed();
+        self.sources.role_changed(Instant::now(), status);
     }
 }

@@ -5,7 +5,7 @@
 //! back, drain, tear down and forget.
 
 use parking_lot::Mutex;
-use trimtab_registry::command::Register;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 
@@ -37,15 +37,15 @@ impl Quota {
         &self,
         snapshot: SnapshotSize,
         registry: impl FnOnce() -> Registry,
-        register: &Register,
+        service: &ServiceName,
+        group: &GroupName,
     ) -> Option<String> {
         if snapshot.bytes < QUOTA_BYTES {
             return None;
         }
         let registry = registry();
-        let service = registry.service(&register.service);
-        let is_known =
-            service.is_some_and(|service| service.group(&register.instance.group).is_some());
+        let service = registry.service(service);
+        let is_known = service.is_some_and(|service| service.group(group).is_some());
         if is_known || self.estimate(snapshot, &registry) < QUOTA_BYTES {
             return None;
         }
@@ -100,13 +100,6 @@ mod tests {
     use super::*;
     use crate::raft::testing::register;
 
-    fn registration(service: &str) -> Register {
-        match register(service, "i1") {
-            Command::Register(register) => register,
-            other => panic!("{other:?}"),
-        }
-    }
-
     #[test]
     fn full_registry_refuses_new_services_until_others_are_deleted() {
         let registry_of = |services: &[&str]| {
@@ -121,7 +114,11 @@ mod tests {
         let quota = Quota::default();
         let refusal = |bytes, registry: &Registry, service| {
             let snapshot = SnapshotSize { index: 9, bytes };
-            quota.refusal(snapshot, || registry.clone(), &registration(service))
+            let Command::Register(asked) = register(service, "i1") else {
+                panic!("another command");
+            };
+            let group = &asked.instance.group;
+            quota.refusal(snapshot, || registry.clone(), &asked.service, group)
         };
         let full = registry_of(&["catalog", "mail"]);
         assert_eq!(refusal(QUOTA_BYTES - 1, &full, "cart"), None);

@@ -59,6 +59,10 @@ pub(super) struct ServerArgs {
     #[arg(long)]
     zone: Option<String>,
 
+    /// Do not contact the registry, and end at once when asked to, as many servers in Pods do
+    #[arg(long, conflicts_with = "zone")]
+    no_register: bool,
+
     #[command(flatten)]
     handling: Handling,
 
@@ -69,7 +73,8 @@ pub(super) struct ServerArgs {
 pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), CliError> {
     let mut stopped = std::pin::pin!(asked_to_stop()?);
     let mut stdin = PipedLines::of_stdin();
-    let client = global.client(&args.id)?;
+    let client = (!args.no_register).then(|| global.client(&args.id));
+    let client = client.transpose()?;
     let faults = watch::Sender::new(args.faults);
     let stopping = CancellationToken::new();
     let ids = match args.instances {
@@ -80,7 +85,11 @@ pub(super) async fn run(args: &ServerArgs, global: &GlobalArgs) -> Result<(), Cl
     for id in ids {
         let instance = Instance::new(&args.group, &id, args.handling, faults.subscribe())?;
         let args = ServerArgs { id, ..args.clone() };
-        instances.spawn(serve(instance, args, client.clone(), stopping.clone()));
+        let stopping = stopping.clone();
+        match client.clone() {
+            Some(client) => instances.spawn(serve(instance, args, client, stopping)),
+            None => instances.spawn(serve_unregistered(instance, args, stopping)),
+        };
     }
     loop {
         tokio::select! {
@@ -131,6 +140,23 @@ async fn serve(
     registration.drain(DRAIN_TIMEOUT).await?;
     drained.cancel();
     server.await.map_err(failed)?.map_err(failed)
+}
+
+/// Runs one instance until `stopping`. Its calls in flight then fail.
+async fn serve_unregistered(
+    instance: Instance,
+    args: ServerArgs,
+    stopping: CancellationToken,
+) -> Result<(), CliError> {
+    let listener = TcpListener::bind(args.listen).await?;
+    let address = listener.local_addr()?;
+    writeln!(io::stdout(), "{} listens at {address}", args.id)?;
+    let server = Server::builder()
+        .accept_http1(true)
+        .add_routes(instance.into_routes())
+        .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+    let ended = stopping.run_until_cancelled(server).await;
+    ended.unwrap_or(Ok(())).map_err(failed)
 }
 
 fn failed(error: impl std::fmt::Display) -> CliError {

@@ -32,6 +32,7 @@ impl Registry {
             Outcome::StatusSet { revision }
             | Outcome::Deregistered { revision, .. }
             | Outcome::TornDown { revision, .. }
+            | Outcome::Synced { revision, .. }
             | Outcome::Adjusted { revision, .. }
             | Outcome::Forgotten { revision, .. } => *revision = self.latest(command),
             Outcome::Shifted(routed) | Outcome::RolledBack(routed) => {
@@ -48,7 +49,10 @@ impl Registry {
                     }
                 }
             }
-            Outcome::LeasesExpired(_) | Outcome::Revoked { .. } | Outcome::ClusterVersion(_) => {}
+            Outcome::LeasesExpired(_)
+            | Outcome::Revoked { .. }
+            | Outcome::SourceChanged { .. }
+            | Outcome::ClusterVersion(_) => {}
         }
         Ok(outcome)
     }
@@ -65,7 +69,10 @@ impl Registry {
             Command::Deregister(asked) => of(&asked.lease.service),
             Command::Teardown(asked) => of(&asked.service),
             Command::AdjustInstance(asked) => of(&asked.service),
+            Command::SyncInstances(asked) => of(&asked.service),
             Command::ExpireLeases(_)
+            | Command::AllowSource(_)
+            | Command::RemoveSource(_)
             | Command::Forget(_)
             | Command::Revoke(_)
             | Command::StartRollout(_)

@@ -1,4 +1,4 @@
-//! Removes services without instances, with their routes and their history.
+//! Removes services without instances, with their routes, history and allowed namespaces.
 
 use crate::model::command::{Forget, SERVICES_PER_CHANGE_MAX};
 use crate::model::event::Event;
@@ -33,12 +33,14 @@ impl Registry {
         let mut forgotten = Vec::with_capacity(count);
         let mut events = Vec::with_capacity(count);
         for name in &asked.services {
+            let mut was_known = self.forget_allowed(name);
             if let Some(service) = self.service_mut(name) {
                 service.end(at.revision());
                 self.remove_if_ended(name);
-                forgotten.push(name.clone());
+                was_known = true;
                 events.push(Event::ServiceEnded(name.clone(), at.revision()));
             }
+            forgotten.extend(was_known.then(|| name.clone()));
         }
         if !forgotten.is_empty() {
             let names: Vec<&str> = forgotten.iter().map(ServiceName::as_str).collect();

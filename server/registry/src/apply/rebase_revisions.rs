@@ -55,7 +55,7 @@ impl Registry {
         Ok(())
     }
 
-    /// Marks all instances SUSPECT until they renew their leases.
+    /// Marks all instances SUSPECT until they renew their leases, or their source sends them.
     ///
     /// Use this for a state from a backup: instances may have stopped since the
     /// backup.

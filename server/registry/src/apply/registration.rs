@@ -6,14 +6,13 @@ use std::sync::Arc;
 
 use crate::apply::expire_leases::announce_once;
 use crate::apply::reported_routes::{recover, takes_effect};
+use crate::guards::room::{check_room, room_for_group};
 use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::SharedAttributes;
-use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, InstanceSpec, LeaseKey};
-use crate::model::limits::{
-    GROUPS_MAX, INSTANCES_MAX, INSTANCES_PER_ADDRESS_MAX, SERVICE_METADATA_BYTES_MAX, SERVICES_MAX,
-};
+use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey};
+use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
@@ -60,7 +59,7 @@ impl Registry {
         }
         match &asked.known_route {
             Some(known) if takes_effect(service, asked.at_ms, known) => {
-                recover(service, at.revision(), asked, known);
+                recover(service, at.revision(), asked.at_ms, known);
             }
             _ if service.route.is_none() => {
                 for instance in &instances {
@@ -162,7 +161,7 @@ impl Registry {
     /// The instance that holds a lease.
     pub(crate) fn leased_instance(&self, key: &LeaseKey) -> Option<&Arc<Instance>> {
         let instance = self.service(&key.service)?.instance(&key.instance)?;
-        (instance.lease == key.lease).then_some(instance)
+        (instance.lease == key.lease && instance.origin().is_none()).then_some(instance)
     }
 
     /// Removes instances of one service. Also removes groups and the service, if they end with
@@ -221,31 +220,25 @@ impl Registry {
         let Some(service) = self.service(&asked.service) else {
             return self.check_room_for_service().map(|()| None);
         };
-        if !has_room(service, &spec.id, others) {
-            return Err(Rejection::Full {
-                what: format!("the number of instances of service {}", asked.service),
-                bound: INSTANCES_MAX as u64,
-                remedy: "split the service, or use fewer and larger instances".to_owned(),
+        let ids: Vec<&InstanceId> = ids.into_iter().collect();
+        let mut registered = ids.iter().filter_map(|id| service.instance(id));
+        if let Some(synced) = registered.find(|instance| instance.origin().is_some()) {
+            return Err(Rejection::IdTaken {
+                service: asked.service.clone(),
+                instance: synced.id().clone(),
             });
         }
-        if !has_room_for_metadata(service, spec, others) {
-            return Err(Rejection::Full {
-                what: format!(
-                    "the metadata of all instances of service {}, in bytes",
-                    asked.service
-                ),
-                bound: SERVICE_METADATA_BYTES_MAX as u64,
-                remedy: "register less metadata with each instance".to_owned(),
-            });
-        }
-        match service.group(&spec.group) {
-            Some(group) if group.retiring => Err(Rejection::GroupRetiring {
+        check_room(service, &ids, &spec.metadata)?;
+        if service
+            .group(&spec.group)
+            .is_some_and(|group| group.retiring)
+        {
+            return Err(Rejection::GroupRetiring {
                 service: asked.service.clone(),
                 group: spec.group.clone(),
-            }),
-            Some(_) => Ok(None),
-            None => check_distinct(service, &spec.group).and_then(|()| room_for_group(service)),
+            });
         }
+        room_for_group(service, &spec.group)
     }
 
     /// The addresses of a registration at which instances are registered already, each with 0.
@@ -287,7 +280,7 @@ impl Registry {
         Ok(shared)
     }
 
-    fn check_room_for_service(&self) -> Result<(), Rejection> {
+    pub(super) fn check_room_for_service(&self) -> Result<(), Rejection> {
         if self.services().len() < SERVICES_MAX {
             return Ok(());
         }
@@ -298,31 +291,6 @@ impl Registry {
                 .to_owned(),
         })
     }
-}
-
-/// Whether the service has room for a batch. Instances that are already registered need no room.
-fn has_room(service: &Service, first: &InstanceId, others: &[BatchInstance]) -> bool {
-    let room = INSTANCES_MAX.saturating_sub(service.instances.len());
-    let ids = iter::once(first).chain(others.iter().map(|other| &other.id));
-    others.len() < room || ids.filter(|id| service.instance(id).is_none()).count() <= room
-}
-
-/// Whether the service has room for the metadata of a batch. An instance that is already registered
-/// only needs room for what is new.
-fn has_room_for_metadata(
-    service: &Service,
-    first: &InstanceSpec,
-    others: &[BatchInstance],
-) -> bool {
-    let (before, each) = (service.instances.metadata_bytes(), first.metadata.bytes());
-    let added = each * (others.len() + 1);
-    if before + added <= SERVICE_METADATA_BYTES_MAX {
-        return true;
-    }
-    let ids = iter::once(&first.id).chain(others.iter().map(|other| &other.id));
-    let replaced = ids.filter_map(|id| service.instance(id));
-    let replaced: usize = replaced.map(|instance| instance.metadata().bytes()).sum();
-    added <= replaced || before + added - replaced <= SERVICE_METADATA_BYTES_MAX
 }
 
 /// Adds an instance. Replaces an instance with the same id.
@@ -359,34 +327,9 @@ fn insert_instance(
     instance
 }
 
-/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE`
-/// could not tell them apart.
-fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
-    let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
-        return Ok(());
-    };
-    let rule = format!(
-        "must be written as the existing group {known}, or differ from it in more than case"
-    );
-    Err(Invalid::new("instance.group", new, rule).into())
-}
-
-/// The group to remove, if there is no room for another one.
-fn room_for_group(service: &Service) -> Result<Option<GroupName>, Rejection> {
-    if service.groups.len() < GROUPS_MAX {
-        return Ok(None);
-    }
-    let oldest = service.forgettable().cloned();
-    oldest.map(Some).ok_or_else(|| Rejection::Full {
-        what: format!("the number of groups of service {}", service.name()),
-        bound: GROUPS_MAX as u64,
-        remedy: "tear down groups that are not used any more".to_owned(),
-    })
-}
-
 /// Gives all traffic to the group of an instance, if it is READY and the service has no route. A
 /// release that never becomes ready must not make the next one dark.
-fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
+pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64) {
     let Some(instance) = service.instance(id).filter(|_| service.route.is_none()) else {
         return;
     };
@@ -413,7 +356,11 @@ fn create_route(service: &mut Service, at: Revision, id: &InstanceId, at_ms: u64
 impl Service {
     /// Returns the attributes of a new instance. If an instance near it in the list has equal
     /// attributes, both share the memory.
-    fn share(&self, id: &InstanceId, attributes: SharedAttributes) -> Arc<SharedAttributes> {
+    pub(super) fn share(
+        &self,
+        id: &InstanceId,
+        attributes: SharedAttributes,
+    ) -> Arc<SharedAttributes> {
         let position = self
             .instances
             .partition_point(|instance| instance.id() < id);

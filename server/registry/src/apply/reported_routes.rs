@@ -1,5 +1,5 @@
-//! Recovers the routes of a lost cluster. Instances report them when they
-//! register.
+//! Recovers the routes of a lost cluster. Instances report them when they register, and sources
+//! with their instances.
 //!
 //! The first registration of a service creates a route that gives all traffic
 //! to the instance's group. That group may be a dark one. So a reported route
@@ -17,7 +17,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::model::command::{Change, KnownRoute, Register};
+use crate::model::command::{Change, KnownRoute};
 use crate::model::group::Group;
 use crate::model::history::ChangeKind;
 use crate::model::limits::GROUPS_MAX;
@@ -77,8 +77,11 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
 /// Makes a reported route the first route of the service. Removes the replaced
 /// route from the history: a rollback to it would give the traffic to a dark
 /// group.
-pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, known: &KnownRoute) {
-    let mut change = change_by(asked);
+pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &KnownRoute) {
+    let mut change = Change {
+        at_ms,
+        ..Change::default()
+    };
     // Each report would otherwise extend the time for the next one.
     if let Some(first) = service.history.back() {
         change.at_ms = change.at_ms.min(first.at_ms);
@@ -87,7 +90,9 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
     service.route = None;
     for group in service.groups.values_mut() {
         group.had_weight = false;
+        group.rolled_back_by = None;
     }
+    service.removed_rollbacks.clear();
     let route = Arc::new(known.route(at));
     for name in route.groups() {
         let group = service.groups.entry(name.clone());
@@ -103,13 +108,41 @@ pub(crate) fn recover(service: &mut Service, at: Revision, asked: &Register, kno
         kind,
         restored: None,
     };
-    service.set_route(at, new, &change);
+    let recovery = service.set_route(at, new, &change);
     // Remove groups without instances that only an older report named.
     let is_named = |name: &GroupName| route.groups().any(|named| named == name);
     (service.groups).retain(|name, group| group.instances > 0 || is_named(name));
+    let rolled_back = known.rolled_back.iter().filter(|name| !is_named(name));
+    for name in rolled_back.take(GROUPS_MAX) {
+        let mark = Arc::clone(&recovery);
+        match service.groups.get_mut(name) {
+            Some(group) => group.rolled_back_by = Some(mark),
+            None => drop(service.removed_rollbacks.insert(name.clone(), mark)),
+        }
+    }
+}
+
+/// Whether the route of the service was just recovered from the cluster of `known`, and no operator
+/// has changed it since.
+pub(crate) fn was_recovered_from(service: &Service, at_ms: u64, known: &KnownRoute) -> bool {
+    service.history.back().is_some_and(|newest| {
+        matches!(newest.kind, ChangeKind::Recovered { cluster, .. } if cluster == known.cluster)
+            && at_ms.abs_diff(newest.at_ms) <= REPORTS_WITHIN_MS
+    })
 }
 
 impl Service {
+    /// Whether the route is a guess: a source sent several groups at once, without a known route.
+    /// False after an operator has changed or confirmed it.
+    pub fn is_route_guessed(&self) -> bool {
+        let first = self.history.back().filter(|_| !self.is_confirmed);
+        let first = first.filter(|change| change.kind == ChangeKind::Created);
+        first.is_some_and(|first| {
+            let mut others = self.groups().filter(|group| !group.had_weight);
+            others.any(|group| group.created == first.revision && !group.retiring)
+        })
+    }
+
     /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported
     /// routes end.
     pub(crate) fn confirm(&mut self, route: &Route) -> bool {
@@ -134,6 +167,7 @@ impl Service {
                 first_registration_at_ms: None,
                 rules: route.rules.clone(),
                 bucket_order: route.bucket_order.clone(),
+                rolled_back: Vec::new(),
             }));
         }
     }
@@ -144,14 +178,5 @@ impl Service {
         if let Some(newest) = newest.filter(|known| known.revision < reported.revision) {
             *newest = Arc::new(reported.clone());
         }
-    }
-}
-
-/// The author and time of a route that results from a registration. The author
-/// is empty.
-pub(crate) fn change_by(asked: &Register) -> Change {
-    Change {
-        at_ms: asked.at_ms,
-        ..Change::default()
     }
 }

@@ -1,6 +1,7 @@
 //! Tears down a group: its rules end, its instances must stop, and the group is removed with the
-//! last one.
+//! last one. The registry cannot stop synced instances, so they drain until they are gone.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::apply::routing::expect;
@@ -9,13 +10,16 @@ use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::Teardown;
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
-use crate::model::instance::LeaseKey;
+use crate::model::instance::{DeclaredStatus, LeaseKey};
+use crate::model::name::{GroupName, InstanceId};
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection};
-use crate::model::revision::Position;
+use crate::model::revision::{Position, Revision};
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
+
+const WORKLOADS_NAMED_MAX: usize = 5;
 
 impl Registry {
     pub(crate) fn teardown(&mut self, at: Position, asked: &Teardown) -> Result<Done, Rejection> {
@@ -26,8 +30,10 @@ impl Registry {
             let group = service.group(&asked.group).filter(|group| group.retiring);
             Ok(Outcome::TornDown {
                 revision: earlier.revision,
-                instances: group.map_or(0, |group| group.instances),
-                warnings: service.replaced_since(earlier).into_iter().collect(),
+                instances: group.map_or(0, |_| told_to_stop(service, &asked.group)),
+                warnings: (service.replaced_since(earlier).into_iter())
+                    .chain(group.and_then(|_| left_to_sources(service, &asked.group)))
+                    .collect(),
             })
         };
         let carry_out = |registry: &mut Self| registry.tear_down(at, asked);
@@ -41,17 +47,18 @@ impl Registry {
         let group = service
             .group(&asked.group)
             .ok_or_else(|| unknown_group(service, &asked.group))?;
-        let instances = group.instances;
+        let instances = told_to_stop(service, &asked.group);
         let rules = service
             .route()
             .into_iter()
             .flat_map(|route| route.rules.iter());
         let removed = rules.filter(|rule| rule.group == asked.group);
         let removed = removed.map(|rule| format!("this removes the rule `{rule}`"));
+        let warnings = removed.chain(left_to_sources(service, &asked.group));
         let torn_down = |revision| Outcome::TornDown {
             revision,
             instances,
-            warnings: removed.collect(),
+            warnings: warnings.collect(),
         };
         if group.retiring && group.end_streams_after_ms == asked.end_streams_after_ms {
             return Ok(Done::without_events(torn_down(service.revision())));
@@ -96,6 +103,7 @@ impl Registry {
                 });
             }
         }
+        events.extend(service.drain_synced(&asked.group));
         service.remove_group_if_unused(&asked.group);
         let group = asked.group.to_string();
         service.note(at.revision(), ChangeKind::Teardown, group, &asked.change);
@@ -115,6 +123,47 @@ impl Registry {
         self.remove_if_ended(&asked.service);
         events
     }
+}
+
+impl Service {
+    /// Sets the synced instances of a group to DRAINING.
+    pub(super) fn drain_synced(&mut self, group: &GroupName) -> Vec<Event> {
+        let synced = self
+            .instances()
+            .filter(|instance| instance.group() == group);
+        let synced = synced.filter(|instance| instance.origin().is_some());
+        let ids: Vec<InstanceId> = synced.map(|instance| instance.id().clone()).collect();
+        let drain = |id: &InstanceId| {
+            self.edit(id, |instance| {
+                instance.declared_status = DeclaredStatus::Draining;
+                instance.suspect_since = Revision::default();
+            })
+        };
+        ids.iter().filter_map(drain).collect()
+    }
+}
+
+fn told_to_stop(service: &Service, group: &GroupName) -> u32 {
+    let leased = service.leased_instances();
+    leased.filter(|instance| instance.group() == group).count() as u32
+}
+
+/// A warning that names what an operator must delete, if the group has synced instances.
+fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
+    let instances = service.instances();
+    let instances = instances.filter(|instance| instance.group() == group);
+    let origins: BTreeSet<_> = instances.filter_map(|instance| instance.origin()).collect();
+    let named = origins.iter().take(WORKLOADS_NAMED_MAX);
+    let mut named: Vec<String> = named.map(ToString::to_string).collect();
+    if origins.len() > named.len() {
+        named.push(format!("{} more", origins.len() - named.len()));
+    }
+    (!named.is_empty()).then(|| {
+        format!(
+            "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING until you delete {}",
+            named.join(", ")
+        )
+    })
 }
 
 /// Removes the rules of the group. That is a change of the route, if it has any.

@@ -11,6 +11,7 @@ use crate::model::command::{
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
+use crate::model::source::{AllowSource, RemoveSource, SyncInstances};
 use crate::model::text::Author;
 
 oneof!(Command {
@@ -29,6 +30,9 @@ oneof!(Command {
     13 StartRollout: Wire<StartRollout> = [message],
     14 SteerRollout: Wire<SteerRollout> = [message],
     15 MoveRollout: Wire<MoveRollout> = [message],
+    16 SyncInstances: Wire<SyncInstances> = [message],
+    17 AllowSource: Wire<AllowSource> = [message],
+    18 RemoveSource: Wire<RemoveSource> = [message],
 });
 
 message!(Register {
@@ -48,6 +52,7 @@ message!(KnownRoute {
     6 first_registration_at_ms: Option<u64> = [uint64, optional],
     7 rules: Vec<Wire<Rule>> = [message, repeated],
     8 bucket_order: Vec<String> = [string, repeated],
+    9 rolled_back: Vec<String> = [string, repeated],
 });
 
 message!(InstanceSpec {

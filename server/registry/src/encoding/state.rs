@@ -28,6 +28,7 @@ use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::{Rule, Rules};
 use crate::model::service::Service;
 use crate::model::service::rollback_point::LastRaise;
+use crate::model::source::{Allowed, Namespace, Origin, SourceName, Workload};
 use crate::model::text::{Actor, Author, Identity, Reason, RequestId};
 use crate::model::validation_error::Invalid;
 
@@ -44,6 +45,7 @@ message!(Snapshot {
 message!(ClusterState {
     1 changes: Vec<Wire<ClusterChange>> = [message, repeated],
     2 revoked: BTreeMap<String, Wire<ClusterChange>> = [btree_map = "string, message"],
+    3 allowed: BTreeMap<String, Wire<Allowed>> = [btree_map = "string, message"],
 });
 
 message!(ClusterChange {
@@ -96,6 +98,7 @@ message!(SharedAttributes {
     6 tls_identity: Option<String> = [string, optional],
     7 may_take_address: bool = [bool],
     8 registered_by: String = [string],
+    9 origin: Option<Wire<Origin>> = [message, optional],
 });
 
 message!(StoredInstance {
@@ -412,6 +415,9 @@ scalar! {
         Zone: |zone| zone.to_string(), |wire| Self::parse(&wire);
         Address: |address| address.to_string(), |wire| Self::parse(&wire);
         TlsIdentity: |identity| identity.to_string(), |wire| Self::parse(&wire);
+        SourceName: |name| name.to_string(), |wire| Self::parse(&wire);
+        Namespace: |name| name.to_string(), |wire| Self::parse(&wire);
+        Workload: |name| name.to_string(), |wire| Self::parse(&wire);
         Actor: |actor| actor.to_string(), |wire| Self::parse(&wire);
         Identity: |identity| identity.to_string(), |wire| Self::parse(&wire);
         Reason: |reason| reason.to_string(), |wire| Self::parse(&wire);

@@ -1,12 +1,16 @@
-//! Changes that belong to no service, and the revoked identities.
+//! Changes that belong to no service, the revoked identities, and the allowed namespaces.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use imbl::OrdMap;
+
+use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
+use crate::model::source::Allowed;
 use crate::model::text::{Author, Identity, Reason};
 
-/// A change of the replicas or of revoked identities, or the end of services.
+/// A change of the replicas, of revoked identities or of sources, or the end of services.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterChange {
     /// The revision at which the change took effect.
@@ -28,4 +32,6 @@ pub(crate) struct ClusterState {
     pub(crate) changes: VecDeque<Arc<ClusterChange>>,
     /// The revoked identities, each with the change that revoked it.
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
+    /// By service. An entry can be older than its service, and stays until that is forgotten.
+    pub(crate) allowed: OrdMap<ServiceName, Allowed>,
 }

@@ -11,6 +11,7 @@ use crate::model::revision::Revision;
 use crate::model::rollout::{Action, Finding, Move, Plan};
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::Rules;
+use crate::model::source::{AllowSource, RemoveSource, SyncInstances};
 use crate::model::text::{Author, Identity, Reason, RequestId};
 
 /// The maximum number of services in one shift, rollback or forget command.
@@ -51,6 +52,12 @@ pub enum Command {
     SteerRollout(SteerRollout),
     /// Apply a decision of the leader about a rollout.
     MoveRollout(MoveRollout),
+    /// Change the instances of a source.
+    SyncInstances(SyncInstances),
+    /// Allow or deny a namespace of a source in a service.
+    AllowSource(AllowSource),
+    /// Remove the instances of a source.
+    RemoveSource(RemoveSource),
     /// Raise the cluster version: see [`crate::model::state::cluster_version`].
     SetClusterVersion(u32),
 }
@@ -71,6 +78,9 @@ impl Command {
             Self::Revoke(asked) => Some(&asked.change.author.identity),
             Self::StartRollout(asked) => Some(&asked.change.author.identity),
             Self::SteerRollout(asked) => Some(&asked.change.author.identity),
+            Self::SyncInstances(asked) => Some(&asked.identity),
+            Self::AllowSource(asked) => Some(&asked.change.author.identity),
+            Self::RemoveSource(asked) => Some(&asked.change.author.identity),
             Self::SetStatus(_)
             | Self::ExpireLeases(_)
             | Self::MoveRollout(_)
@@ -116,6 +126,8 @@ pub struct KnownRoute {
     pub rules: Rules,
     /// See [`Route::bucket_order`]. It may lack groups, or have other groups.
     pub bucket_order: Vec<GroupName>,
+    /// The groups that were rolled back.
+    pub rolled_back: Vec<GroupName>,
 }
 
 impl KnownRoute {

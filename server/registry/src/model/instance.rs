@@ -10,6 +10,7 @@ use std::sync::Arc;
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::revision::Revision;
+use crate::model::source::{Origin, SourceName};
 use crate::model::text::Identity;
 use crate::model::validation_error::Invalid;
 
@@ -38,7 +39,7 @@ pub enum Status {
     Starting,
     /// Serving.
     Ready,
-    /// Its keepalives stopped, or their stream broke.
+    /// Its keepalives stopped, or their stream broke. Or its source cannot tell whether it runs.
     Suspect,
     /// Finishes its calls and gets no new calls.
     Draining,
@@ -283,6 +284,16 @@ impl Instance {
     /// The identity of the client that registered it. Empty without TLS.
     pub fn registered_by(&self) -> &Identity {
         &self.attributes.registered_by
+    }
+
+    /// Where a synced instance comes from. `None`: it has registered itself, and has a lease.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.attributes.origin.as_deref()
+    }
+
+    /// Whether it comes from this source.
+    pub fn is_of_source(&self, source: &SourceName) -> bool {
+        self.origin().is_some_and(|own| own.from.source == *source)
     }
 
     /// Its status, as callers see it.

@@ -18,6 +18,8 @@ pub const INSTANCES_PER_ADDRESS_MAX: usize = 64;
 /// The maximum number of route changes that are kept for a service. The same
 /// limit applies to its other changes by operators, and to changes that belong to no service.
 pub const HISTORY_MAX: usize = 100;
+/// The maximum number of namespaces of sources that may have instances of one service.
+pub const NAMESPACES_MAX: usize = 100;
 /// The maximum number of revoked identities.
 pub const REVOKED_MAX: usize = 1_000;
 /// The approximate number of changes that are kept for all services together.

@@ -119,7 +119,11 @@ impl Default for Zone {
     }
 }
 
-fn check_name(value: &str, bytes_max: usize, rule: &'static str) -> Result<(), &'static str> {
+pub(crate) fn check_name(
+    value: &str,
+    bytes_max: usize,
+    rule: &'static str,
+) -> Result<(), &'static str> {
     let alphanumeric = |byte: u8| byte.is_ascii_alphanumeric();
     let bytes = value.as_bytes();
     let ends_well = |end: Option<&u8>| end.is_some_and(|&byte| alphanumeric(byte));

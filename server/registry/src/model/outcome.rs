@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::model::event::Event;
 use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, LeaseKey};
-use crate::model::name::ServiceName;
+use crate::model::name::{InstanceId, ServiceName};
 use crate::model::rejection::Rejection;
 use crate::model::revision::Revision;
 use crate::model::rollout::Rollout;
@@ -90,6 +90,22 @@ pub enum Outcome {
         joined: bool,
         /// The changes of routes.
         routed: Routed,
+    },
+    /// The outcome of `SyncInstances`.
+    Synced {
+        /// The service's revision. 0 if it does not exist.
+        revision: Revision,
+        /// False if the registry is as before.
+        changed: bool,
+        /// The instances that the registry does not have, with the reason.
+        refused: Vec<(InstanceId, Rejection)>,
+    },
+    /// The outcome of `AllowSource` and `RemoveSource`.
+    SourceChanged {
+        /// False if all was as requested before.
+        changed: bool,
+        /// The number of instances that were removed.
+        removed: u32,
     },
     /// The outcome of `SetClusterVersion`: the current version.
     ClusterVersion(u32),

@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::model::name::{GroupName, InstanceId, ServiceName};
 use crate::model::revision::Revision;
+use crate::model::source::{SourceName, SourceNamespace};
 use crate::model::text::Identity;
 
 pub use crate::model::validation_error::Invalid;
@@ -235,6 +236,32 @@ pub enum Rejection {
         instances: u32,
     },
 
+    /// The service belongs to other namespaces, or existed before.
+    #[error(
+        "service {service} does not accept instances of {from}. If it should, an operator can run: trimtab source allow {service} {from}"
+    )]
+    NamespaceNotAllowed {
+        /// The service.
+        service: ServiceName,
+        /// The namespace of the instance.
+        from: SourceNamespace,
+    },
+
+    /// An id can belong to one source, or to instances that register themselves.
+    #[error(
+        "instance {instance} of service {service} was registered in another way, or by another source: use another id"
+    )]
+    IdTaken {
+        /// The service.
+        service: ServiceName,
+        /// The instance.
+        instance: InstanceId,
+    },
+
+    /// The leader that accepted the stream of a source was replaced.
+    #[error("another replica has become leader: send the instances to it")]
+    OtherLeader,
+
     /// An operator cannot revoke the own identity.
     #[error("{0} is your own identity: another operator must revoke it")]
     OwnIdentity(Identity),
@@ -295,6 +322,7 @@ impl Rejection {
             Self::Full { .. } => RefusalKind::Full,
             Self::RevisionMismatch { .. }
             | Self::Superseded { .. }
+            | Self::OtherLeader
             | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
             Self::TooFewReady(_)
             | Self::RuleWithoutInstance { .. }
@@ -310,6 +338,8 @@ impl Rejection {
             | Self::NoWayBack { .. }
             | Self::GroupGone { .. }
             | Self::InUse { .. }
+            | Self::NamespaceNotAllowed { .. }
+            | Self::IdTaken { .. }
             | Self::OwnIdentity(_)
             | Self::Revoked(_)
             | Self::ClusterVersion { .. }
@@ -404,6 +434,9 @@ pub enum Missing {
         "service {0} has no route yet, because none of its instances was ready. Look at the logs of its instances"
     )]
     Route(ServiceName),
+    /// No such source.
+    #[error("source {0} is not known; `trimtab source list` lists those that are")]
+    Source(SourceName),
     /// No such group.
     #[error("service {service} has no group {group}; it has {}", list(.known))]
     Group {

@@ -139,6 +139,12 @@ impl Service {
         self.instances.iter()
     }
 
+    /// The instances that are not synced, by id.
+    pub fn leased_instances(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.instances()
+            .filter(|instance| instance.origin().is_none())
+    }
+
     /// The instance with this id.
     pub fn instance(&self, id: &InstanceId) -> Option<&Arc<Instance>> {
         self.instances.get(id)

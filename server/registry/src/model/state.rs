@@ -4,6 +4,7 @@ pub mod address_index;
 mod cluster;
 pub mod cluster_version;
 pub mod rollouts;
+mod sources;
 
 use std::sync::Arc;
 

@@ -184,7 +184,11 @@ impl RequestId {
 }
 
 /// These texts are printed on terminals.
-fn check_line(value: &str, bytes_max: usize, rule: &'static str) -> Result<(), &'static str> {
+pub(crate) fn check_line(
+    value: &str,
+    bytes_max: usize,
+    rule: &'static str,
+) -> Result<(), &'static str> {
     if value.len() > bytes_max || !value.chars().all(is_printable) {
         return Err(rule);
     }

@@ -10,11 +10,13 @@ use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, Targe
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Move};
+use trimtab_registry::source::SyncInstances;
 
 use crate::properties::reborn;
 use crate::rollout::{start, steer};
 use crate::rules::every_rule;
 use crate::snapshot::{encode, full_world};
+use crate::sources::{allow, lost, ready, remove_source, set};
 use crate::world::*;
 
 /// Commands of every kind, with all of their options.
@@ -66,6 +68,13 @@ fn commands() -> Vec<Command> {
         start(&[("catalog", "v2"), ("cart", "v7")]),
         steer(Action::Abort),
         World::rolling_out().move_to(Move::Hold),
+        Command::SyncInstances(SyncInstances {
+            remove: vec![instance("b")],
+            known: Some(Box::new(lost())),
+            ..set("prod", "catalog", vec![ready("v1", "a")])
+        }),
+        allow("catalog", "prod/shop", true, forced()),
+        remove_source("prod", forced()),
     ]
 }
 
@@ -110,6 +119,7 @@ fn fields_keep_their_numbers_and_types() {
         include_str!("../../src/encoding/state.rs"),
         include_str!("../../src/encoding/rollout.rs"),
         include_str!("../../src/encoding/rules.rs"),
+        include_str!("../../src/encoding/source.rs"),
     ];
     let mut fields = Vec::new();
     let mut message = "";

@@ -25,7 +25,7 @@ fn leases(registry: &Registry) -> BTreeMap<LeaseKey, bool> {
     let of = |service: &trimtab_registry::service::Service| {
         let name = service.name().clone();
         let leases = service
-            .instances()
+            .leased_instances()
             .map(|instance| (instance.lease_key(&name), service.is_leaving(instance)));
         leases.collect::<Vec<_>>()
     };
@@ -38,6 +38,13 @@ pub(crate) fn check_invariants(registry: &Registry) {
     for service in registry.services() {
         assert!(service.revision() <= registry.applied().revision());
         assert!(service.route_revision() <= service.revision());
+        for instance in service.instances() {
+            if let Some(origin) = instance.origin() {
+                assert!(registry.allowed_in(service.name()).contains(&origin.from));
+                let is_draining = instance.status() == Status::Draining;
+                assert_eq!(service.is_leaving(instance), is_draining);
+            }
+        }
         let Some(view) = service.view() else {
             let mut staying = service
                 .instances()
@@ -89,7 +96,11 @@ fn check_rollouts(registry: &Registry) {
 
 /// Checks that no SUSPECT instance has an address that another process registered later.
 pub(crate) fn check_addresses(registry: &Registry) {
-    let all = || registry.services().flat_map(|service| service.instances());
+    let all = || {
+        registry
+            .services()
+            .flat_map(|service| service.leased_instances())
+    };
     for suspect in all().filter(|instance| instance.suspect_since().is_some()) {
         let took_over = |other: &&Arc<Instance>| {
             other.address() == suspect.address()
@@ -122,8 +133,11 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
     let mut expected = leases(before);
     for event in &world.events {
         match event {
-            Event::LeaseGranted { key, leaving, .. } | Event::LeaseLeaving { key, leaving } => {
+            Event::LeaseGranted { key, leaving, .. } => {
                 expected.insert(key.clone(), *leaving);
+            }
+            Event::LeaseLeaving { key, leaving } => {
+                expected.entry(key.clone()).and_modify(|is| *is = *leaving);
             }
             Event::LeaseEnded { key } => {
                 expected.remove(key);
@@ -143,6 +157,14 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
         let route = old.get(name).map(|view| &view.route);
         let dark = route.is_none_or(|route| *route == new[name].route);
         assert!(dark, "a registration must not change the route");
+    }
+    if let (Command::SyncInstances(asked), Outcome::Synced { changed, .. }) = (command, outcome) {
+        let name = asked.service.as_str();
+        let routes = old.get(name).zip(new.get(name));
+        assert!(routes.is_none_or(|(old, new)| old.route == new.route));
+        if !changed {
+            assert_same_contents(before, &world.registry);
+        }
     }
     if let Outcome::Shifted(routed) | Outcome::RolledBack(routed) = outcome {
         assert_eq!(routed.effect == Effect::Changed, !world.events.is_empty());

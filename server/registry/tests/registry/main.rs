@@ -27,6 +27,7 @@ mod rollout_events;
 mod rules;
 mod shift;
 mod snapshot;
+mod sources;
 mod steps;
 mod teardown;
 mod world;

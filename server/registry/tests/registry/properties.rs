@@ -70,6 +70,14 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
                 routed,
             }
         }
+        Outcome::Synced {
+            changed, refused, ..
+        } => Outcome::Synced {
+            revision: none,
+            changed,
+            refused,
+        },
+        other @ Outcome::SourceChanged { .. } => other,
         judged @ Outcome::LeasesExpired(_) => judged,
         other @ (Outcome::Forgotten { .. } | Outcome::Revoked { .. }) => other,
         version @ Outcome::ClusterVersion(_) => version,

@@ -31,6 +31,8 @@ pub(crate) fn full_world() -> World {
     world
         .ask(&crate::rollout::start(&[("rolling", "v2")]))
         .unwrap();
+    let pods = vec![crate::sources::ready("v1", "pod")];
+    world.send(crate::sources::set("prod", "synced", pods));
     world
 }
 

@@ -8,7 +8,7 @@ use proptest::sample::select;
 use trimtab_registry::command::{
     Adjustment, Change, Command, ExpireLeases, Expiry, RollbackTarget, Share, StartRollout, Target,
 };
-use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey};
+use trimtab_registry::instance::{DeclaredStatus, InstanceSpec, LeaseKey, Status};
 use trimtab_registry::name::Address;
 use trimtab_registry::policy::{Count, RoutePolicy};
 use trimtab_registry::revision::Revision;
@@ -18,6 +18,7 @@ use trimtab_registry::state::Registry;
 
 use crate::rollout::{asked, decided, steering};
 use crate::rules::set_rules;
+use crate::sources::{allow, pod, remove_source, set};
 use crate::world::*;
 pub(crate) const SERVICES: [&str; 2] = ["s0", "s1"];
 pub(crate) const GROUPS: [&str; 3] = ["g0", "g1", "g2"];
@@ -26,6 +27,8 @@ const INSTANCES: [&str; 5] = ["g0-0", "g1-0", "g2-0", "i3", "i4"];
 
 /// The first identity is also the author of the revocations.
 const IDENTITIES: [&str; 2] = ["spiffe://trimtab/operator/ann", "dns:cart.corp"];
+
+const SOURCES: [&str; 2] = ["a", "b"];
 
 const ADDRESSES: [&str; 3] = ["10.0.0.1:80", "10.0.0.1:81", "web.test:80"];
 
@@ -66,6 +69,14 @@ pub(crate) enum Step {
     SteerRollout(&'static str, Action, Change),
     MoveRollout(&'static str, Move),
     Revoke(&'static str, bool),
+    /// A source, a service, and the id, group and status of each instance.
+    Sync(
+        &'static str,
+        &'static str,
+        Vec<(&'static str, &'static str, Status)>,
+    ),
+    Allow(&'static str, &'static str, bool, Change),
+    RemoveSource(&'static str, Change),
 }
 
 /// The target of a rollback.
@@ -225,12 +236,40 @@ pub(crate) fn steps() -> impl Strategy<Value = Step> {
         3 => (select(&SERVICES), proptest::sample::subsequence(&GROUPS, 0..=2), changes())
             .prop_map(|(of, groups, change)| Step::Rules(of, groups, change)),
         5 => rollout_steps(),
+        5 => source_steps(),
         1 => (select(&SERVICES), select(&GROUPS), changes())
             .prop_map(|(of, name, change)| Step::Teardown(of, name, change)),
         1 => (select(&SERVICES), select(&INSTANCES), adjustment)
             .prop_map(|(of, id, adjustment)| Step::Adjust(of, id, adjustment)),
         1 => (select(&IDENTITIES), any::<bool>())
             .prop_map(|(identity, restore)| Step::Revoke(identity, restore)),
+    ]
+}
+
+fn source_steps() -> impl Strategy<Value = Step> {
+    let statuses = [
+        Status::Starting,
+        Status::Ready,
+        Status::Suspect,
+        Status::Draining,
+    ];
+    let pods = (
+        proptest::sample::subsequence(&["i4", "p0", "p1"], 0..=3),
+        vec((select(&GROUPS), select(statuses.to_vec())), 3),
+    );
+    let pods = pods.prop_map(|(ids, rest)| {
+        let pods = ids.into_iter().zip(rest);
+        pods.map(|(id, (group, status))| (id, group, status))
+            .collect::<Vec<_>>()
+    });
+    let denies = proptest::bool::weighted(0.2);
+    prop_oneof![
+        6 => (select(&SOURCES), select(&SERVICES), pods)
+            .prop_map(|(source, of, pods)| Step::Sync(source, of, pods)),
+        4 => (select(&SOURCES), select(&SERVICES), denies, changes())
+            .prop_map(|(source, of, deny, change)| Step::Allow(source, of, deny, change)),
+        1 => (select(&SOURCES), changes())
+            .prop_map(|(source, change)| Step::RemoveSource(source, change)),
     ]
 }
 
@@ -371,6 +410,17 @@ impl Step {
             }
             Step::MoveRollout(of, to) => Command::MoveRollout(decided(registry, of, to)),
             Step::Revoke(identity, restore) => revoke(identity, restore),
+            Step::Sync(source, of, pods) => {
+                let pods = pods
+                    .into_iter()
+                    .map(|(id, group, status)| pod(group, id, status));
+                let mut parts = registry.difference(set(source, of, pods.collect()));
+                Command::SyncInstances(parts.remove(0))
+            }
+            Step::Allow(source, of, deny, change) => {
+                allow(of, &format!("{source}/shop"), deny, change)
+            }
+            Step::RemoveSource(source, change) => remove_source(source, change),
         }
     }
 }

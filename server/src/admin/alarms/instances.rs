@@ -3,17 +3,27 @@
 use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
+use trimtab_registry::instance::Status;
 use trimtab_registry::name::InstanceId;
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::view::ServiceView;
 
 use super::{alarm, since};
 
 /// The alarm of a group that has SUSPECT instances.
-pub(super) fn suspect(group: &GroupStatus) -> Option<Alarm> {
+pub(super) fn suspect(view: &ServiceView, group: &GroupStatus) -> Option<Alarm> {
     (group.suspect > 0).then(|| {
+        let mut suspect = view.instances.iter().filter(|instance| {
+            instance.group().as_str() == group.name && instance.status() == Status::Suspect
+        });
+        let cause = if suspect.any(|instance| instance.origin().is_some()) {
+            "their source cannot tell whether they run. It may have lost their node"
+        } else {
+            "they stopped sending keepalives"
+        };
         let message = format!(
-            "group {}: {} of {} instances are suspect: they stopped sending keepalives",
+            "group {}: {} of {} instances are suspect: {cause}",
             group.name, group.suspect, group.instances
         );
         Alarm {

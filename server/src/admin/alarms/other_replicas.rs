@@ -3,7 +3,8 @@
 use trimtab_proto::internal::v1::{AlarmsRequest, AlarmsResponse};
 use trimtab_registry::name::ServiceName;
 
-use crate::admin::alarms::{certificates, mass_expiry};
+use crate::admin::alarms::{certificates, mass_expiry, sources};
+use crate::admin::sources::statuses;
 use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
 use crate::replica::context::Context;
 
@@ -16,7 +17,7 @@ pub(crate) fn answer(
     AlarmsResponse {
         mass_expiries: mass_expiry::own_of(context, services),
         has_certificate_alarm: with_certificates && certificates::has_alarm(context),
-        silent_sources: Vec::new(),
+        silent_sources: statuses(context, sources::is_silent),
     }
 }
 
@@ -39,6 +40,7 @@ pub(crate) async fn collect(
     let mut all = answer(context, services, with_certificates);
     for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
         all.mass_expiries.extend(answer.mass_expiries);
+        all.silent_sources.extend(answer.silent_sources);
         all.has_certificate_alarm |= answer.has_certificate_alarm;
     }
     all

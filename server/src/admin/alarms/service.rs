@@ -4,7 +4,7 @@ use trimtab_proto::v1::{Alarm, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
 use super::calls::Calls;
-use super::{address_conflicts, instances, mass_expiry, rollout, route};
+use super::{address_conflicts, instances, mass_expiry, rollout, route, sources};
 use crate::admin::describe::ServiceDetails;
 use crate::load::cluster_load::ServiceLoad;
 
@@ -25,6 +25,9 @@ pub(in crate::admin) fn alarms(
         route::alarms(view)
     };
     let follows_route = alarms.is_empty() && !is_gone;
+    if stored.is_route_guessed {
+        alarms.extend(sources::guessed_route(view));
+    }
     alarms.extend(Calls::failures(view, load));
     let mass_expiries = details.mass_expiries.iter();
     alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
@@ -36,7 +39,11 @@ pub(in crate::admin) fn alarms(
         alarms.extend(Calls::shares(view, load));
     }
     alarms.extend(Calls::of(view, &load.groups).slowness());
-    alarms.extend(groups.iter().filter_map(instances::suspect));
+    alarms.extend(
+        groups
+            .iter()
+            .filter_map(|group| instances::suspect(view, group)),
+    );
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));

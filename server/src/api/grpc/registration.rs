@@ -29,7 +29,6 @@ use crate::lease::keepalive::expired_instances::Registered;
 use crate::raft::request::COMMANDS_MAX;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, unexpected_outcome};
-use crate::replica::size_quota::SnapshotSize;
 
 /// Maximum number of registrations of one call that are proposed together. Large ones would delay
 /// the messages of Raft.
@@ -79,16 +78,7 @@ impl RegistrationService {
         {
             return Err(client.changed_instance_refusal(service, instance));
         }
-        let status = self.context.handle.status();
-        let snapshot = {
-            let status = status.borrow();
-            SnapshotSize {
-                index: status.snapshot_index,
-                bytes: status.snapshot_bytes,
-            }
-        };
-        let registry = || self.context.handle.registry();
-        match (self.context.quota).refusal(snapshot, registry, &command.first) {
+        match (self.context).size_refusal(service, &command.first.instance.group) {
             None => Ok(command),
             Some(reason) => Err(Status::resource_exhausted(reason)),
         }

@@ -1,7 +1,10 @@
 //! Attributes that many instances have in common. They are stored once.
 
+use std::sync::Arc;
+
 use crate::model::instance::{Capacity, InstanceSpec, Metadata, Ttl};
 use crate::model::name::{GroupName, TlsIdentity, Zone};
+use crate::model::source::Origin;
 use crate::model::text::Identity;
 
 /// Attributes that are usually the same for all instances of a release in one
@@ -16,6 +19,8 @@ pub(crate) struct SharedAttributes {
     pub(crate) tls_identity: Option<TlsIdentity>,
     pub(crate) may_take_address: bool,
     pub(crate) registered_by: Identity,
+    /// Set for a synced instance.
+    pub(crate) origin: Option<Arc<Origin>>,
 }
 
 impl SharedAttributes {
@@ -29,6 +34,7 @@ impl SharedAttributes {
             tls_identity: asked.tls_identity.clone(),
             may_take_address: asked.may_take_address,
             registered_by: asked.registered_by.clone(),
+            origin: None,
         }
     }
 }

@@ -100,7 +100,7 @@ impl Addresses {
     /// Builds the index from all services.
     pub(crate) fn of<'a>(services: impl Iterator<Item = &'a Service>) -> Self {
         let claims = services.flat_map(|service| {
-            let instances = service.instances();
+            let instances = service.leased_instances();
             instances.map(|instance| Claim::new(service.name(), instance))
         });
         Self(claims.collect())
@@ -192,7 +192,8 @@ impl Registry {
                 && stays(earlier)
                 && stays(later)
         };
-        let instances = self.service(name).into_iter().flat_map(Service::instances);
+        let instances = self.service(name).into_iter();
+        let instances = instances.flat_map(Service::leased_instances);
         let claims = instances.filter_map(|instance| {
             let own = (name, instance);
             let all = self.registered_at(instance.address(), Revision(0), Revision(u64::MAX));

@@ -1,0 +1,223 @@
+//! `trimtab source`: the Kubernetes clusters that send their instances, and their namespaces.
+
+use clap::{Args, Subcommand};
+use trimtab_admin::change::ChangeOptions;
+use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SourceChange, SourceStatus};
+
+use crate::args::AuthorArgs;
+use crate::change;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::output::format::format_seconds;
+use crate::output::table::{NOTHING, Table};
+
+pub(crate) const EXAMPLES: &str = "\
+A source is a Kubernetes cluster whose sync sends its Pods as instances. These instances have no
+lease: while a source is silent, they stay as they are.
+
+A new service belongs to the first namespace that has Pods for it, until `trimtab forget`. All other
+namespaces need `source allow`. So does the first namespace of a service that exists already.
+
+Examples:
+  trimtab source list
+  trimtab source allow catalog kubernetes/shop
+  trimtab source deny catalog kubernetes/test --reason 'wrong label'
+  trimtab source remove old-cluster --dry-run";
+
+#[derive(Debug, Args)]
+pub(crate) struct SourceArgs {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the sources, and the namespaces of each service
+    List,
+    /// Let a namespace have instances of a service
+    Allow(NamespaceArgs),
+    /// Remove the instances that a namespace has of a service, and refuse new ones
+    Deny(DenyArgs),
+    /// Remove all instances of a source that is gone
+    Remove(RemoveArgs),
+}
+
+#[derive(Debug, Args)]
+struct NamespaceArgs {
+    /// The service. It need not exist yet
+    service: String,
+
+    /// For example kubernetes/shop
+    #[arg(value_name = "SOURCE/NAMESPACE", value_parser = parse_namespace)]
+    namespace: (String, String),
+
+    #[command(flatten)]
+    change: SourceChangeArgs,
+}
+
+#[derive(Debug, Args)]
+struct DenyArgs {
+    #[command(flatten)]
+    args: NamespaceArgs,
+
+    /// Deny it even if the service then has no ready instance
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Args)]
+struct RemoveArgs {
+    /// The source
+    source: String,
+
+    /// Remove them even if a service then has no ready instance
+    #[arg(long)]
+    force: bool,
+
+    #[command(flatten)]
+    change: SourceChangeArgs,
+}
+
+#[derive(Debug, Args)]
+struct SourceChangeArgs {
+    /// Show what would happen, but change nothing
+    #[arg(long)]
+    dry_run: bool,
+
+    #[command(flatten)]
+    author: AuthorArgs,
+}
+
+fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
+    let parts = text.split_once('/');
+    let parts = parts.map(|(source, namespace)| (source.to_owned(), namespace.to_owned()));
+    parts.ok_or("write SOURCE/NAMESPACE. `trimtab source list` shows the sources")
+}
+
+impl NamespaceArgs {
+    fn message(&self) -> AllowedNamespace {
+        let (source, namespace) = self.namespace.clone();
+        AllowedNamespace {
+            service: self.service.clone(),
+            source,
+            namespace,
+        }
+    }
+
+    fn name(&self) -> String {
+        format!("{}/{}", self.namespace.0, self.namespace.1)
+    }
+}
+
+impl SourceChangeArgs {
+    fn options(&self, force: bool) -> ChangeOptions {
+        ChangeOptions {
+            actor: self.author.actor(),
+            reason: self.author.reason.clone(),
+            dry_run: self.dry_run,
+            force,
+            ..ChangeOptions::default()
+        }
+    }
+}
+
+pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliError> {
+    let admin = &context.admin;
+    let (options, answer, subject) = match &args.verb {
+        Verb::List => return context.output.result(&admin.sources().await?, list),
+        Verb::Allow(args) => {
+            let options = args.change.options(false);
+            let answer = admin.allow_source(&args.message(), &options).await;
+            let subject = format!("{} may have instances of {}", args.name(), args.service);
+            (options, answer, subject)
+        }
+        Verb::Deny(DenyArgs { args, force }) => {
+            let options = args.change.options(*force);
+            let answer = admin.deny_source(&args.message(), &options).await;
+            let subject = format!("{} is not allowed in {}", args.name(), args.service);
+            (options, answer, subject)
+        }
+        Verb::Remove(args) => {
+            let options = args.change.options(args.force);
+            let answer = admin.remove_source(&args.source, &options).await;
+            let subject = format!(
+                "source {} has no instances until it sends them",
+                args.source
+            );
+            (options, answer, subject)
+        }
+    };
+    let answer = answer.map_err(|error| change::error(error, &options))?;
+    (context.output).result(&answer, |answer| sentence(&subject, answer))?;
+    if answer.dry_run {
+        context.output.note("dry run: nothing was changed");
+    }
+    Ok(())
+}
+
+fn sentence(subject: &str, answer: &SourceChange) -> String {
+    match (answer.changed, answer.removed) {
+        (false, _) => format!("{subject}, as before\n"),
+        (true, 0) => format!("{subject}\n"),
+        (true, 1) => format!("{subject}: 1 instance is removed\n"),
+        (true, removed) => format!("{subject}: {removed} instances are removed\n"),
+    }
+}
+
+fn list(answer: &ListSourcesResponse) -> String {
+    let mut text = String::new();
+    if answer.sources.is_empty() {
+        text.push_str("no source is connected or has instances\n");
+    } else {
+        let mut table = Table::new(&["SOURCE", "INSTANCES", "CURRENT AS OF", "ACTIVE", "STANDBY"]);
+        for source in &answer.sources {
+            table.row([
+                source.name.clone().into(),
+                source.instances.to_string().into(),
+                current_as_of(source).into(),
+                or_dash(source.active.clone()).into(),
+                or_dash(source.standby.join(", ")).into(),
+            ]);
+        }
+        text.push_str(&table.render());
+    }
+    for source in answer
+        .sources
+        .iter()
+        .filter(|source| !source.problem.is_empty())
+    {
+        let (name, problem) = (&source.name, &source.problem);
+        text.push_str(&format!(
+            "\nsource {name} does not know its instances: {problem}\n"
+        ));
+    }
+    if !answer.allowed.is_empty() {
+        let mut table = Table::new(&["SERVICE", "ALLOWED"]);
+        for of_service in answer.allowed.chunk_by(|a, b| a.service == b.service) {
+            let names = of_service.iter();
+            let names = names.map(|allowed| format!("{}/{}", allowed.source, allowed.namespace));
+            let names = names.collect::<Vec<_>>().join(", ");
+            table.row([of_service[0].service.clone().into(), names.into()]);
+        }
+        text.push_str(&format!("\n{}", table.render()));
+    }
+    text
+}
+
+/// A new leader does not know how long a source without a stream has been silent.
+fn current_as_of(source: &SourceStatus) -> String {
+    let age = format_seconds(source.silent_for().unwrap_or_default());
+    if source.active.is_empty() {
+        format!("{age} ago, or earlier")
+    } else {
+        format!("{age} ago")
+    }
+}
+
+fn or_dash(text: String) -> String {
+    if text.is_empty() {
+        NOTHING.to_owned()
+    } else {
+        text
+    }
+}

@@ -1,0 +1,74 @@
+//! Lists sources, and decides which of their namespaces may have instances of a service.
+
+use trimtab_client::Error;
+use trimtab_proto::v1 as wire;
+
+use crate::AdminClient;
+use crate::change::ChangeOptions;
+use crate::stubs::sources;
+
+impl AdminClient {
+    /// Returns the sources that have instances or are connected, and the allowed namespaces.
+    pub async fn sources(&self) -> Result<wire::ListSourcesResponse, Error> {
+        self.read("ListSources", |channel| async move {
+            let request = wire::ListSourcesRequest {};
+            sources(channel).list_sources(request).await
+        })
+        .await
+    }
+
+    /// Lets one namespace of a source have instances of a service. The service need not exist.
+    pub async fn allow_source(
+        &self,
+        namespace: &wire::AllowedNamespace,
+        options: &ChangeOptions,
+    ) -> Result<wire::SourceChange, Error> {
+        self.set_allowed(namespace, false, options).await
+    }
+
+    /// Removes the instances that one namespace has of a service, and refuses new ones. If the
+    /// service then has no ready instance, this needs `force`.
+    pub async fn deny_source(
+        &self,
+        namespace: &wire::AllowedNamespace,
+        options: &ChangeOptions,
+    ) -> Result<wire::SourceChange, Error> {
+        self.set_allowed(namespace, true, options).await
+    }
+
+    /// Removes all instances of a source. If a service then has no ready instance, this needs
+    /// `force`.
+    pub async fn remove_source(
+        &self,
+        source: &str,
+        options: &ChangeOptions,
+    ) -> Result<wire::SourceChange, Error> {
+        self.change("RemoveSource", options, |channel, options| {
+            let request = wire::RemoveSourceRequest {
+                source: source.to_owned(),
+                options: Some(options),
+            };
+            async move { sources(channel).remove_source(request).await }
+        })
+        .await
+    }
+
+    async fn set_allowed(
+        &self,
+        namespace: &wire::AllowedNamespace,
+        deny: bool,
+        options: &ChangeOptions,
+    ) -> Result<wire::SourceChange, Error> {
+        self.change("AllowSource", options, |channel, options| {
+            let request = wire::AllowSourceRequest {
+                service: namespace.service.clone(),
+                source: namespace.source.clone(),
+                namespace: namespace.namespace.clone(),
+                deny,
+                options: Some(options),
+            };
+            async move { sources(channel).allow_source(request).await }
+        })
+        .await
+    }
+}

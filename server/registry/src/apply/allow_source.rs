@@ -1,0 +1,106 @@
+//! Decisions of operators about sources: allow or deny a namespace, and remove a source.
+
+use crate::model::command::Change;
+use crate::model::event::{Event, InstanceChangeKind};
+use crate::model::instance::Instance;
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::outcome::{Done, Outcome};
+use crate::model::rejection::{Missing, Rejection};
+use crate::model::revision::Position;
+use crate::model::service::Service;
+use crate::model::source::{AllowSource, RemoveSource};
+use crate::model::state::Registry;
+
+/// Instances to remove, by service.
+type Removals = Vec<(ServiceName, Vec<InstanceId>)>;
+
+impl Registry {
+    pub(crate) fn allow_source(
+        &mut self,
+        at: Position,
+        asked: &AllowSource,
+    ) -> Result<Done, Rejection> {
+        let AllowSource {
+            service,
+            from,
+            deny,
+            change,
+        } = asked;
+        if self.allowed_in(service).contains(from) != *deny {
+            return Ok(unchanged());
+        }
+        if !deny {
+            self.allow(service, from)?;
+            let what = format!("allow {from} in service {service}");
+            return Ok(self.conclude(at, what, change, Vec::new()));
+        }
+        let leaves = |instance: &Instance| instance.origin().is_some_and(|own| own.from == *from);
+        let what = format!("the instances of {from}");
+        let removals = removals(self.service(service).into_iter(), &what, change, leaves)?;
+        self.deny(service, from);
+        let what = format!("deny {from} in service {service}");
+        Ok(self.conclude(at, what, change, removals))
+    }
+
+    pub(crate) fn remove_source(
+        &mut self,
+        at: Position,
+        asked: &RemoveSource,
+    ) -> Result<Done, Rejection> {
+        let RemoveSource { source, change } = asked;
+        if !self.sources().contains(source) {
+            return Err(Missing::Source(source.clone()).into());
+        }
+        let leaves = |instance: &Instance| instance.is_of_source(source);
+        let what = format!("the instances of source {source}");
+        let removals = removals(self.services_of(source), &what, change, leaves)?;
+        if removals.is_empty() {
+            return Ok(unchanged());
+        }
+        Ok(self.conclude(at, format!("remove {what}"), change, removals))
+    }
+
+    /// Records a change, and removes its instances.
+    fn conclude(&mut self, at: Position, what: String, change: &Change, all: Removals) -> Done {
+        let mut events = vec![Event::ClusterChanged(self.record_at(at, what, change))];
+        let mut removed = 0;
+        for (name, ids) in all {
+            removed += ids.len() as u32;
+            let kind = InstanceChangeKind::Deregistered(change.author.identity.clone());
+            events.extend(self.remove_synced(at, change.at_ms, kind, &name, &ids));
+        }
+        let outcome = Outcome::SourceChanged {
+            changed: true,
+            removed,
+        };
+        Done { outcome, events }
+    }
+}
+
+/// The instances that leave. Without `force`, each service must keep a ready instance.
+fn removals<'a>(
+    services: impl Iterator<Item = &'a Service>,
+    what: &str,
+    change: &Change,
+    leaves: impl Fn(&Instance) -> bool,
+) -> Result<Removals, Rejection> {
+    let mut all = Vec::new();
+    for service in services {
+        if !change.force {
+            service.check_ready_without(what, &leaves)?;
+        }
+        let leaving = service.instances().filter(|instance| leaves(instance));
+        let ids: Vec<_> = leaving.map(|instance| instance.id().clone()).collect();
+        if !ids.is_empty() {
+            all.push((service.name().clone(), ids));
+        }
+    }
+    Ok(all)
+}
+
+fn unchanged() -> Done {
+    Done::without_events(Outcome::SourceChanged {
+        changed: false,
+        removed: 0,
+    })
+}

@@ -1,0 +1,316 @@
+//! Makes the instances of a source equal to the set that it sent.
+
+mod difference;
+
+use std::sync::Arc;
+
+use crate::apply::expire_leases::announce_once;
+use crate::apply::registration::create_route;
+use crate::apply::reported_routes::{recover, takes_effect, was_recovered_from};
+use crate::guards::room::{check_room, room_for_group};
+use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
+use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::outcome::{Done, Outcome};
+use crate::model::rejection::Rejection;
+use crate::model::revision::{Position, Revision};
+use crate::model::service::Service;
+use crate::model::source::{
+    KnownService, Namespace, Origin, SourceNamespace, SyncInstances, SyncedInstance,
+};
+use crate::model::state::Registry;
+
+impl Registry {
+    pub(crate) fn sync_instances(
+        &mut self,
+        at: Position,
+        asked: &SyncInstances,
+    ) -> Result<Done, Rejection> {
+        if asked.term != at.term {
+            return Err(Rejection::OtherLeader);
+        }
+        let name = &asked.service;
+        let mut changed = self.claim(asked);
+        let (mut events, mut refused, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        // Instances are added before others are removed. So a group that is being torn down does
+        // not end and return when its instances are replaced.
+        for instance in &asked.put {
+            match self.put(at.revision(), asked, instance, &mut events) {
+                Ok(new) => added.extend(new),
+                Err(rejection) => refused.push((instance.id.clone(), rejection)),
+            }
+        }
+        if !added.is_empty() {
+            events.push(Event::InstancesChanged(Arc::new(InstanceChange {
+                revision: at.revision(),
+                at_ms: asked.at_ms,
+                service: name.clone(),
+                kind: InstanceChangeKind::Registered,
+                instances: added,
+            })));
+        }
+        let is_allowed = (self.allowed_in(name).iter()).any(|from| from.source == asked.source);
+        if is_allowed && let Some(service) = self.service_mut(name) {
+            if let Some(known) = &asked.known {
+                restore(service, at.revision(), asked, known, &mut events);
+            }
+            let accepted = asked.put.iter().filter(|instance| {
+                let registered = service.instance(&instance.id);
+                registered.is_some_and(|registered| registered.is_of_source(&asked.source))
+            });
+            for instance in accepted.collect::<Vec<_>>() {
+                create_route(service, at.revision(), &instance.id, asked.at_ms);
+            }
+        }
+        // The registry must not keep an old status of an instance that is refused now.
+        let gone = (asked.remove.iter()).chain(refused.iter().map(|(id, _)| id));
+        let gone: Vec<&InstanceId> = gone.collect();
+        let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
+        let is_own = |instance: &Instance| instance.is_of_source(&asked.source);
+        let gone = self.instances_among(name, &gone, is_own);
+        events.extend(self.remove_synced(at, asked.at_ms, kind, name, &gone));
+        let service = self.service(name);
+        let revision = service.map_or(Revision::default(), Service::revision);
+        if revision == at.revision() {
+            events.extend(service.and_then(Service::changed));
+        }
+        changed |= revision == at.revision() || !events.is_empty();
+        Ok(Done {
+            outcome: Outcome::Synced {
+                revision,
+                changed,
+                refused,
+            },
+            events: announce_once(events),
+        })
+    }
+
+    /// Removes synced instances. Callers do not keep them as a last resort, because their addresses
+    /// may soon belong to other services.
+    pub(super) fn remove_synced(
+        &mut self,
+        at: Position,
+        at_ms: u64,
+        kind: InstanceChangeKind,
+        name: &ServiceName,
+        ids: &[InstanceId],
+    ) -> Vec<Event> {
+        if ids.is_empty() {
+            return Vec::new();
+        }
+        if let Some(service) = self.service_mut(name) {
+            service.address_reuse = at.revision();
+        }
+        self.remove(at, at_ms, kind, name, &ids.iter().collect::<Vec<_>>())
+    }
+
+    fn instances_among(
+        &self,
+        name: &ServiceName,
+        ids: &[&InstanceId],
+        is_wanted: impl Fn(&Instance) -> bool,
+    ) -> Vec<InstanceId> {
+        let found = ids.iter().filter_map(|id| self.service(name)?.instance(id));
+        let wanted = found.filter(|instance| is_wanted(instance));
+        wanted.map(|instance| instance.id().clone()).collect()
+    }
+
+    /// Gives a new service to the namespace of its oldest instance. After a loss of data, allows
+    /// the namespaces that were allowed before. Returns whether a namespace is new.
+    fn claim(&mut self, asked: &SyncInstances) -> bool {
+        let Some(oldest) = asked.put.first() else {
+            return false;
+        };
+        let is_unclaimed = self.is_unclaimed(&asked.service);
+        let was_lost = |known: &&KnownService| {
+            let service = self.service(&asked.service);
+            service.map_or(is_unclaimed, |service| {
+                was_recovered_from(service, asked.at_ms, &known.route)
+            })
+        };
+        let namespaces = match asked.known.as_deref().filter(was_lost) {
+            Some(known) => known.namespaces.as_slice(),
+            None if is_unclaimed => std::slice::from_ref(&oldest.namespace),
+            None => &[],
+        };
+        let mut is_new = false;
+        for namespace in namespaces {
+            // At a limit the namespace is not allowed, and its instances are refused.
+            is_new |= self.allow(&asked.service, &asked.from(namespace)) == Ok(true);
+        }
+        is_new
+    }
+
+    /// Adds or changes one instance. Returns it if it is new in its group.
+    fn put(
+        &mut self,
+        at: Revision,
+        asked: &SyncInstances,
+        new: &SyncedInstance,
+        events: &mut Vec<Event>,
+    ) -> Result<Option<Arc<Instance>>, Rejection> {
+        let from = asked.from(&new.namespace);
+        if !self.allowed_in(&asked.service).contains(&from) {
+            let service = asked.service.clone();
+            return Err(Rejection::NamespaceNotAllowed { service, from });
+        }
+        let forget = match self.service(&asked.service) {
+            None => self.check_room_for_service().map(|()| None)?,
+            Some(service) if asked.is_registered(service, new) => return Ok(None),
+            Some(service) => {
+                let old = service.instance(&new.id);
+                if old.is_some_and(|old| !old.is_of_source(&asked.source)) {
+                    return Err(Rejection::IdTaken {
+                        service: asked.service.clone(),
+                        instance: new.id.clone(),
+                    });
+                }
+                check_room(service, &[&new.id], &new.metadata)?;
+                room_for_group(service, &new.group)?
+            }
+        };
+        let (service, _) = self.service_or_new(&asked.service);
+        if let Some(group) = forget {
+            service.remove_group(&group);
+        }
+        service.revision = at;
+        Ok(replace(service, at, asked, new, events))
+    }
+}
+
+impl SyncInstances {
+    fn from(&self, namespace: &Namespace) -> SourceNamespace {
+        SourceNamespace {
+            source: self.source.clone(),
+            namespace: namespace.clone(),
+        }
+    }
+
+    fn attributes(&self, instance: &SyncedInstance) -> SharedAttributes {
+        SharedAttributes {
+            ttl: Ttl::default(),
+            capacity: instance.capacity,
+            group: instance.group.clone(),
+            zone: instance.zone.clone(),
+            metadata: instance.metadata.clone(),
+            tls_identity: instance.tls_identity.clone(),
+            may_take_address: false,
+            registered_by: self.identity.clone(),
+            origin: Some(Arc::new(Origin {
+                from: self.from(&instance.namespace),
+                workload: instance.workload.clone(),
+            })),
+        }
+    }
+
+    /// Whether the service has this instance, exactly as described.
+    fn is_registered(&self, service: &Service, instance: &SyncedInstance) -> bool {
+        service.instance(&instance.id).is_some_and(|old| {
+            old.address == instance.address
+                && (old.declared_status, old.suspect_since().is_some()) == status(service, instance)
+                && *old.attributes == self.attributes(instance)
+        })
+    }
+}
+
+/// The declared status of an instance, and whether it is SUSPECT. A source cannot stop instances,
+/// so those of a group that is being torn down drain until they are gone.
+fn status(service: &Service, instance: &SyncedInstance) -> (DeclaredStatus, bool) {
+    let group = service.group(&instance.group);
+    match instance.status {
+        _ if group.is_some_and(|group| group.retiring) => (DeclaredStatus::Draining, false),
+        Status::Draining => (DeclaredStatus::Draining, false),
+        Status::Starting => (DeclaredStatus::Starting, false),
+        Status::Ready => (DeclaredStatus::Ready, false),
+        Status::Suspect => (DeclaredStatus::Ready, true),
+    }
+}
+
+/// Stores an instance in place of the one with its id. Returns it if it is new in its group.
+fn replace(
+    service: &mut Service,
+    at: Revision,
+    asked: &SyncInstances,
+    new: &SyncedInstance,
+    events: &mut Vec<Event>,
+) -> Option<Arc<Instance>> {
+    let (status, is_suspect) = status(service, new);
+    let attributes = service.share(&new.id, asked.attributes(new));
+    let before = service.remove_instance(&new.id, asked.at_ms);
+    let same = before.as_ref().filter(|old| *old.group() == new.group);
+    let own = BatchInstance {
+        id: new.id.clone(),
+        address: new.address.clone(),
+        status,
+    };
+    let since = same.map_or(at, |old| old.lease);
+    let mut instance = Instance::new(own, (None, None), attributes, since);
+    instance.capacity_override = same.and_then(|old| old.capacity_override);
+    if is_suspect {
+        instance.suspect_since = same.and_then(|old| old.suspect_since()).unwrap_or(at);
+    }
+    service.inherit_drain(&mut instance, asked.at_ms);
+    let instance = Arc::new(instance);
+    service.insert(Arc::clone(&instance));
+    if let Some(old) = same {
+        events.extend(status_event(&service.name, at, old, &instance));
+        return None;
+    }
+    if let Some(old) = before {
+        let key = old.lease_key(&service.name);
+        events.push(Event::LeaseEnded { key });
+        service.remove_group_if_unused(old.group());
+    }
+    Some(instance)
+}
+
+/// The event that an instance with a lease would have for this change of its status.
+fn status_event(name: &ServiceName, at: Revision, old: &Instance, new: &Instance) -> Option<Event> {
+    let key = new.lease_key(name);
+    match (old.status(), new.status()) {
+        (old, new) if old == new => None,
+        (_, Status::Draining) => Some(Event::LeaseLeaving { key, leaving: true }),
+        (_, Status::Suspect) => Some(Event::LeaseSuspected { key, since: at }),
+        (Status::Suspect, _) => Some(Event::LeaseRevived { key }),
+        _ => None,
+    }
+}
+
+/// Restores the route and the teardowns of a service of a lost cluster.
+fn restore(
+    service: &mut Service,
+    at: Revision,
+    asked: &SyncInstances,
+    known: &KnownService,
+    events: &mut Vec<Event>,
+) {
+    let before = service.known_route.clone();
+    if takes_effect(service, asked.at_ms, &known.route) {
+        recover(service, at, asked.at_ms, &known.route);
+    } else {
+        service.remember_report(&known.route);
+    }
+    if service.known_route != before {
+        service.revision = at;
+    }
+    if !was_recovered_from(service, asked.at_ms, &known.route) {
+        return;
+    }
+    for name in &known.retiring {
+        // A source must not stop the instances of others.
+        let mut instances = service.instances().filter(|other| other.group() == name);
+        let is_own = instances.all(|instance| instance.is_of_source(&asked.source));
+        drop(instances);
+        if is_own
+            && !service.is_in_route(name)
+            && let Some(group) = service.groups.get_mut(name)
+            && !group.retiring
+        {
+            group.retiring = true;
+            service.revision = at;
+            events.extend(service.drain_synced(name));
+            service.remove_group_if_unused(name);
+        }
+    }
+}

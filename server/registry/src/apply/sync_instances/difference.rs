@@ -1,0 +1,96 @@
+//! Finds the difference between the complete set of a source and the registry. Only the difference
+//! is written to the log.
+
+use std::collections::BTreeSet;
+
+use crate::model::instance::Status;
+use crate::model::name::{ID_BYTES_MAX, InstanceId};
+use crate::model::source::{SyncInstances, SyncedInstance};
+use crate::model::state::Registry;
+
+/// The size of the texts in one command, in bytes. It keeps the log entry far below its limit.
+const PART_BYTES: usize = 256 << 10;
+
+impl Registry {
+    /// The commands that make the instances of a source equal to `complete.put`, in order. There is
+    /// at least one, and it may change nothing. Removals come last, so that callers always have
+    /// instances. `complete.remove` is ignored.
+    pub fn difference(&self, mut complete: SyncInstances) -> Vec<SyncInstances> {
+        let mut put = std::mem::take(&mut complete.put);
+        let mut remove: Vec<InstanceId> = Vec::new();
+        if let Some(service) = self.service(&complete.service) {
+            let ids: BTreeSet<&InstanceId> = put.iter().map(|instance| &instance.id).collect();
+            let own = service.instances();
+            let own = own.filter(|instance| instance.is_of_source(&complete.source));
+            let gone = own.map(|instance| instance.id());
+            remove.extend(gone.filter(|id| !ids.contains(id)).cloned());
+            put.retain(|instance| !complete.is_registered(service, instance));
+        }
+        complete.remove.clear();
+        let mut parts = Parts {
+            current: complete,
+            bytes: 0,
+            full: Vec::new(),
+        };
+        for instance in with_each_group_first(put) {
+            parts.with_room(bytes(&instance)).put.push(instance);
+        }
+        for id in remove {
+            parts.with_room(ID_BYTES_MAX).remove.push(id);
+        }
+        parts.full.push(parts.current);
+        parts.full
+    }
+}
+
+struct Parts {
+    full: Vec<SyncInstances>,
+    current: SyncInstances,
+    /// The size of `current`.
+    bytes: usize,
+}
+
+impl Parts {
+    fn with_room(&mut self, bytes: usize) -> &mut SyncInstances {
+        if self.bytes + bytes > PART_BYTES {
+            self.full.push(self.current.clone());
+            self.current.put.clear();
+            self.current.remove.clear();
+            self.bytes = 0;
+        }
+        self.bytes += bytes;
+        &mut self.current
+    }
+}
+
+/// Moves the oldest READY instance of each group to the front, behind the oldest instance. The
+/// first command then has all groups, and decides about the route as one large command would.
+fn with_each_group_first(all: Vec<SyncedInstance>) -> impl Iterator<Item = SyncedInstance> {
+    let mut seen = BTreeSet::new();
+    let (mut first, mut rest) = (Vec::new(), Vec::new());
+    for instance in all {
+        let is_first = instance.status == Status::Ready
+            && seen.insert((instance.namespace.clone(), instance.group.clone()));
+        if is_first || first.is_empty() {
+            first.push(instance);
+        } else {
+            rest.push(instance);
+        }
+    }
+    first.into_iter().chain(rest)
+}
+
+fn bytes(instance: &SyncedInstance) -> usize {
+    let texts = [
+        instance.id.as_str(),
+        instance.group.as_str(),
+        instance.address.as_str(),
+        instance.zone.as_str(),
+        instance.namespace.as_str(),
+        instance.workload.as_str(),
+        (instance.tls_identity.as_ref()).map_or("", |identity| identity.as_str()),
+    ];
+    // Each text has a tag and a length.
+    let framing = 8 * (texts.len() + instance.metadata.iter().count());
+    framing + instance.metadata.bytes() + texts.map(str::len).iter().sum::<usize>()
+}

@@ -1,0 +1,73 @@
+//! Refuses instances and groups for which a service has no room.
+
+use crate::model::instance::Metadata;
+use crate::model::limits::{GROUPS_MAX, INSTANCES_MAX, SERVICE_METADATA_BYTES_MAX};
+use crate::model::name::{GroupName, InstanceId};
+use crate::model::rejection::Rejection;
+use crate::model::service::Service;
+use crate::model::validation_error::Invalid;
+
+/// Checks that the service has room for instances that each have this metadata. An instance that is
+/// already registered only needs room for what is new.
+pub(crate) fn check_room(
+    service: &Service,
+    ids: &[&InstanceId],
+    metadata: &Metadata,
+) -> Result<(), Rejection> {
+    let registered = || ids.iter().filter_map(|id| service.instance(id));
+    let room = INSTANCES_MAX.saturating_sub(service.instances.len());
+    if ids.len() > room && ids.len() - registered().count() > room {
+        return Err(Rejection::Full {
+            what: format!("the number of instances of service {}", service.name),
+            bound: INSTANCES_MAX as u64,
+            remedy: "split the service, or use fewer and larger instances".to_owned(),
+        });
+    }
+    let room = SERVICE_METADATA_BYTES_MAX.saturating_sub(service.instances.metadata_bytes());
+    let added = metadata.bytes() * ids.len();
+    let replaced = registered().map(|instance| instance.metadata().bytes());
+    if added > room && added > room + replaced.sum::<usize>() {
+        return Err(Rejection::Full {
+            what: format!(
+                "the metadata of all instances of service {}, in bytes",
+                service.name
+            ),
+            bound: SERVICE_METADATA_BYTES_MAX as u64,
+            remedy: "register less metadata with each instance".to_owned(),
+        });
+    }
+    Ok(())
+}
+
+/// Checks that the service has this group, or can get it. Returns the group to remove, if there is
+/// no room for another one.
+pub(crate) fn room_for_group(
+    service: &Service,
+    group: &GroupName,
+) -> Result<Option<GroupName>, Rejection> {
+    if service.group(group).is_some() {
+        return Ok(None);
+    }
+    check_distinct(service, group)?;
+    if service.groups.len() < GROUPS_MAX {
+        return Ok(None);
+    }
+    let oldest = service.forgettable().cloned();
+    oldest.map(Some).ok_or_else(|| Rejection::Full {
+        what: format!("the number of groups of service {}", service.name()),
+        bound: GROUPS_MAX as u64,
+        remedy: "tear down groups that are not used any more".to_owned(),
+    })
+}
+
+/// Checks that a new group differs from all others in more than case. Callers of `GROUP.SERVICE`
+/// could not tell them apart.
+fn check_distinct(service: &Service, new: &GroupName) -> Result<(), Rejection> {
+    let Some(known) = service.groups.keys().find(|name| name.eq_ignore_case(new)) else {
+        return Ok(());
+    };
+    let rule = format!(
+        "must be written as the existing group {known}, or differ from it in more than case"
+    );
+    Err(Invalid::new("instance.group", new, rule).into())
+}

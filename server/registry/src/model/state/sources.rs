@@ -1,0 +1,88 @@
+//! The namespaces of sources that may have instances of each service.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::model::limits::{NAMESPACES_MAX, SERVICES_MAX};
+use crate::model::name::ServiceName;
+use crate::model::rejection::Rejection;
+use crate::model::service::Service;
+use crate::model::source::{SourceName, SourceNamespace};
+use crate::model::state::Registry;
+
+impl Registry {
+    /// The namespaces that may have instances of each service, by service.
+    pub fn allowed(&self) -> impl Iterator<Item = (&ServiceName, &[SourceNamespace])> {
+        let all = self.cluster.allowed.iter();
+        all.map(|(name, allowed)| (name, allowed.namespaces.as_slice()))
+    }
+
+    /// The sources that may have instances.
+    pub fn sources(&self) -> BTreeSet<&SourceName> {
+        let namespaces = self.allowed().flat_map(|(_, namespaces)| namespaces);
+        namespaces.map(|from| &from.source).collect()
+    }
+
+    /// The services that may have instances of a source.
+    pub fn services_of<'a>(&'a self, source: &'a SourceName) -> impl Iterator<Item = &'a Service> {
+        self.allowed()
+            .filter(move |(_, namespaces)| namespaces.iter().any(|from| from.source == *source))
+            .filter_map(|(name, _)| self.service(name))
+    }
+
+    /// The namespaces that may have instances of one service, sorted.
+    pub fn allowed_in(&self, service: &ServiceName) -> &[SourceNamespace] {
+        let allowed = self.cluster.allowed.get(service);
+        allowed.map_or(&[], |allowed| &allowed.namespaces)
+    }
+
+    /// Allows a namespace. Returns false if it was allowed before.
+    pub(crate) fn allow(
+        &mut self,
+        service: &ServiceName,
+        from: &SourceNamespace,
+    ) -> Result<bool, Rejection> {
+        let Err(position) = self.allowed_in(service).binary_search(from) else {
+            return Ok(false);
+        };
+        if self.allowed_in(service).len() >= NAMESPACES_MAX {
+            return Err(Rejection::Full {
+                what: format!("the number of namespaces of service {service}"),
+                bound: NAMESPACES_MAX as u64,
+                remedy: "remove some with `trimtab source deny`".to_owned(),
+            });
+        }
+        let all = &self.cluster.allowed;
+        if all.len() >= SERVICES_MAX && !all.contains_key(service) {
+            return Err(Rejection::Full {
+                what: "the number of services of sources".to_owned(),
+                bound: SERVICES_MAX as u64,
+                remedy: "remove some with `trimtab forget`".to_owned(),
+            });
+        }
+        let all = &mut Arc::make_mut(&mut self.cluster).allowed;
+        let allowed = all.entry(service.clone()).or_default();
+        allowed.namespaces.insert(position, from.clone());
+        Ok(true)
+    }
+
+    /// Denies a namespace that is allowed.
+    pub(crate) fn deny(&mut self, service: &ServiceName, from: &SourceNamespace) {
+        if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
+            allowed.namespaces.retain(|other| other != from);
+        }
+    }
+
+    /// Whether the name of a service is free for the first namespace that sends instances.
+    pub(crate) fn is_unclaimed(&self, service: &ServiceName) -> bool {
+        self.service(service).is_none() && !self.cluster.allowed.contains_key(service)
+    }
+
+    /// Removes the namespaces of a service. Returns false if it never had any.
+    pub(crate) fn forget_allowed(&mut self, service: &ServiceName) -> bool {
+        self.cluster.allowed.contains_key(service) && {
+            let all = &mut Arc::make_mut(&mut self.cluster).allowed;
+            all.remove(service).is_some()
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Instances of sources: complete sets, namespaces, teardown and recovery.
+
+use trimtab_registry::command::{Adjustment, Change, Command, KnownRoute};
+use trimtab_registry::event::Event;
+use trimtab_registry::instance::{DeclaredStatus, Metadata, Status};
+use trimtab_registry::name::Address;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::rejection::Rejection;
+use trimtab_registry::source::{
+    AllowSource, KnownService, RemoveSource, SourceNamespace, SyncInstances, SyncedInstance,
+};
+
+use crate::properties::reborn;
+use crate::registration::{known, register_knowing};
+use crate::world::*;
+
+pub(crate) fn pod(in_group: &str, id: &str, status: Status) -> SyncedInstance {
+    let spec = spec(in_group, id);
+    SyncedInstance {
+        id: spec.id,
+        group: spec.group,
+        address: spec.address,
+        zone: spec.zone,
+        capacity: spec.capacity,
+        metadata: spec.metadata,
+        status,
+        tls_identity: None,
+        namespace: "shop".parse().unwrap(),
+        workload: format!("deployment/{in_group}").parse().unwrap(),
+    }
+}
+
+pub(crate) fn ready(in_group: &str, id: &str) -> SyncedInstance {
+    pod(in_group, id, Status::Ready)
+}
+
+fn of_test(in_group: &str, id: &str) -> SyncedInstance {
+    SyncedInstance {
+        namespace: "test".parse().unwrap(),
+        ..ready(in_group, id)
+    }
+}
+
+pub(crate) fn set(source: &str, of: &str, put: Vec<SyncedInstance>) -> SyncInstances {
+    SyncInstances {
+        term: TERM,
+        source: source.parse().unwrap(),
+        service: service(of),
+        put,
+        remove: Vec::new(),
+        known: None,
+        identity: Default::default(),
+        at_ms: 1_700_000_000_000,
+    }
+}
+
+pub(crate) fn allow(of: &str, namespace: &str, deny: bool, change: Change) -> Command {
+    let (source, namespace) = namespace.split_once('/').unwrap();
+    Command::AllowSource(AllowSource {
+        service: service(of),
+        from: SourceNamespace {
+            source: source.parse().unwrap(),
+            namespace: namespace.parse().unwrap(),
+        },
+        deny,
+        change,
+    })
+}
+
+pub(crate) fn remove_source(source: &str, change: Change) -> Command {
+    let source = source.parse().unwrap();
+    Command::RemoveSource(RemoveSource { source, change })
+}
+
+/// What a source knows of a lost cluster in which v2 had all calls.
+pub(crate) fn lost() -> KnownService {
+    KnownService {
+        route: KnownRoute {
+            rolled_back: vec![group("v3")],
+            ..known(9, 500, &[("v2", 10_000)])
+        },
+        namespaces: vec!["shop".parse().unwrap()],
+        retiring: vec![group("v1")],
+    }
+}
+
+impl World {
+    /// Sends a complete set. Returns whether it changed anything, and the ids that were refused.
+    pub(crate) fn send(&mut self, complete: SyncInstances) -> (bool, Vec<String>) {
+        let (mut any_changed, mut all_refused) = (false, Vec::new());
+        for part in self.registry.difference(complete) {
+            let command = Command::SyncInstances(part);
+            assert!(command.encode().len() < 512 << 10);
+            let Ok(Outcome::Synced {
+                changed, refused, ..
+            }) = self.ask(&command)
+            else {
+                panic!("another outcome");
+            };
+            any_changed |= changed;
+            all_refused.extend(refused.iter().map(|(id, _)| id.to_string()));
+        }
+        (any_changed, all_refused)
+    }
+
+    /// Sends a complete set of source "a" for service "s". Returns the ids that were refused.
+    fn sync(&mut self, pods: Vec<SyncedInstance>) -> Vec<String> {
+        self.send(set("a", "s", pods)).1
+    }
+
+    fn ids(&self) -> Vec<&str> {
+        let instances = self.registry.service(&service("s")).unwrap().instances();
+        instances.map(|instance| instance.id().as_str()).collect()
+    }
+
+    fn is_guessed(&self) -> bool {
+        let found = self.registry.service(&service("s"));
+        found.unwrap().is_route_guessed()
+    }
+}
+
+#[test]
+fn only_the_difference_is_written_and_an_equal_set_changes_nothing() {
+    let mut world = World::default();
+    let pods = vec![ready("v1", "a"), ready("v1", "b"), ready("v1", "c")];
+    world.sync(pods.clone());
+    assert_eq!(world.weights("s"), "v1=10000");
+    let is_granted = |event: &Event| matches!(event, Event::LeaseGranted { .. });
+    assert!(!world.events.iter().any(is_granted));
+    assert_eq!(world.send(set("a", "s", pods)), (false, Vec::new()));
+
+    let next = vec![ready("v1", "a"), pod("v1", "b", Status::Suspect)];
+    let parts = world.registry.difference(set("a", "s", next.clone()));
+    assert_eq!(parts[0].put, next[1..]);
+    assert_eq!(parts[0].remove, [instance("c")]);
+    world.sync(next);
+    assert_eq!(world.ids(), ["a", "b"]);
+    assert_eq!(world.status("s", "b"), Some(Status::Suspect));
+}
+
+#[test]
+fn set_that_needs_several_commands_decides_as_one() {
+    let metadata = Metadata::new([("key".to_owned(), "x".repeat(500))].into()).unwrap();
+    let large = |number: usize| SyncedInstance {
+        metadata: metadata.clone(),
+        address: Address::parse(&format!("127.0.0.1:{}", number + 1)).unwrap(),
+        ..ready(
+            if number < 1_999 { "v1" } else { "v2" },
+            &format!("i{number}"),
+        )
+    };
+    let mut world = World::default();
+    assert!(world.sync((0..2_000).map(large).collect()).is_empty());
+    assert!(world.registry.applied().index > 1);
+    assert_eq!(world.ids().len(), 2_000);
+    assert!(world.is_guessed());
+}
+
+#[test]
+fn service_belongs_to_its_first_namespace_until_it_is_forgotten() {
+    let mut world = World::default();
+    assert_eq!(
+        world.sync(vec![ready("v1", "a"), of_test("v1", "t")]),
+        ["t"]
+    );
+    assert_eq!(world.send(set("b", "s", vec![ready("v1", "b")])).1, ["b"]);
+    assert_eq!(world.sync(vec![of_test("v1", "t")]), ["t"]);
+    assert!(world.ids().is_empty());
+    world.ask(&forget(&["s"])).unwrap();
+    assert!(world.sync(vec![of_test("v1", "t")]).is_empty());
+}
+
+#[test]
+fn existing_service_takes_instances_of_a_namespace_only_while_it_is_allowed() {
+    let mut world = World::with(&[("v1", 1)]);
+    assert_eq!(world.sync(vec![ready("v1", "a")]), ["a"]);
+    world.ask(&allow("s", "a/shop", false, change())).unwrap();
+    assert!(world.sync(vec![ready("v1", "a")]).is_empty());
+    world.ask(&allow("s", "a/shop", true, change())).unwrap();
+    assert_eq!(world.ids(), ["v1-0"]);
+    assert_eq!(world.sync(vec![ready("v1", "a")]), ["a"]);
+}
+
+#[test]
+fn sources_and_leases_cannot_change_the_instances_of_each_other() {
+    let mut world = World::with(&[("v1", 1)]);
+    for namespace in ["a/shop", "b/shop"] {
+        world.ask(&allow("s", namespace, false, change())).unwrap();
+    }
+    world.send(set("b", "s", vec![ready("v1", "b")]));
+    let stolen = ["b", "v1-0"].map(|id| pod("v1", id, Status::Draining));
+    assert_eq!(world.sync(stolen.into()), ["b", "v1-0"]);
+    let mut removal = set("a", "s", Vec::new());
+    removal.remove = vec![instance("b"), instance("v1-0")];
+    world.ask(&Command::SyncInstances(removal)).unwrap();
+
+    let lease = world.lease("s", "b");
+    let taken = world.refused(&register("s", "v1", "b"));
+    assert!(matches!(taken, Rejection::IdTaken { .. }));
+    world.refused(&set_status(lease.clone(), DeclaredStatus::Draining));
+    world.ask(&suspect(vec![lease.clone()])).unwrap();
+    world.ask(&deregister(lease)).unwrap();
+    for id in ["b", "v1-0"] {
+        assert_eq!(world.status("s", id), Some(Status::Ready));
+    }
+}
+
+#[test]
+fn set_of_an_earlier_leader_is_refused() {
+    let mut late = set("a", "s", vec![ready("v1", "a")]);
+    late.term -= 1;
+    let refused = World::default().refused(&Command::SyncInstances(late));
+    assert_eq!(refused, Rejection::OtherLeader);
+}
+
+#[test]
+fn torn_down_group_drains_until_its_last_instance_is_gone() {
+    let mut world = World::default();
+    world.sync(vec![ready("v2", "new"), ready("v1", "old")]);
+    let outcome = world.ask(&teardown("s", "v1", change())).unwrap();
+    let Outcome::TornDown {
+        instances: 0,
+        warnings,
+        ..
+    } = outcome
+    else {
+        panic!("{outcome:?}");
+    };
+    assert!(warnings[0].ends_with("delete deployment/v1 in a/shop"));
+    assert_eq!(world.status("s", "old"), Some(Status::Draining));
+
+    world.sync(vec![ready("v2", "new"), ready("v1", "replacement")]);
+    assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE");
+    assert_eq!(world.status("s", "replacement"), Some(Status::Draining));
+    world.sync(vec![ready("v2", "new")]);
+    assert_eq!(world.groups("s"), "v2:ACTIVE");
+}
+
+#[test]
+fn drain_by_an_operator_stays_when_the_source_changes_the_status() {
+    let mut world = World::default();
+    world.sync(vec![ready("v1", "a"), pod("v1", "b", Status::Starting)]);
+    let drain = adjust("s", "b", Adjustment::Drain(None));
+    world.ask(&drain).unwrap();
+    world.sync(vec![ready("v1", "a"), ready("v1", "b")]);
+    assert_eq!(world.status("s", "b"), Some(Status::Draining));
+}
+
+#[test]
+fn route_for_several_groups_is_a_guess_until_an_operator_confirms_it() {
+    let mut world = World::default();
+    world.sync(vec![ready("v2", "b"), ready("v1", "a")]);
+    assert_eq!(world.weights("s"), "v2=10000");
+    assert!(world.is_guessed());
+    world.shift(switch("v2")).unwrap();
+    assert!(!world.is_guessed());
+
+    let mut world = World::default();
+    world.sync(vec![ready("v1", "a")]);
+    world.sync(vec![ready("v1", "a"), ready("v2", "b")]);
+    assert!(!world.is_guessed());
+}
+
+#[test]
+fn empty_registry_gets_route_rollbacks_teardowns_and_namespaces_from_the_source() {
+    let pods = vec![
+        of_test("v0", "t"),
+        ready("v1", "a"),
+        ready("v2", "b"),
+        ready("v3", "c"),
+    ];
+    let report = SyncInstances {
+        known: Some(Box::new(lost())),
+        ..set("a", "s", pods)
+    };
+    // An instance with a lease may register before the source is there.
+    let mut second = World::default();
+    let first = register_knowing("v2", "machine", lost().route);
+    second.ask(&first).unwrap();
+    for mut world in [World::default(), second] {
+        let mut report = report.clone();
+        let found = world.registry.service(&service("s"));
+        report.at_ms = found.map_or(0, |found| found.history().next().unwrap().at_ms);
+        assert_eq!(world.send(report).1, ["t"]);
+        assert_eq!(world.groups("s"), "v1:RETIRING v2:ACTIVE v3:ROLLED_BACK");
+        assert_eq!(world.status("s", "a"), Some(Status::Draining));
+        assert!(!world.is_guessed());
+        assert_eq!(reborn(&world.registry), world.registry);
+    }
+}
+
+#[test]
+fn report_of_a_lost_cluster_gives_no_access_to_an_existing_service() {
+    let mut world = World::with(&[("v1", 1)]);
+    let forged = SyncInstances {
+        known: Some(Box::new(lost())),
+        ..set("a", "s", vec![ready("v2", "b")])
+    };
+    assert_eq!(world.send(forged), (false, vec!["b".to_owned()]));
+    assert_eq!(world.weights("s"), "v1=10000");
+}
+
+#[test]
+fn removal_of_a_source_needs_force_if_a_service_has_no_other_instance() {
+    let mut world = World::default();
+    world.sync(vec![ready("v1", "a")]);
+    let refused = world.refused(&remove_source("a", change()));
+    assert!(matches!(refused, Rejection::LastReady { .. }));
+    let unknown = world.refused(&remove_source("typo", forced()));
+    assert!(matches!(unknown, Rejection::NotFound(_)));
+    world.ask(&remove_source("a", forced())).unwrap();
+    assert!(world.ids().is_empty());
+}

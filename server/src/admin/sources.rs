@@ -1,0 +1,101 @@
+//! What operators see of sources, and their decisions about them.
+
+use tokio::time::Instant;
+use tonic::Status;
+use trimtab_proto::v1::{
+    AllowSourceRequest, AllowedNamespace, ListSourcesResponse, RemoveSourceRequest, SourceChange,
+    SourceStatus,
+};
+use trimtab_registry::command::Command;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::service::Service;
+use trimtab_registry::text::Identity;
+
+use crate::admin::Admin;
+use crate::admin::alarms::cluster::self_declared_leader;
+use crate::admin::changes::is_dry_run;
+use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, unexpected_outcome};
+
+impl Admin {
+    /// Lists the sources as the leader sees them, and the allowed namespaces.
+    pub(crate) async fn list_sources(&self) -> Result<ListSourcesResponse, Status> {
+        self.context.handle.read_barrier().await?;
+        let replicas = self.cluster_status().await.replicas;
+        let leader = self_declared_leader(&replicas);
+        let leader = (replicas.into_iter().find(|other| Some(other.id) == leader))
+            .ok_or_else(|| Status::unavailable("the leader does not answer; try again"))?;
+        let registry = self.context.handle.registry();
+        let allowed = registry.allowed().flat_map(|(service, namespaces)| {
+            namespaces.iter().map(move |from| AllowedNamespace {
+                service: service.to_string(),
+                source: from.source.to_string(),
+                namespace: from.namespace.to_string(),
+            })
+        });
+        Ok(ListSourcesResponse {
+            sources: leader.sources,
+            allowed: allowed.collect(),
+        })
+    }
+
+    /// Allows or denies a namespace in a service.
+    pub(crate) async fn allow_source(
+        &self,
+        client: Identity,
+        request: AllowSourceRequest,
+    ) -> Result<SourceChange, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::allow_source(request, client, self.context.now_ms());
+        let command = Command::AllowSource(command.map_err(from_invalid)?);
+        self.change_source(command, dry_run).await
+    }
+
+    /// Removes the instances of a source.
+    pub(crate) async fn remove_source(
+        &self,
+        client: Identity,
+        request: RemoveSourceRequest,
+    ) -> Result<SourceChange, Status> {
+        let dry_run = is_dry_run(request.options.as_ref());
+        let command = convert::remove_source(request, client, self.context.now_ms());
+        let command = Command::RemoveSource(command.map_err(from_invalid)?);
+        self.change_source(command, dry_run).await
+    }
+
+    async fn change_source(&self, command: Command, dry_run: bool) -> Result<SourceChange, Status> {
+        match self.decide(command, dry_run).await? {
+            Outcome::SourceChanged { changed, removed } => Ok(SourceChange {
+                changed,
+                removed,
+                dry_run,
+            }),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+}
+
+/// The sources that have instances or are connected, if this replica leads. Only the instances of
+/// the wanted ones are counted.
+pub(super) fn statuses(
+    context: &Context,
+    is_wanted: fn(&SourceStatus) -> bool,
+) -> Vec<SourceStatus> {
+    let registry = context.handle.registry();
+    let all = context.sources.statuses(Instant::now(), registry.sources());
+    let wanted = all.into_iter().filter(|(_, status)| is_wanted(status));
+    let counted = wanted.map(|(name, status)| {
+        let instances = registry.services_of(&name).flat_map(Service::instances);
+        let own = instances.filter(|instance| instance.is_of_source(&name));
+        SourceStatus {
+            instances: own.count() as u32,
+            ..status
+        }
+    });
+    let is_connected =
+        |status: &SourceStatus| !status.active.is_empty() || !status.standby.is_empty();
+    counted
+        .filter(|status| status.instances > 0 || is_connected(status))
+        .collect()
+}

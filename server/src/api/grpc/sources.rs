@@ -1,0 +1,72 @@
+//! `trimtab.v1.Sources`: sources send their instances, and operators decide about them.
+
+mod session;
+mod write;
+
+use futures_util::stream::{self, BoxStream};
+use tonic::{Request, Response, Status, Streaming};
+use trimtab_proto::v1::sources_server::Sources;
+use trimtab_proto::v1::{
+    AllowSourceRequest, ListSourcesRequest, ListSourcesResponse, RemoveSourceRequest, SourceChange,
+    SyncRequest, SyncResponse,
+};
+
+use crate::admin::Admin;
+use crate::api::grpc::sources::session::Session;
+use crate::auth::client_connection::ClientConnection;
+use crate::replica::context::Context;
+
+#[derive(Debug)]
+pub(crate) struct SourcesService {
+    context: Context,
+    admin: Admin,
+}
+
+impl SourcesService {
+    pub(crate) fn new(context: Context, admin: Admin) -> SourcesService {
+        SourcesService { context, admin }
+    }
+}
+
+#[tonic::async_trait]
+impl Sources for SourcesService {
+    type SyncStream = BoxStream<'static, Result<SyncResponse, Status>>;
+
+    async fn sync(
+        &self,
+        request: Request<Streaming<SyncRequest>>,
+    ) -> Result<Response<Self::SyncStream>, Status> {
+        let client = ClientConnection::of(request.extensions())?;
+        let session = Session::new(self.context.clone(), client, request.into_inner());
+        let responses = stream::try_unfold(session, |mut session| async move {
+            let response = session.next().await?;
+            Ok(response.map(|response| (response, session)))
+        });
+        Ok(Response::new(Box::pin(responses)))
+    }
+
+    async fn list_sources(
+        &self,
+        _: Request<ListSourcesRequest>,
+    ) -> Result<Response<ListSourcesResponse>, Status> {
+        self.admin.list_sources().await.map(Response::new)
+    }
+
+    async fn allow_source(
+        &self,
+        request: Request<AllowSourceRequest>,
+    ) -> Result<Response<SourceChange>, Status> {
+        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let response = self.admin.allow_source(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+
+    async fn remove_source(
+        &self,
+        request: Request<RemoveSourceRequest>,
+    ) -> Result<Response<SourceChange>, Status> {
+        let client = ClientConnection::of(request.extensions())?.proven()?;
+        let response = self.admin.remove_source(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+}

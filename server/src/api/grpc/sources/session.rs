@@ -1,0 +1,192 @@
+//! One stream of a source.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tonic::{Status, Streaming};
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::sync_response::Response;
+use trimtab_proto::v1::{
+    KnownService, ServiceInstances, SourceServices, SyncOpen, SyncRequest, SyncResponse, SyncState,
+};
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::printable::{chosen_name, shortened};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::source::SourceName;
+
+use crate::api::grpc::sources::write::{Writer, ended};
+use crate::auth::client_connection::ClientConnection;
+use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
+use crate::replica::sources::StreamKey;
+
+const PROBLEM_BYTES_MAX: usize = 512;
+
+/// The revision of a route, the allowed namespaces, and the groups that are being torn down.
+type Known = (Revision, Vec<String>, Vec<String>);
+
+pub(super) struct Session {
+    context: Context,
+    client: Arc<ClientConnection>,
+    requests: Streaming<SyncRequest>,
+    /// `None` before `open`.
+    key: Option<StreamKey>,
+    responses: VecDeque<Response>,
+    /// What was sent last about each service.
+    known: BTreeMap<ServiceName, Known>,
+    /// The revision of the registry at which `known` was compared.
+    known_at: Revision,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        if let Some(key) = &self.key {
+            self.context.sources.close(key);
+        }
+    }
+}
+
+impl Session {
+    pub(super) fn new(
+        context: Context,
+        client: Arc<ClientConnection>,
+        requests: Streaming<SyncRequest>,
+    ) -> Session {
+        Session {
+            context,
+            client,
+            requests,
+            key: None,
+            responses: VecDeque::new(),
+            known: BTreeMap::new(),
+            known_at: Revision::default(),
+        }
+    }
+
+    /// The next response. `None` when the source has ended the stream.
+    pub(super) async fn next(&mut self) -> Result<Option<SyncResponse>, Status> {
+        while self.responses.is_empty() {
+            let request = tokio::select! {
+                () = self.context.stop.cancelled() => {
+                    return Err(Status::unavailable("this replica stops; use another one"));
+                }
+                () = self.client.leaving.cancelled() => {
+                    return Err(Status::unavailable("connect again, with the newest certificate"));
+                }
+                request = self.requests.message() => request?,
+            };
+            let Some(request) = request else {
+                return Ok(None);
+            };
+            self.handle(request.request).await?;
+        }
+        let response = self.responses.pop_front();
+        Ok(Some(SyncResponse { response }))
+    }
+
+    async fn handle(&mut self, request: Option<Request>) -> Result<(), Status> {
+        let key = match (self.key.clone(), &request) {
+            (Some(key), _) => key,
+            (None, Some(Request::Open(open))) => return self.open(open),
+            (None, _) => return Err(Status::invalid_argument("the first request must be `open`")),
+        };
+        let writer = Writer {
+            context: self.context.clone(),
+            key: key.clone(),
+            identity: self.client.proven()?,
+        };
+        let response = match request {
+            Some(Request::Heartbeat(heartbeat)) => {
+                let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
+                let active = (self.context.sources).heartbeat(Instant::now(), &key, problem);
+                let active = active.map_err(|reason| ended(&self.context, reason))?;
+                self.add_known(&key.source);
+                self.state(active)
+            }
+            Some(Request::Instances(set)) => Response::Result(writer.write(set).await?),
+            Some(Request::Services(services)) => {
+                remove_others(writer, services).await?;
+                self.state(true)
+            }
+            Some(Request::Open(_)) | None => {
+                let rule =
+                    "a request after `open` must have `heartbeat`, `instances` or `services`";
+                return Err(Status::invalid_argument(rule));
+            }
+        };
+        self.responses.push_back(response);
+        Ok(())
+    }
+
+    fn open(&mut self, open: &SyncOpen) -> Result<(), Status> {
+        let source = SourceName::parse(&open.source).map_err(from_invalid)?;
+        self.client.require_source(source.as_str())?;
+        self.client.add_use(|| format!("source {source}"));
+        let process = match chosen_name(&open.process) {
+            name if name.is_empty() => self.client.address.to_string(),
+            name => name,
+        };
+        let key = self.context.sources.open(Instant::now(), source, process);
+        let key = key.map_err(|reason| ended(&self.context, reason))?;
+        self.add_known(&key.source);
+        self.key = Some(key);
+        Ok(())
+    }
+
+    fn state(&self, active: bool) -> Response {
+        let cluster_id = self.context.handle.cluster_id();
+        Response::State(SyncState { active, cluster_id })
+    }
+
+    /// Adds a response for each service of the source whose [`KnownService`] has changed.
+    fn add_known(&mut self, source: &SourceName) {
+        let registry = self.context.handle.registry();
+        let revision = registry.applied().revision();
+        if std::mem::replace(&mut self.known_at, revision) == revision {
+            return;
+        }
+        let mut before = std::mem::take(&mut self.known);
+        for service in registry.services_of(source) {
+            let allowed = registry.allowed_in(service.name()).iter();
+            let own = allowed.filter(|from| from.source == *source);
+            let retiring = service.groups().filter(|group| group.retiring);
+            let known: Known = (
+                service.route_revision(),
+                own.map(|from| from.namespace.to_string()).collect(),
+                retiring.map(|group| group.name.to_string()).collect(),
+            );
+            if before.remove(service.name()).as_ref() != Some(&known)
+                && let Some(view) = service.view()
+            {
+                let cluster = self.context.handle.cluster_id();
+                self.responses.push_back(Response::Known(KnownService {
+                    route: Some(convert::known_route(cluster, &view)),
+                    namespaces: known.1.clone(),
+                    retiring_groups: known.2.clone(),
+                }));
+            }
+            self.known.insert(service.name().clone(), known);
+        }
+    }
+}
+
+/// Removes the instances that the source has of services that are not in its list.
+async fn remove_others(writer: Writer, kept: SourceServices) -> Result<(), Status> {
+    // The last active stream may have added a service just now.
+    drop(writer.lock().await?);
+    let registry = writer.context.handle.registry();
+    let kept: BTreeSet<String> = kept.services.into_iter().collect();
+    let names = registry.services_of(&writer.key.source);
+    let names = names.map(|service| service.name().to_string());
+    let others: Vec<String> = names.filter(|name| !kept.contains(name)).collect();
+    for service in others {
+        let empty = ServiceInstances {
+            service,
+            ..ServiceInstances::default()
+        };
+        writer.clone().write(empty).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,155 @@
+//! Writes the set of instances that a source has sent for one service.
+
+use std::collections::BTreeSet;
+
+use tokio::sync::OwnedMutexGuard;
+use tonic::Status;
+use trimtab_proto::v1::{
+    KnownService, RefusedInstance, ServiceInstances, SourceInstance, SyncResult,
+};
+use trimtab_registry::command::Command;
+use trimtab_registry::name::ServiceName;
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::source::{SyncInstances, SyncedInstance};
+use trimtab_registry::state::Registry;
+use trimtab_registry::text::Identity;
+
+use crate::convert;
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, from_rejection, unexpected_outcome};
+use crate::replica::sources::{Ended, StreamKey};
+
+/// Writes for one stream.
+#[derive(Clone)]
+pub(super) struct Writer {
+    pub(super) context: Context,
+    pub(super) key: StreamKey,
+    pub(super) identity: Identity,
+}
+
+impl Writer {
+    /// Makes the registry equal to the set. An invalid instance is refused, and the others are
+    /// written.
+    pub(super) async fn write(self, set: ServiceInstances) -> Result<SyncResult, Status> {
+        // The task keeps the lock until its commands are applied, also if the stream breaks.
+        let written = tokio::spawn(async move {
+            let _lock = self.lock().await?;
+            self.write_locked(set).await
+        });
+        (written.await).map_err(|error| Status::unavailable(error.to_string()))?
+    }
+
+    /// Waits until no other set of the source is being written. Fails if the stream is not active.
+    pub(super) async fn lock(&self) -> Result<OwnedMutexGuard<()>, Status> {
+        let lock = || {
+            let lock = self.context.sources.write_lock(&self.key);
+            lock.map_err(|reason| ended(&self.context, reason))
+        };
+        let guard = lock()?.lock_owned().await;
+        lock().map(|_| guard)
+    }
+
+    async fn write_locked(&self, set: ServiceInstances) -> Result<SyncResult, Status> {
+        let mut result = SyncResult {
+            service: set.service,
+            ..SyncResult::default()
+        };
+        let service = match convert::new_service(&result.service) {
+            Ok(service) => service,
+            Err(invalid) => {
+                let refuse = |wire| refused(&id_of(wire), &invalid);
+                result.refused = set.instances.iter().map(refuse).collect();
+                return Ok(result);
+            }
+        };
+        let (handle, at_ms) = (&self.context.handle, self.context.now_ms());
+        let is_of_use = |known: &KnownService| {
+            (known.route.as_ref()).is_some_and(|route| route.cluster_id != handle.cluster_id())
+        };
+        let known = set.known.filter(is_of_use);
+        let known = known.map(|known| convert::reported_service(known, at_ms));
+        let complete = SyncInstances {
+            term: self.key.term,
+            source: self.key.source.clone(),
+            put: self.valid(&service, set.instances, &mut result.refused),
+            service,
+            remove: Vec::new(),
+            known: known.transpose().map_err(from_invalid)?.map(Box::new),
+            identity: self.identity.clone(),
+            at_ms,
+        };
+        let parts = handle.read(|registry| registry.difference(complete));
+        for part in parts.await? {
+            // A command that changes nothing stays out of the log.
+            let plan = move |registry: &Registry| {
+                let command = Command::SyncInstances(part);
+                registry.plan(&command).map(|outcome| (command, outcome))
+            };
+            let (command, mut outcome) = handle.read(plan).await?.map_err(from_rejection)?;
+            if matches!(outcome, Outcome::Synced { changed: true, .. }) {
+                outcome = handle.propose(command).await?;
+            }
+            let Outcome::Synced {
+                revision,
+                refused: rejections,
+                ..
+            } = outcome
+            else {
+                return Err(unexpected_outcome(&outcome));
+            };
+            result.revision = revision.0;
+            let rejections = rejections.iter();
+            (result.refused).extend(rejections.map(|(id, reason)| refused(id.as_str(), reason)));
+        }
+        Ok(result)
+    }
+
+    /// Converts the instances. Adds those that cannot be used to `invalid`.
+    fn valid(
+        &self,
+        service: &ServiceName,
+        instances: Vec<SourceInstance>,
+        invalid: &mut Vec<RefusedInstance>,
+    ) -> Vec<SyncedInstance> {
+        let mut ids = BTreeSet::new();
+        let mut check = |wire| {
+            let instance = convert::synced_instance(service, wire);
+            let instance = instance.map_err(|invalid| invalid.to_string())?;
+            if !ids.insert(instance.id.clone()) {
+                return Err("its id must occur only once".to_owned());
+            }
+            let too_large = self.context.size_refusal(service, &instance.group);
+            too_large.map_or(Ok(instance), Err)
+        };
+        let checked = instances.into_iter().filter_map(|wire| {
+            let id = id_of(&wire);
+            let checked = check(wire).map_err(|reason| invalid.push(refused(&id, reason)));
+            checked.ok()
+        });
+        checked.collect()
+    }
+}
+
+fn id_of(wire: &SourceInstance) -> String {
+    let instance = wire.instance.as_ref();
+    instance.map_or_else(String::new, |instance| instance.id.clone())
+}
+
+fn refused(id: &str, reason: impl ToString) -> RefusedInstance {
+    RefusedInstance {
+        instance_id: id.to_owned(),
+        reason: reason.to_string(),
+    }
+}
+
+pub(super) fn ended(context: &Context, reason: Ended) -> Status {
+    match reason {
+        Ended::NotLeader => Status::unavailable(format!(
+            "replica {} is not the leader; use another endpoint",
+            context.id
+        )),
+        Ended::Replaced => {
+            Status::aborted("this stream of the source is not the active one; open a new stream")
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Converts the messages of sources.
+
+use trimtab_proto::v1::{self, InstanceStatus};
+use trimtab_registry::instance::{Capacity, Metadata, Status};
+use trimtab_registry::limits::{GROUPS_MAX, NAMESPACES_MAX};
+use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::source::{
+    AllowSource, KnownService, Namespace, Origin, RemoveSource, SourceName, SourceNamespace,
+    SyncedInstance, Workload,
+};
+use trimtab_registry::text::Identity;
+use trimtab_tls::roles::TRUST_DOMAIN;
+
+use super::instance::new_service;
+use super::route::{change_options, reported_route};
+
+pub(crate) fn synced_instance(
+    service: &ServiceName,
+    wire: v1::SourceInstance,
+) -> Result<SyncedInstance, Invalid> {
+    let instance = wire.instance.unwrap_or_default();
+    let status = match instance.status() {
+        InstanceStatus::Starting => Status::Starting,
+        InstanceStatus::Ready => Status::Ready,
+        InstanceStatus::Suspect => Status::Suspect,
+        InstanceStatus::Draining => Status::Draining,
+        InstanceStatus::Unspecified => return Err(Invalid::new("status", "", "must be set")),
+    };
+    let identity = || TlsIdentity::parse(&format!("spiffe://{TRUST_DOMAIN}/service/{service}"));
+    Ok(SyncedInstance {
+        id: InstanceId::parse(&instance.id)?,
+        group: GroupName::parse(&instance.group)?,
+        address: Address::parse(&instance.address)?,
+        zone: Zone::parse(&instance.zone)?,
+        capacity: match instance.capacity {
+            0 => Capacity::default(),
+            capacity => Capacity::new(capacity)?,
+        },
+        metadata: Metadata::new(instance.metadata)?,
+        status,
+        tls_identity: wire.tls.then(identity).transpose()?,
+        namespace: Namespace::parse(&wire.namespace)?,
+        workload: Workload::parse(&wire.workload)?,
+    })
+}
+
+/// Converts what a source reports about a service of a lost cluster.
+pub(crate) fn reported_service(
+    wire: v1::KnownService,
+    at_ms: u64,
+) -> Result<KnownService, Invalid> {
+    let namespaces = wire.namespaces.iter().take(NAMESPACES_MAX);
+    let retiring = wire.retiring_groups.iter().take(GROUPS_MAX);
+    Ok(KnownService {
+        route: reported_route(wire.route.unwrap_or_default(), at_ms)?,
+        namespaces: (namespaces.map(|name| Namespace::parse(name))).collect::<Result<_, _>>()?,
+        retiring: (retiring.map(|name| GroupName::parse(name))).collect::<Result<_, _>>()?,
+    })
+}
+
+pub(crate) fn origin(origin: &Origin) -> v1::InstanceOrigin {
+    v1::InstanceOrigin {
+        source: origin.from.source.to_string(),
+        namespace: origin.from.namespace.to_string(),
+        workload: origin.workload.to_string(),
+    }
+}
+
+pub(crate) fn allow_source(
+    request: v1::AllowSourceRequest,
+    identity: Identity,
+    at_ms: u64,
+) -> Result<AllowSource, Invalid> {
+    Ok(AllowSource {
+        service: new_service(&request.service)?,
+        from: SourceNamespace {
+            source: SourceName::parse(&request.source)?,
+            namespace: Namespace::parse(&request.namespace)?,
+        },
+        deny: request.deny,
+        change: change_options(request.options, identity, at_ms)?,
+    })
+}
+
+pub(crate) fn remove_source(
+    request: v1::RemoveSourceRequest,
+    identity: Identity,
+    at_ms: u64,
+) -> Result<RemoveSource, Invalid> {
+    Ok(RemoveSource {
+        source: SourceName::parse(&request.source)?,
+        change: change_options(request.options, identity, at_ms)?,
+    })
+}

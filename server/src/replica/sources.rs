@@ -1,0 +1,299 @@
+//! The streams of sources on the leader, and which one of each source is active.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use trimtab_proto::v1::SourceStatus;
+use trimtab_registry::source::SourceName;
+
+use crate::convert;
+use crate::raft::status::ConsensusStatus;
+
+/// An active stream is replaced after this time without a heartbeat that has no problem.
+const REPLACED_AFTER: Duration = Duration::from_secs(10);
+
+/// The streams of all sources. Empty on a replica that does not lead.
+#[derive(Debug, Default)]
+pub struct SourceStreams(Mutex<Option<Leading>>);
+
+#[derive(Debug)]
+struct Leading {
+    term: u64,
+    since: Instant,
+    next_id: u64,
+    sources: BTreeMap<SourceName, Source>,
+}
+
+#[derive(Debug, Default)]
+struct Source {
+    streams: BTreeMap<u64, Stream>,
+    active: Option<u64>,
+    /// The last heartbeat without a problem.
+    healthy_at: Option<Instant>,
+    /// Held while a set is compared and written. So a new active stream sees all writes of the last
+    /// one.
+    writing: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Debug)]
+struct Stream {
+    process: String,
+    heard_at: Instant,
+    healthy_at: Option<Instant>,
+    problem: String,
+}
+
+/// Identifies a stream.
+#[derive(Clone, Debug)]
+pub(crate) struct StreamKey {
+    pub(crate) source: SourceName,
+    pub(crate) term: u64,
+    id: u64,
+}
+
+/// Why a stream has ended.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Ended {
+    NotLeader,
+    /// Another stream has become active in its place.
+    Replaced,
+}
+
+impl SourceStreams {
+    /// Ends all streams of an earlier term.
+    pub(crate) fn role_changed(&self, now: Instant, status: &ConsensusStatus) {
+        let term = (status.is_leader() && status.leads_up_to_date).then_some(status.term);
+        self.lead(now, term);
+    }
+
+    fn lead(&self, now: Instant, term: Option<u64>) {
+        let mut leading = self.0.lock();
+        if leading.as_ref().map(|leading| leading.term) != term {
+            *leading = term.map(|term| Leading {
+                term,
+                since: now,
+                next_id: 0,
+                sources: BTreeMap::new(),
+            });
+        }
+    }
+
+    /// Adds a stream that is not active yet.
+    pub(crate) fn open(
+        &self,
+        now: Instant,
+        source: SourceName,
+        process: String,
+    ) -> Result<StreamKey, Ended> {
+        let mut leading = self.0.lock();
+        let leading = leading.as_mut().ok_or(Ended::NotLeader)?;
+        leading.next_id += 1;
+        let (term, id) = (leading.term, leading.next_id);
+        let stream = Stream {
+            process,
+            heard_at: now,
+            healthy_at: None,
+            problem: String::new(),
+        };
+        let streams = &mut leading.sources.entry(source.clone()).or_default().streams;
+        streams.insert(id, stream);
+        Ok(StreamKey { source, term, id })
+    }
+
+    pub(crate) fn close(&self, key: &StreamKey) {
+        // A stream that has ended is not in the table.
+        let _ = self.with(key, |source| source.streams.remove(&key.id));
+    }
+
+    /// Records a heartbeat. `problem` is empty if there is none. Returns whether the stream is
+    /// active.
+    pub(crate) fn heartbeat(
+        &self,
+        now: Instant,
+        key: &StreamKey,
+        problem: String,
+    ) -> Result<bool, Ended> {
+        self.with(key, |source| {
+            let is_healthy = problem.is_empty();
+            if let Some(stream) = source.streams.get_mut(&key.id) {
+                stream.heard_at = now;
+                stream.healthy_at = is_healthy.then_some(now).or(stream.healthy_at);
+                stream.problem = problem;
+            }
+            if is_healthy {
+                source.healthy_at = Some(now);
+                source.take_over(now, key.id);
+            }
+            source.active == Some(key.id)
+        })
+    }
+
+    /// The lock for writes, if the stream is active. Ask again when it is held.
+    pub(crate) fn write_lock(&self, key: &StreamKey) -> Result<Arc<tokio::sync::Mutex<()>>, Ended> {
+        let lock = |source: &mut Source| {
+            (source.active == Some(key.id)).then(|| Arc::clone(&source.writing))
+        };
+        self.with(key, lock)?.ok_or(Ended::Replaced)
+    }
+
+    /// The status of the connected sources and of `others`, without their instances. Empty on a
+    /// replica that does not lead.
+    pub(crate) fn statuses<'a>(
+        &self,
+        now: Instant,
+        others: impl IntoIterator<Item = &'a SourceName>,
+    ) -> BTreeMap<SourceName, SourceStatus> {
+        let leading = self.0.lock();
+        let Some(leading) = leading.as_ref() else {
+            return BTreeMap::new();
+        };
+        let connected = leading.sources.iter();
+        let connected = connected.filter(|(_, source)| !source.streams.is_empty());
+        let names = connected.map(|(name, _)| name.clone());
+        let status = |name: SourceName| {
+            let status = match leading.sources.get(&name) {
+                Some(source) => source.status(now, leading.since, &name),
+                None => Source::default().status(now, leading.since, &name),
+            };
+            (name, status)
+        };
+        let names = names.chain(others.into_iter().cloned());
+        names.map(status).collect()
+    }
+
+    fn with<T>(&self, key: &StreamKey, change: impl FnOnce(&mut Source) -> T) -> Result<T, Ended> {
+        let mut leading = self.0.lock();
+        let leading = leading.as_mut().filter(|leading| leading.term == key.term);
+        let source = (leading.ok_or(Ended::NotLeader)?.sources).get_mut(&key.source);
+        let source = source.filter(|source| source.streams.contains_key(&key.id));
+        source.map(change).ok_or(Ended::Replaced)
+    }
+}
+
+impl Source {
+    /// Makes a healthy stream active, unless another active one is healthy too. That one ends,
+    /// because its process may be frozen, and may send old sets when it runs again.
+    fn take_over(&mut self, now: Instant, id: u64) {
+        let active = self.active.and_then(|id| self.streams.get(&id));
+        let healthy_at = active.and_then(|stream| stream.healthy_at);
+        if healthy_at.is_none_or(|at| now.saturating_duration_since(at) >= REPLACED_AFTER)
+            && let Some(replaced) = self.active.replace(id)
+        {
+            self.streams.remove(&replaced);
+        }
+    }
+
+    fn status(&self, now: Instant, leads_since: Instant, name: &SourceName) -> SourceStatus {
+        let age = |at: Instant| now.saturating_duration_since(at);
+        let mut status = SourceStatus {
+            name: name.to_string(),
+            silent_for: Some(convert::duration(age(self
+                .healthy_at
+                .unwrap_or(leads_since)))),
+            ..SourceStatus::default()
+        };
+        let mut is_healthy = false;
+        for (id, stream) in &self.streams {
+            if age(stream.heard_at) >= REPLACED_AFTER {
+                continue;
+            }
+            if self.active == Some(*id) {
+                status.active.clone_from(&stream.process);
+            } else {
+                status.standby.push(stream.process.clone());
+            }
+            if stream.problem.is_empty() {
+                is_healthy |= stream.healthy_at.is_some();
+            } else {
+                status.problem.clone_from(&stream.problem);
+            }
+        }
+        if is_healthy {
+            status.problem.clear();
+        }
+        status
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Leader {
+        streams: SourceStreams,
+        began: Instant,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            let (streams, began) = (SourceStreams::default(), Instant::now());
+            streams.lead(began, Some(1));
+            Leader { streams, began }
+        }
+
+        fn at(&self, second: u64) -> Instant {
+            self.began + Duration::from_secs(second)
+        }
+
+        fn open(&self, process: &str) -> StreamKey {
+            let opened = self.streams.open(self.began, name(), process.to_owned());
+            opened.expect("it leads")
+        }
+
+        fn beat(&self, second: u64, key: &StreamKey, problem: &str) -> Result<bool, Ended> {
+            (self.streams).heartbeat(self.at(second), key, problem.to_owned())
+        }
+
+        fn status(&self, second: u64) -> SourceStatus {
+            let mut all = self.streams.statuses(self.at(second), [&name()]);
+            all.remove(&name()).expect("it leads")
+        }
+    }
+
+    fn name() -> SourceName {
+        SourceName::parse("prod").expect("valid")
+    }
+
+    #[test]
+    fn silent_stream_is_replaced_and_cannot_write_again() {
+        let leader = Leader::new();
+        let (a, b) = (leader.open("a"), leader.open("b"));
+        assert_eq!(leader.beat(0, &a, ""), Ok(true));
+        assert_eq!(leader.beat(9, &b, ""), Ok(false));
+        assert!(leader.streams.write_lock(&b).is_err());
+        assert_eq!(leader.beat(10, &b, ""), Ok(true));
+        assert_eq!(leader.beat(11, &a, ""), Err(Ended::Replaced));
+        leader.streams.close(&b);
+        assert!(leader.streams.write_lock(&a).is_err());
+        assert_eq!(leader.beat(12, &leader.open("c"), ""), Ok(true));
+    }
+
+    #[test]
+    fn stream_with_a_problem_does_not_become_active_and_counts_as_silent() {
+        let leader = Leader::new();
+        let (a, b) = (leader.open("a"), leader.open("b"));
+        assert_eq!(leader.beat(1, &a, ""), Ok(true));
+        assert_eq!(leader.beat(40, &a, "no apiserver"), Ok(true));
+        assert_eq!(leader.beat(40, &b, "no apiserver"), Ok(false));
+        let status = leader.status(41);
+        assert_eq!(status.silent_for.map(|time| time.seconds), Some(40));
+        assert_eq!((&*status.active, &*status.problem), ("a", "no apiserver"));
+        assert_eq!(leader.beat(42, &b, ""), Ok(true));
+        assert_eq!(leader.status(42).problem, "");
+    }
+
+    #[test]
+    fn streams_end_with_the_term() {
+        let leader = Leader::new();
+        let a = leader.open("a");
+        assert_eq!(leader.beat(0, &a, ""), Ok(true));
+        leader.streams.lead(leader.at(5), Some(2));
+        let b = leader.open("b");
+        assert_eq!(leader.beat(6, &a, ""), Err(Ended::NotLeader));
+        leader.streams.close(&a);
+        assert_eq!(leader.beat(6, &b, ""), Ok(true));
+    }
+}

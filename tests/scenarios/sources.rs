@@ -1,0 +1,134 @@
+//! Sources over real sockets: one active stream, changes of the leader, and rights.
+
+use tonic::Code;
+use tonic::transport::{Channel, Endpoint};
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::{AlarmKind, SourceInstance, SourceServices};
+use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::eventually;
+use trimtab_tests::source::{SourceStream, pod};
+
+fn channel(cluster: &Cluster, id: u64) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.address(id)));
+    endpoint.expect("a URI").connect_lazy()
+}
+
+/// Tries the replicas until a stream is active, as a sync does.
+async fn active(cluster: &Cluster, connect: impl Fn(u64) -> Channel) -> SourceStream {
+    let open = async || {
+        for id in cluster.running() {
+            if let Ok(mut stream) = SourceStream::open(connect(id), "a", "first").await
+                && matches!(stream.heartbeat().await, Ok(true))
+            {
+                return Some(stream);
+            }
+        }
+        None
+    };
+    let stream = eventually("an active stream", open, Option::is_some).await;
+    stream.expect("it is there")
+}
+
+async fn instances(cluster: &Cluster, service: &str) -> Vec<String> {
+    let described = cluster.operator().describe(service).await;
+    let details = described.expect("described").instances;
+    let ids = details.iter().map(|detail| detail.instance().id.clone());
+    ids.collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_stream_waits_and_its_equal_set_makes_no_revision() {
+    let cluster = Cluster::start(1).await;
+    let pods = [pod("v1", "a"), pod("v1", "b")];
+    let mut first = active(&cluster, |id| channel(&cluster, id)).await;
+    first.sync("catalog", &pods).await.expect("committed");
+    let open = async || {
+        let stream = SourceStream::open(channel(&cluster, 1), "a", "second").await;
+        stream.expect("open")
+    };
+
+    let early = open().await.sync("catalog", &[]).await;
+    assert_eq!(early.expect_err("not active").code(), Code::Aborted);
+    let mut second = open().await;
+    assert!(first.heartbeat().await.expect("answered"));
+    assert!(!second.heartbeat().await.expect("answered"));
+    assert!(second.known.contains_key("catalog"));
+    let listed = cluster.operator().sources().await.expect("listed");
+    let source = &listed.sources[0];
+    assert_eq!((&*source.active, source.instances), ("first", 2));
+    assert_eq!(source.standby, ["second"]);
+
+    let before = cluster.status(1).await[0].commit_index;
+    drop(first);
+    let beat = async || second.heartbeat().await.expect("answered");
+    eventually("the second stream is active", beat, |active| *active).await;
+    let result = second.sync("catalog", &pods).await.expect("compared");
+    assert_eq!(result.refused, []);
+    assert_eq!(cluster.status(1).await[0].commit_index, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instances_stay_over_a_change_of_the_leader_and_orphans_leave_with_the_list() {
+    let mut cluster = Cluster::start(3).await;
+    let mut stream = active(&cluster, |id| channel(&cluster, id)).await;
+    for service in ["cart", "catalog"] {
+        let pods = [pod("v1", service)];
+        stream.sync(service, &pods).await.expect("committed");
+    }
+    let leader = cluster.leader().await;
+    cluster.stop(leader).await;
+    stream.heartbeat().await.expect_err("the stream has ended");
+
+    let mut stream = active(&cluster, |id| channel(&cluster, id)).await;
+    let replicas = cluster.status(cluster.running()[0]).await;
+    assert!(replicas.iter().all(|replica| replica.leases == 0));
+    assert_eq!(instances(&cluster, "cart").await, ["cart"]);
+    let services = vec!["catalog".to_owned()];
+    let list = Request::Services(SourceServices { services });
+    stream.ask(list).await.expect("committed");
+    let ask = async || instances(&cluster, "cart").await;
+    eventually("the orphan is removed", ask, Vec::is_empty).await;
+    assert_eq!(instances(&cluster, "catalog").await, ["catalog"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_instance_is_refused_and_the_others_are_written() {
+    let cluster = Cluster::start(1).await;
+    let mut stream = active(&cluster, |id| channel(&cluster, id)).await;
+    let foreign = SourceInstance {
+        namespace: "test".to_owned(),
+        ..pod("v1", "c")
+    };
+    let pods = [pod("v1", "a"), pod("v 1", "b"), foreign, pod("v2", "d")];
+    let refused = stream.sync("catalog", &pods).await.expect("sent").refused;
+    let ids: Vec<&str> = refused.iter().map(|one| &*one.instance_id).collect();
+    assert_eq!(ids, ["b", "c"]);
+    let hint = "trimtab source allow catalog a/test";
+    assert!(refused[1].reason.ends_with(hint), "{refused:?}");
+    assert_eq!(instances(&cluster, "catalog").await, ["a", "d"]);
+    let result = stream.sync("v1.catalog", &pods).await.expect("sent");
+    assert_eq!(result.refused.len(), pods.len());
+
+    let described = cluster.operator().describe("catalog").await;
+    let alarms = described.expect("described").alarms;
+    let kinds: Vec<_> = alarms.iter().map(|alarm| alarm.kind()).collect();
+    assert_eq!(kinds, [AlarmKind::RouteGuessed]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their_service() {
+    let cluster = Cluster::start_secure(1).await;
+    let other = SourceStream::open(cluster.channel_as(1, "source/b"), "a", "thief").await;
+    let refused = other.expect("open").heartbeat().await;
+    assert_eq!(refused.expect_err("refused").code(), Code::PermissionDenied);
+
+    let mut stream = active(&cluster, |id| cluster.channel_as(id, "source/a")).await;
+    let mut secure = pod("v1", "a");
+    secure.tls = true;
+    secure.instance.as_mut().expect("set").tls_identity = "spiffe://trimtab/replica/1".to_owned();
+    stream.sync("catalog", &[secure]).await.expect("committed");
+    let described = cluster.operator().describe("catalog").await;
+    let details = described.expect("described").instances;
+    let identity = &details[0].instance().tls_identity;
+    assert_eq!(identity, "spiffe://trimtab/service/catalog");
+}

@@ -1,0 +1,109 @@
+//! A source that a test controls request by request.
+
+use std::collections::BTreeMap;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+use trimtab_proto::v1::sources_client::SourcesClient;
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::sync_response::Response;
+use trimtab_proto::v1::{
+    Instance, InstanceStatus, KnownService, ServiceInstances, SourceInstance, SyncHeartbeat,
+    SyncOpen, SyncRequest, SyncResponse, SyncResult,
+};
+
+use crate::cluster::address_of;
+
+/// One stream of `Sources.Sync`. Its methods fail with the status that ends the stream.
+#[derive(Debug)]
+pub struct SourceStream {
+    requests: mpsc::UnboundedSender<SyncRequest>,
+    responses: Streaming<SyncResponse>,
+    /// The last `known` of each service.
+    pub known: BTreeMap<String, KnownService>,
+}
+
+/// A READY instance of the namespace `shop`.
+pub fn pod(group: &str, id: &str) -> SourceInstance {
+    SourceInstance {
+        instance: Some(Instance {
+            id: id.to_owned(),
+            group: group.to_owned(),
+            address: address_of(id),
+            status: InstanceStatus::Ready.into(),
+            ..Instance::default()
+        }),
+        namespace: "shop".to_owned(),
+        workload: format!("deployment/catalog-{group}"),
+        tls: false,
+    }
+}
+
+impl SourceStream {
+    /// Opens a stream for a source.
+    pub async fn open(channel: Channel, source: &str, process: &str) -> Result<Self, Status> {
+        let (requests, receiver) = mpsc::unbounded_channel();
+        let mut client = SourcesClient::new(channel);
+        let responses = client.sync(UnboundedReceiverStream::new(receiver)).await?;
+        let stream = SourceStream {
+            requests,
+            responses: responses.into_inner(),
+            known: BTreeMap::new(),
+        };
+        stream.send(Request::Open(SyncOpen {
+            source: source.to_owned(),
+            process: process.to_owned(),
+        }));
+        Ok(stream)
+    }
+
+    /// Sends a heartbeat without a problem. Returns whether the stream is active.
+    pub async fn heartbeat(&mut self) -> Result<bool, Status> {
+        let heartbeat = Request::Heartbeat(SyncHeartbeat::default());
+        match self.ask(heartbeat).await? {
+            Response::State(state) => Ok(state.active),
+            other => Err(Status::internal(format!("{other:?}"))),
+        }
+    }
+
+    /// Sends all instances of a service, with what is known of it.
+    pub async fn sync(
+        &mut self,
+        service: &str,
+        instances: &[SourceInstance],
+    ) -> Result<SyncResult, Status> {
+        let set = ServiceInstances {
+            service: service.to_owned(),
+            instances: instances.to_vec(),
+            known: self.known.get(service).cloned(),
+        };
+        match self.ask(Request::Instances(set)).await? {
+            Response::Result(result) => Ok(result),
+            other => Err(Status::internal(format!("{other:?}"))),
+        }
+    }
+
+    /// Sends a request, and returns its response.
+    pub async fn ask(&mut self, request: Request) -> Result<Response, Status> {
+        self.send(request);
+        loop {
+            let message = self.responses.message().await?;
+            match message.and_then(|message| message.response) {
+                Some(Response::Known(known)) => {
+                    let service = known.route.clone().unwrap_or_default().service;
+                    self.known.insert(service, known);
+                }
+                Some(response) => return Ok(response),
+                None => return Err(Status::internal("the stream has ended without a status")),
+            }
+        }
+    }
+
+    fn send(&self, request: Request) {
+        let request = Some(request);
+        // If the stream has ended, the next response has the reason.
+        let _ = self.requests.send(SyncRequest { request });
+    }
+}
