@@ -1,3 +1,90 @@
-//! Registers the Pods of a Kubernetes cluster as instances.
+//! The sync: registers the Pods of a Kubernetes cluster as the instances of one source.
+//!
+//! ```text
+//! apiserver::watch ─► pod ─► inventory ─► session ─► registry
+//!                              │ warnings    │ gates, refusals
+//!                              └─────────────┴─► apiserver::writes
+//! ```
+//!
+//! `pod`, `inventory`, `session` and `known` do no I/O. The other modules run as separate tasks and
+//! share only their newest values. So a slow apiserver delays no heartbeat.
 
-fn main() {}
+mod apiserver;
+mod args;
+mod inventory;
+mod known;
+mod logging;
+mod pod;
+mod registry;
+mod session;
+
+use std::error::Error;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use crate::args::Args;
+use crate::inventory::Inventory;
+use crate::registry::Registry;
+
+fn main() -> ExitCode {
+    match start() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            let _closed = writeln!(io::stderr(), "error: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn start() -> Result<(), Box<dyn Error>> {
+    let matches = Args::command().get_matches();
+    if matches.get_flag(args::MAN) {
+        return Ok(clap_mangen::Man::new(Args::command()).render(&mut io::stdout())?);
+    }
+    let args = Args::from_arg_matches(&matches)?;
+    logging::start(args.log_format)?;
+    // One thread can parse a long list of Pods while the other sends heartbeats.
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()?;
+    let result = runtime.block_on(run(args));
+    // A DNS lookup that hangs must not delay the exit.
+    runtime.shutdown_background();
+    result
+}
+
+async fn run(args: Args) -> Result<(), Box<dyn Error>> {
+    let asked_to_stop = trimtab_client::shutdown_signal()?;
+    let registry = Registry::new(&args)?;
+    let client = apiserver::client().await?;
+    tracing::info!(
+        version = %env!("CARGO_PKG_VERSION"),
+        source = %args.source,
+        namespaces = %args.namespaces.join(","),
+        "starting"
+    );
+
+    let inventory = Inventory::new(args.namespaces);
+    let (sets, newest_sets) = watch::channel(Err(inventory.problem().unwrap_or_default()));
+    let mut tasks = JoinSet::new();
+    let [warnings, gates, refusals] = std::array::from_fn(|_| {
+        let (sender, wanted) = watch::channel(Default::default());
+        tasks.spawn(apiserver::writes::write_each(client.clone(), wanted));
+        sender
+    });
+    tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
+    tasks.spawn(registry.sync(newest_sets, gates, refusals));
+
+    tokio::select! {
+        () = asked_to_stop => {
+            tracing::info!("stopping; the instances stay registered");
+            Ok(())
+        }
+        ended = tasks.join_next() => Err(format!("a task of the sync ended: {ended:?}").into()),
+    }
+}

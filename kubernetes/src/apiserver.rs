@@ -1,0 +1,41 @@
+//! The client of the Kubernetes API, and its time limits.
+
+pub(crate) mod watch;
+pub(crate) mod writes;
+mod zones;
+
+use std::error::Error;
+use std::time::Duration;
+
+use kube::{Client, Config};
+
+/// The duration of one watch request. The apiserver checks the rights only when a request begins.
+/// A watch without events also shows only by its end that the apiserver still answers.
+const WATCH_SECONDS: u32 = 15;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 5);
+
+/// Includes the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads the kubeconfig file or the service account. Opens no connection.
+pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
+    let mut config = Config::infer().await.map_err(|error| {
+        format!("no apiserver is configured; set KUBECONFIG, or run this in a Pod: {error}")
+    })?;
+    config.connect_timeout = Some(CONNECT_TIMEOUT);
+    config.read_timeout = Some(READ_TIMEOUT);
+    // Otherwise the time that a connection was idle counts against its next request.
+    config.reset_reader_on_write = true;
+    // These retries would hide a failed watch for minutes.
+    config.default_retry = false;
+    Ok(Client::try_from(config)?)
+}
+
+/// The message of the apiserver, or else the innermost cause.
+fn describe(error: &(dyn Error + 'static)) -> String {
+    if let Some(kube::Error::Api(status)) = error.downcast_ref() {
+        return status.message.clone();
+    }
+    error.source().map_or_else(|| error.to_string(), describe)
+}

@@ -1,0 +1,129 @@
+//! Watches the Pods of each namespace, and publishes the sets of instances.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::jiff::Timestamp;
+use kube::runtime::watcher::{self, Event, watcher};
+use kube::{Api, Client, ResourceExt};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::apiserver::writes::{Wanted, Write};
+use crate::apiserver::zones::Zones;
+use crate::apiserver::{WATCH_SECONDS, describe};
+use crate::inventory::{Inventory, Sets, Update};
+use crate::pod::Summary;
+use crate::pod::settings::SERVICE;
+
+/// The maximum number of updates that wait while the sets are built.
+const UPDATES_MAX: usize = 4_096;
+
+/// The bounds of the time between two builds of the sets. Each build reads all Pods. A status or a
+/// zone can change without an update.
+const BUILD_PAUSE_MIN: Duration = Duration::from_millis(20);
+const BUILD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// The bounds of the pause after a failure. It doubles while failures follow each other.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(4);
+
+type Updates = mpsc::Sender<(String, Update)>;
+
+/// Keeps `sets` and `warnings` equal to the Pods. Never returns.
+pub(crate) async fn follow(
+    client: Client,
+    mut inventory: Inventory,
+    sets: watch::Sender<Sets>,
+    warnings: watch::Sender<Wanted>,
+) {
+    let (sender, mut receiver) = mpsc::channel(UPDATES_MAX);
+    let start = |name: &str| watch_namespace(client.clone(), name.to_owned(), sender.clone());
+    let watches = join_all(inventory.namespaces().map(start));
+    let mut zones = Zones::new(client);
+    let publish = async move {
+        let mut updates = Vec::new();
+        loop {
+            let received = receiver.recv_many(&mut updates, UPDATES_MAX);
+            let _idle = timeout(BUILD_PAUSE_MAX, received).await;
+            for (namespace, update) in updates.drain(..) {
+                inventory.apply(&namespace, update);
+            }
+            if inventory.problem().is_none() {
+                // First, or each start of the sync would remove the zones for a moment.
+                zones.read(inventory.nodes()).await;
+                warnings.send_replace(warnings_of(&inventory));
+            }
+            let built = inventory.sets(|node| zones.of(node), Timestamp::now());
+            let _earlier = sets.send_replace(built);
+            sleep(BUILD_PAUSE_MIN).await;
+        }
+    };
+    tokio::join!(watches, publish);
+}
+
+fn warnings_of(inventory: &Inventory) -> Wanted {
+    let mut wanted = Wanted::new();
+    for Summary { pod, warnings, .. } in inventory.pods() {
+        for warning in warnings {
+            let writes = wanted.entry(pod.namespace.clone()).or_default();
+            writes.push(Write::Warn(pod.clone(), warning.clone()));
+        }
+    }
+    wanted
+}
+
+/// Starts a new watcher after each failure. The old one would resume, but would not report that.
+async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
+    let mut pause = RETRY_PAUSE_MIN;
+    let mut logged = String::new();
+    loop {
+        let started = Instant::now();
+        let pods = Api::namespaced(client.clone(), &namespace);
+        let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
+        let problem = format!("cannot watch the Pods of namespace {namespace}: {error}");
+        if was_listed || problem != logged {
+            tracing::warn!("{problem}; all instances stay as they are");
+            logged.clone_from(&problem);
+        }
+        let failed = (namespace.clone(), Update::Failed(problem));
+        let _stopping = updates.send(failed).await;
+        if started.elapsed() > RETRY_PAUSE_MAX {
+            pause = RETRY_PAUSE_MIN;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(RETRY_PAUSE_MAX);
+    }
+}
+
+/// Returns the error, and whether the list was complete before it.
+async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> (String, bool) {
+    let config = watcher::Config::default().labels(SERVICE);
+    let mut events = pin!(watcher(pods, config.timeout(WATCH_SECONDS)));
+    let (mut list, mut was_listed) = (Vec::new(), false);
+    loop {
+        let update = match events.next().await {
+            Some(Ok(Event::Init)) => {
+                list.clear();
+                continue;
+            }
+            Some(Ok(Event::InitApply(pod))) => {
+                list.push(Summary::of(&pod));
+                continue;
+            }
+            Some(Ok(Event::InitDone)) => {
+                tracing::info!(%namespace, pods = list.len(), "watching");
+                was_listed = true;
+                Update::Listed(std::mem::take(&mut list))
+            }
+            Some(Ok(Event::Apply(pod))) => Update::Changed(Box::new(Summary::of(&pod))),
+            Some(Ok(Event::Delete(pod))) => Update::Deleted(pod.name_any()),
+            Some(Err(error)) => return (describe(&error), was_listed),
+            None => return ("the watcher ended".to_owned(), was_listed),
+        };
+        let _stopping = updates.send((namespace.to_owned(), update)).await;
+    }
+}

@@ -1,0 +1,142 @@
+//! Opens readiness gates and creates Events.
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::{Api, Client};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::apiserver::describe;
+use crate::pod::health::GATE;
+use crate::pod::{PodRef, Warning};
+
+const WRITES_AT_ONCE: usize = 8;
+
+/// The bounds of the pause after a failed write. It doubles with each failure.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// The writes that should be done. The keys let the sender replace a part of them.
+pub(crate) type Wanted = BTreeMap<String, Vec<Write>>;
+
+/// A request to the apiserver that is safe to repeat.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) enum Write {
+    OpenGate(PodRef),
+    Warn(PodRef, Warning),
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Progress {
+    New,
+    Failed { at: Instant, pause: Duration },
+    Done,
+}
+
+/// Does each wanted write once. Repeats a failed write while it is wanted.
+pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wanted>) {
+    let mut writes = HashMap::new();
+    loop {
+        let earlier = std::mem::take(&mut writes);
+        let mut attempts = Vec::new();
+        for write in wanted.borrow_and_update().values().flatten() {
+            let progress = earlier.get(write).copied().unwrap_or(Progress::New);
+            writes.insert(write.clone(), progress);
+            let pause = match progress {
+                Progress::New => None,
+                Progress::Failed { at, pause } if at.elapsed() >= pause => Some(pause),
+                Progress::Failed { .. } | Progress::Done => continue,
+            };
+            attempts.push(attempt(client.clone(), write.clone(), pause));
+        }
+        let attempts = stream::iter(attempts).buffer_unordered(WRITES_AT_ONCE);
+        writes.extend(attempts.collect::<Vec<_>>().await);
+        if let Ok(Err(_stopping)) = timeout(RETRY_PAUSE_MIN, wanted.changed()).await {
+            return;
+        }
+    }
+}
+
+/// `last_pause` is `None` for the first attempt. Only its failure is logged.
+async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> (Write, Progress) {
+    let result = match &write {
+        Write::OpenGate(pod) => open_gate(client, pod).await,
+        Write::Warn(pod, warning) => create_event(client, pod, warning).await,
+    };
+    let error = match result {
+        Ok(()) => return (write, Progress::Done),
+        Err(kube::Error::Api(status)) if status.is_not_found() || status.is_already_exists() => {
+            return (write, Progress::Done);
+        }
+        Err(error) => describe(&error),
+    };
+    match &write {
+        _ if last_pause.is_some() => {}
+        Write::OpenGate(pod) => tracing::warn!(%pod, "cannot open the readiness gate: {error}"),
+        Write::Warn(pod, Warning { message, .. }) => {
+            tracing::warn!(%pod, "cannot create the Event {message:?}: {error}");
+        }
+    }
+    let pause = last_pause.map_or(RETRY_PAUSE_MIN, |pause| (pause * 2).min(RETRY_PAUSE_MAX));
+    let at = Instant::now();
+    (write, Progress::Failed { at, pause })
+}
+
+async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
+    // A UID cannot change, so the patch fails for a later Pod with the same name.
+    let patch = Patch::Strategic(json!({
+        "metadata": { "uid": pod.uid },
+        "status": { "conditions": [{
+            "type": GATE,
+            "status": "True",
+            "lastTransitionTime": Time(Timestamp::now()),
+        }] },
+    }));
+    let pods = Api::<Pod>::namespaced(client, &pod.namespace);
+    let params = PatchParams::default();
+    pods.patch_status(&pod.name, &params, &patch).await?;
+    tracing::info!(%pod, "registered; opened the readiness gate");
+    Ok(())
+}
+
+async fn create_event(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<()> {
+    let Warning { reason, message } = warning;
+    let now = Time(Timestamp::now());
+    let event = Event {
+        metadata: ObjectMeta {
+            // Each process selects the same name, so the apiserver refuses a second Event.
+            name: Some(format!("{}.{}", pod.uid, reason.to_ascii_lowercase())),
+            ..ObjectMeta::default()
+        },
+        involved_object: ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            namespace: Some(pod.namespace.clone()),
+            name: Some(pod.name.clone()),
+            uid: Some(pod.uid.clone()),
+            ..ObjectReference::default()
+        },
+        type_: Some("Warning".to_owned()),
+        reason: Some((*reason).to_owned()),
+        message: Some(message.clone()),
+        source: Some(EventSource {
+            component: Some(env!("CARGO_PKG_NAME").to_owned()),
+            host: None,
+        }),
+        count: Some(1),
+        first_timestamp: Some(now.clone()),
+        last_timestamp: Some(now),
+        ..Event::default()
+    };
+    let events = Api::<Event>::namespaced(client, &pod.namespace);
+    events.create(&PostParams::default(), &event).await?;
+    tracing::warn!(%pod, "{message}");
+    Ok(())
+}

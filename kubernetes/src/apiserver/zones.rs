@@ -1,0 +1,85 @@
+//! Reads the zones of Nodes, and caches them.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use k8s_openapi::api::core::v1::Node;
+use kube::{Api, Client, ResourceExt};
+use tokio::time::{Instant, timeout_at};
+
+use crate::apiserver::describe;
+
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+
+/// Changes of Pods wait at most this long for zones.
+const READ_TIME_MAX: Duration = Duration::from_secs(3);
+const READS_AT_ONCE: usize = 32;
+
+const REPEAT_AFTER_SUCCESS: Duration = Duration::from_secs(600);
+const REPEAT_AFTER_FAILURE: Duration = Duration::from_secs(30);
+
+/// The zones of the Nodes that have instances.
+pub(super) struct Zones {
+    api: Api<Node>,
+    nodes: HashMap<String, Entry>,
+}
+
+#[derive(Default)]
+struct Entry {
+    zone: String,
+    /// `None`: at once.
+    read_at: Option<Instant>,
+}
+
+impl Zones {
+    pub(super) fn new(client: Client) -> Self {
+        Self {
+            api: Api::all(client),
+            nodes: HashMap::new(),
+        }
+    }
+
+    /// Empty: the Node has no zone, or could never be read.
+    pub(super) fn of(&self, node: &str) -> &str {
+        self.nodes.get(node).map_or("", |entry| &entry.zone)
+    }
+
+    /// Reads those of `nodes` that are due, and forgets all other Nodes. A Node that cannot be read
+    /// keeps its zone.
+    pub(super) async fn read(&mut self, nodes: BTreeSet<&str>) {
+        let now = Instant::now();
+        self.nodes.retain(|node, _| nodes.contains(node.as_str()));
+        let mut reads = Vec::new();
+        for node in nodes {
+            let entry = self.nodes.entry(node.to_owned()).or_default();
+            if entry.read_at <= Some(now) {
+                entry.read_at = Some(now + REPEAT_AFTER_FAILURE);
+                reads.push(read_zone(self.api.clone(), node.to_owned()));
+            }
+        }
+        let mut missing = reads.len();
+        let mut failure = None;
+        let mut reads = stream::iter(reads).buffer_unordered(READS_AT_ONCE);
+        while let Ok(Some(result)) = timeout_at(now + READ_TIME_MAX, reads.next()).await {
+            match result {
+                Ok((node, zone)) => {
+                    let read_at = Some(now + REPEAT_AFTER_SUCCESS);
+                    self.nodes.insert(node, Entry { zone, read_at });
+                    missing -= 1;
+                }
+                Err(error) => failure = Some(describe(&error)),
+            }
+        }
+        if missing > 0 {
+            let failure = failure.unwrap_or_else(|| format!("no response in {READ_TIME_MAX:?}"));
+            tracing::warn!(nodes = missing, "cannot read the zones of Nodes: {failure}");
+        }
+    }
+}
+
+async fn read_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
+    let metadata = api.get_metadata_opt(&node).await?;
+    let zone = metadata.and_then(|metadata| metadata.labels().get(ZONE_LABEL).cloned());
+    Ok((node, zone.unwrap_or_default()))
+}

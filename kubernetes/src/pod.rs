@@ -1,0 +1,181 @@
+//! Converts a Pod to an instance, or to the reason why it is none.
+
+pub(crate) mod health;
+pub(crate) mod settings;
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::jiff::Timestamp;
+use kube::ResourceExt;
+use trimtab_proto::v1::{Instance, SourceInstance};
+
+use crate::pod::health::{GATE, Health};
+use crate::pod::settings::Settings;
+
+/// The maximum length of the name of a Pod or a workload, and of an instance id.
+const NAME_BYTES_MAX: usize = 253;
+
+/// The number of characters of the UID in an instance id.
+const UID_CHARACTERS: usize = 8;
+
+/// Identifies a Pod. A later Pod can have the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct PodRef {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+}
+
+/// The contents of a Warning Event.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(crate) struct Warning {
+    /// One word. A Pod gets one Event for each reason.
+    pub(crate) reason: &'static str,
+    pub(crate) message: String,
+}
+
+/// The part of a Pod that the sync keeps.
+#[derive(Debug)]
+pub(crate) struct Summary {
+    pub(crate) pod: PodRef,
+    pub(crate) warnings: Vec<Warning>,
+    /// `None`: the Pod has no address, has ended, or has invalid settings.
+    pub(crate) running: Option<Running>,
+}
+
+/// A Pod that is an instance.
+#[derive(Debug)]
+pub(crate) struct Running {
+    pub(crate) service: String,
+    pub(crate) created: Option<Timestamp>,
+    pub(crate) node: Option<String>,
+    /// The Pod has the gate [`GATE`], and it is not open.
+    pub(crate) is_gate_closed: bool,
+    health: Health,
+    /// Without zone and status.
+    instance: SourceInstance,
+}
+
+impl fmt::Display for PodRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+impl Summary {
+    pub(crate) fn of(pod: &Pod) -> Self {
+        let reference = PodRef {
+            namespace: pod.namespace().unwrap_or_default(),
+            name: pod.name_any(),
+            uid: pod.uid().unwrap_or_default(),
+        };
+        let (running, warnings) = match Settings::of(pod) {
+            _ if health::has_ended(pod) => (None, Vec::new()),
+            Ok(settings) => (Running::of(pod, &reference, settings), advice(pod)),
+            Err(warning) => (None, vec![warning]),
+        };
+        Self {
+            pod: reference,
+            warnings,
+            running,
+        }
+    }
+}
+
+impl Running {
+    fn of(pod: &Pod, reference: &PodRef, settings: Settings) -> Option<Self> {
+        let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let instance = Instance {
+            id: instance_id(reference),
+            group: settings.group,
+            address: SocketAddr::new(ip, settings.port).to_string(),
+            capacity: settings.capacity,
+            metadata: settings.metadata.into_iter().collect(),
+            ..Instance::default()
+        };
+        Some(Self {
+            service: settings.service,
+            created: pod.creation_timestamp().map(|time| time.0),
+            node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
+            is_gate_closed: health::has_gate(pod) && !health::is_true(pod, GATE),
+            health: Health::of(pod),
+            instance: SourceInstance {
+                instance: Some(instance),
+                namespace: reference.namespace.clone(),
+                workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
+                tls: settings.serves_tls,
+            },
+        })
+    }
+
+    /// The instance, in the zone of its Node.
+    pub(crate) fn instance(&self, zone: &str, now: Timestamp) -> SourceInstance {
+        let mut complete = self.instance.clone();
+        if let Some(instance) = &mut complete.instance {
+            instance.zone = zone.to_owned();
+            instance.set_status(self.health.at(now));
+        }
+        complete
+    }
+}
+
+/// The name and the start of the UID, because a StatefulSet reuses names.
+fn instance_id(pod: &PodRef) -> String {
+    let name = pod.name.chars().take(NAME_BYTES_MAX - UID_CHARACTERS - 1);
+    let uid = pod.uid.chars().filter(char::is_ascii_alphanumeric);
+    name.chain(['-']).chain(uid.take(UID_CHARACTERS)).collect()
+}
+
+/// The controller of the Pod, as `kubectl` names it.
+fn workload(pod: &Pod) -> Option<String> {
+    let mut owners = pod.owner_references().iter();
+    let owner = owners.find(|owner| owner.controller == Some(true))?;
+    let deployment = pod
+        .labels()
+        .get("pod-template-hash")
+        .and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
+    let (kind, name) = match deployment {
+        Some(name) if owner.kind == "ReplicaSet" => ("deployment".to_owned(), name),
+        _ => (owner.kind.to_ascii_lowercase(), owner.name.as_str()),
+    };
+    // The apiserver accepts any text here, and operators copy it into a shell.
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-".contains(&byte);
+    let is_valid = name.len() <= NAME_BYTES_MAX && name.bytes().all(is_plain);
+    (is_valid && settings::is_name(&kind)).then(|| format!("{kind}/{name}"))
+}
+
+/// What the Pod lacks for a rolling update without failed calls.
+fn advice(pod: &Pod) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    if !health::has_gate(pod) {
+        warnings.push(Warning {
+            reason: "NoReadinessGate",
+            message: format!(
+                "A rolling update can stop the old Pods before Trimtab knows the new ones. Add to \
+                 the Pod's spec: readinessGates: [{{conditionType: {GATE}}}]"
+            ),
+        });
+    }
+    let has_pre_stop = |container: &Container| {
+        let lifecycle = container.lifecycle.as_ref();
+        lifecycle.is_some_and(|lifecycle| lifecycle.pre_stop.is_some())
+    };
+    if !containers(pod).any(has_pre_stop) {
+        warnings.push(Warning {
+            reason: "NoPreStopHook",
+            message: "Calls can fail when this Pod stops, because callers need a moment to leave \
+                      it. Add to the container: lifecycle: {preStop: {sleep: {seconds: 5}}}"
+                .to_owned(),
+        });
+    }
+    warnings
+}
+
+fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    pod.spec.iter().flat_map(|spec| &spec.containers)
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

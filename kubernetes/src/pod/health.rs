@@ -1,0 +1,104 @@
+//! Derives the status of an instance from the conditions of its Pod.
+//!
+//! | Pod | instance |
+//! |---|---|
+//! | has `deletionTimestamp` | DRAINING |
+//! | `ContainersReady` or another gate is false | STARTING |
+//! | `Ready` is true, or the kubelet says that it is false because of gates | READY |
+//! | `Ready` is false for another reason: the control plane has lost the node | SUSPECT |
+//!
+//! The Pods of a lost node are often healthy. So they must stay available as a last resort.
+
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition};
+use k8s_openapi::jiff::{SignedDuration, Timestamp};
+use trimtab_proto::v1::InstanceStatus;
+
+/// The readiness gate that the sync opens.
+pub(crate) const GATE: &str = "trimtab/registered";
+
+const READY: &str = "Ready";
+const CONTAINERS_READY: &str = "ContainersReady";
+
+/// The reason of `Ready` from the moment when the containers are ready until the kubelet has seen
+/// that all gates are open. That can be seconds after they opened.
+const WAITS_FOR_GATES: &str = "ReadinessGatesNotReady";
+
+/// The time for the first readiness probe of a kubelet that has returned: three default periods.
+const FIRST_PROBE_WITHIN: SignedDuration = SignedDuration::from_secs(30);
+
+/// The status of an instance until its Pod changes.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Health {
+    Constant(InstanceStatus),
+    /// STARTING afterwards.
+    SuspectUntil(Timestamp),
+}
+
+impl Health {
+    pub(super) fn of(pod: &Pod) -> Self {
+        let reason = condition(pod, READY).and_then(|ready| ready.reason.as_deref());
+        let status = if pod.metadata.deletion_timestamp.is_some() {
+            InstanceStatus::Draining
+        } else if gates(pod).any(|gate| gate != GATE && !is_true(pod, gate)) {
+            InstanceStatus::Starting
+        } else if !is_true(pod, CONTAINERS_READY) {
+            let starting = Self::Constant(InstanceStatus::Starting);
+            return first_probe_due(pod).map_or(starting, Self::SuspectUntil);
+        } else if is_true(pod, READY) || reason == Some(WAITS_FOR_GATES) {
+            InstanceStatus::Ready
+        } else {
+            InstanceStatus::Suspect
+        };
+        Self::Constant(status)
+    }
+
+    pub(super) fn at(self, now: Timestamp) -> InstanceStatus {
+        match self {
+            Self::Constant(status) => status,
+            Self::SuspectUntil(end) if now < end => InstanceStatus::Suspect,
+            Self::SuspectUntil(_) => InstanceStatus::Starting,
+        }
+    }
+}
+
+/// A kubelet that has restarted reports running containers as not ready, until it has probed them.
+/// If its node was lost, `Ready` became false before that, while the same containers ran. A failed
+/// probe changes both conditions at once.
+fn first_probe_due(pod: &Pod) -> Option<Timestamp> {
+    let since = |kind| Some(condition(pod, kind)?.last_transition_time.as_ref()?.0);
+    let (lost, returned) = (since(READY)?, since(CONTAINERS_READY)?);
+    let started = |container: &ContainerStatus| {
+        let running = container.state.as_ref()?.running.as_ref()?;
+        Some(running.started_at.as_ref()?.0)
+    };
+    let mut containers = pod.status.as_ref()?.container_statuses.as_ref()?.iter();
+    let kept_running = containers.all(|c| started(c).is_some_and(|started| started < lost));
+    let due = returned.checked_add(FIRST_PROBE_WITHIN).ok()?;
+    (lost < returned && kept_running).then_some(due)
+}
+
+/// Whether all containers have ended for good. Another Pod may have the address already.
+pub(super) fn has_ended(pod: &Pod) -> bool {
+    let status = pod.status.as_ref();
+    let phase = status.and_then(|status| status.phase.as_deref());
+    matches!(phase, Some("Succeeded" | "Failed"))
+}
+
+/// Whether the Pod has the gate [`GATE`].
+pub(super) fn has_gate(pod: &Pod) -> bool {
+    gates(pod).any(|gate| gate == GATE)
+}
+
+pub(super) fn is_true(pod: &Pod, kind: &str) -> bool {
+    condition(pod, kind).is_some_and(|condition| condition.status == "True")
+}
+
+fn gates(pod: &Pod) -> impl Iterator<Item = &str> {
+    let gates = pod.spec.iter().flat_map(|spec| &spec.readiness_gates);
+    gates.flatten().map(|gate| gate.condition_type.as_str())
+}
+
+fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
+    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
+    conditions.iter().find(|condition| condition.type_ == kind)
+}

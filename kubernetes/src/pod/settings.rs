@@ -1,0 +1,143 @@
+//! Reads the labels and annotations of a Pod. They are untrusted input.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod};
+use kube::ResourceExt;
+
+use crate::pod::{Warning, containers};
+
+/// The label that selects the Pods to register.
+pub(crate) const SERVICE: &str = "trimtab/service";
+const GROUP: &str = "trimtab/group";
+const PORT: &str = "trimtab/port";
+const CAPACITY: &str = "trimtab/capacity";
+const PROTOCOL: &str = "trimtab/protocol";
+const SERVES_TLS: &str = "trimtab/serves-tls";
+
+/// The rule of [`is_name`], for errors.
+pub(crate) const NAME_RULE: &str =
+    "1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
+
+/// The valid settings of a Pod.
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub(super) service: String,
+    pub(super) group: String,
+    pub(super) port: u16,
+    pub(super) capacity: u32,
+    pub(super) metadata: Option<(String, String)>,
+    pub(super) serves_tls: bool,
+}
+
+/// The labels or the annotations of a Pod.
+struct Pairs<'a> {
+    pairs: &'a BTreeMap<String, String>,
+    kind: &'static str,
+    reason: &'static str,
+}
+
+impl Settings {
+    pub(super) fn of(pod: &Pod) -> Result<Self, Warning> {
+        let labels = Pairs {
+            pairs: pod.labels(),
+            kind: "label",
+            reason: "InvalidLabel",
+        };
+        let annotations = Pairs {
+            pairs: pod.annotations(),
+            kind: "annotation",
+            reason: "InvalidAnnotation",
+        };
+        let service = labels.read(SERVICE, NAME_RULE, |value| {
+            is_name(value).then(|| value.to_owned())
+        })?;
+        let group = labels.read(GROUP, "the name of a release, such as v42", |value| {
+            is_name(&value.to_ascii_lowercase()).then(|| value.to_owned())
+        })?;
+        let rule = "a number from 1 to 65535, or the name of a TCP port of a container";
+        let port = annotations.read(PORT, rule, |value| selected_port(pod, value))?;
+        let capacity = annotations.read(CAPACITY, "a number from 1 to 10000", |value| {
+            let capacity: u32 = value.parse().ok()?;
+            (1..=10_000).contains(&capacity).then_some(capacity)
+        })?;
+        let protocol = annotations.read(PROTOCOL, "http1 or http2", |value| {
+            matches!(value, "http1" | "http2").then(|| value.to_owned())
+        })?;
+        let serves_tls = annotations.read(SERVES_TLS, "true or false", |v| v.parse().ok())?;
+        Ok(Self {
+            service: service.ok_or_else(|| labels.invalid(SERVICE, "", NAME_RULE))?,
+            group: group.unwrap_or_else(|| "main".to_owned()),
+            port: port.map_or_else(|| only_port(pod), Ok)?,
+            capacity: capacity.unwrap_or(100),
+            metadata: protocol.map(|protocol| ("trimtab.protocol".to_owned(), protocol)),
+            serves_tls: serves_tls.unwrap_or(false),
+        })
+    }
+}
+
+impl Pairs<'_> {
+    /// `Ok(None)`: the key is not set.
+    fn read<T>(
+        &self,
+        key: &str,
+        rule: &str,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Result<Option<T>, Warning> {
+        let parse = |value: &String| parse(value).ok_or_else(|| self.invalid(key, value, rule));
+        self.pairs.get(key).map(parse).transpose()
+    }
+
+    fn invalid(&self, key: &str, value: &str, rule: &str) -> Warning {
+        // An annotation can have 256 KiB.
+        let value: String = value.chars().take(64).collect();
+        let kind = self.kind;
+        Warning {
+            reason: self.reason,
+            message: format!("Not registered: the {kind} {key} is {value:?}. It must be {rule}"),
+        }
+    }
+}
+
+/// Whether the registry accepts this as the name of a service, a source or a namespace.
+pub(crate) fn is_name(value: &str) -> bool {
+    let is_end = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    value.len() <= 63
+        && value.starts_with(is_end)
+        && value.ends_with(is_end)
+        && value.chars().all(|c| is_end(c) || "._-".contains(c))
+}
+
+/// The port with this number or name. A name can also be that of a sidecar's port.
+fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
+    let sidecars = pod.spec.iter().flat_map(|spec| &spec.init_containers);
+    let mut ports = containers(pod)
+        .chain(sidecars.flatten())
+        .flat_map(tcp_ports);
+    let port = match ports.find(|port| port.name.as_deref() == Some(value)) {
+        Some(named) => u16::try_from(named.container_port).ok(),
+        None => value.parse().ok(),
+    };
+    port.filter(|port| *port != 0)
+}
+
+fn only_port(pod: &Pod) -> Result<u16, Warning> {
+    let mut ports: BTreeSet<u16> = containers(pod)
+        .flat_map(tcp_ports)
+        .filter_map(|port| u16::try_from(port.container_port).ok())
+        .collect();
+    let count = ports.len();
+    let only = ports.pop_first().filter(|_| count == 1);
+    only.ok_or_else(|| Warning {
+        reason: "UnknownPort",
+        message: format!(
+            "Not registered: the containers declare {count} TCP ports. Set the annotation {PORT} \
+             to the number or name of the port for callers"
+        ),
+    })
+}
+
+fn tcp_ports(container: &Container) -> impl Iterator<Item = &ContainerPort> {
+    let ports = container.ports.iter().flatten();
+    ports.filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")))
+}

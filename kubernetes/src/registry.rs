@@ -1,0 +1,265 @@
+//! Keeps a `Sources.Sync` stream open to the leader of the registry.
+
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep_until;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel, Replicas, Retry};
+use trimtab_proto::v1::sources_client::SourcesClient;
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::sync_response::Response;
+use trimtab_proto::v1::{SyncOpen, SyncRequest, SyncResponse};
+use trimtab_tls::Credentials;
+use trimtab_tls::credentials::GRACE_MAX;
+
+use crate::apiserver::writes::{Wanted, Write};
+use crate::args::Args;
+use crate::inventory::Sets;
+use crate::known::Known;
+use crate::pod::Warning;
+use crate::session::{Outcome, Session, UnexpectedResponse};
+
+/// A replica that sends nothing for this time is left.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The minimum time between the starts of two searches for the leader.
+const OPEN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The minimum time between two log lines about a registry that is away.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The registry, as the sync sees it.
+#[derive(Debug)]
+pub(crate) struct Registry {
+    replicas: Replicas,
+    credentials: Option<Credentials>,
+    open: SyncOpen,
+    known: Known,
+}
+
+/// A stream that the leader has accepted.
+struct Stream {
+    session: Session,
+    /// The session bounds the number of requests.
+    requests: mpsc::UnboundedSender<SyncRequest>,
+    responses: Streaming<SyncResponse>,
+    first: Option<Response>,
+}
+
+/// The writes that follow from the responses on the current stream, by service.
+struct Writes {
+    gates: watch::Sender<Wanted>,
+    refusals: watch::Sender<Wanted>,
+}
+
+impl Registry {
+    /// Opens no connection.
+    pub(crate) fn new(args: &Args) -> Result<Self, Box<dyn Error>> {
+        let load = |directory| Credentials::load(directory, GRACE_MAX);
+        let mut registry = Self {
+            replicas: Replicas::parse(&args.endpoints)?,
+            credentials: args.tls.as_deref().map(load).transpose()?,
+            open: SyncOpen {
+                source: args.source.clone(),
+                process: host_name(),
+            },
+            known: Known::default(),
+        };
+        registry.use_newest_certificate();
+        Ok(registry)
+    }
+
+    /// Replaces all connections, because each keeps the certificate that it began with.
+    fn use_newest_certificate(&mut self) {
+        if let Some(credentials) = &self.credentials {
+            self.replicas = self.replicas.clone().with_tls(credentials);
+        }
+    }
+
+    /// Sends `sets`, and publishes the gates to open and the refusals to report. Never returns.
+    pub(crate) async fn sync(
+        mut self,
+        mut sets: watch::Receiver<Sets>,
+        gates: watch::Sender<Wanted>,
+        refusals: watch::Sender<Wanted>,
+    ) {
+        let writes = Writes { gates, refusals };
+        let mut logged: Option<Instant> = None;
+        loop {
+            let started = Instant::now();
+            let attempt = |channel| Stream::open(channel, self.open.clone(), sets.clone());
+            let opening = self
+                .replicas
+                .open("Sync", Retry::ReadOnly, SILENCE_MAX, attempt);
+            match opening.await {
+                Ok((stream, connection)) => {
+                    logged = None;
+                    let reason = self.exchange(stream, &mut sets, &writes).await;
+                    tracing::warn!("the stream to the registry ended: {reason}");
+                    writes.clear();
+                    self.replicas.fail_over(connection);
+                }
+                Err(error) => {
+                    if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
+                        logged = Some(Instant::now());
+                        tracing::warn!("no stream to the registry, trying again: {error}");
+                    }
+                    if matches!(error, trimtab_client::Error::PermissionDenied(_)) {
+                        self.use_newest_certificate();
+                    }
+                }
+            }
+            sleep_until((started + OPEN_INTERVAL).into()).await;
+        }
+    }
+
+    /// Returns why the stream ended.
+    async fn exchange(
+        &mut self,
+        mut stream: Stream,
+        sets: &mut watch::Receiver<Sets>,
+        writes: &Writes,
+    ) -> String {
+        let mut response = stream.first.take();
+        let mut heard = Instant::now();
+        loop {
+            let now = Instant::now();
+            if let Some(response) = response.take() {
+                heard = now;
+                match stream.session.receive(response, &mut self.known, now) {
+                    Ok(outcome) => writes.apply(outcome),
+                    Err(UnexpectedResponse) => return "a response fits no request".to_owned(),
+                }
+            }
+            {
+                let sets = sets.borrow_and_update();
+                for request in stream.session.requests(&sets, &self.known, now) {
+                    send(&stream.requests, request);
+                }
+                writes.keep_services_of(&sets);
+            }
+            let heartbeat = stream.session.heartbeat_due().unwrap_or(now);
+            tokio::select! {
+                // After a pause of this process, the responses that wait are out of date.
+                biased;
+                () = sleep_until((heard + SILENCE_MAX).into()) => {
+                    return format!("no response for {SILENCE_MAX:?}");
+                }
+                message = stream.responses.message() => match message {
+                    Ok(Some(message)) => response = message.response,
+                    Ok(None) => return "the replica closed it".to_owned(),
+                    Err(status) => return format!("{:?}: {}", status.code(), status.message()),
+                },
+                Ok(()) = sets.changed() => {}
+                () = sleep_until(heartbeat.into()) => {}
+            }
+        }
+    }
+}
+
+impl Stream {
+    /// Waits for the first response, because only that shows that the replica is the leader.
+    async fn open(
+        channel: ReplicaChannel,
+        open: SyncOpen,
+        sets: watch::Receiver<Sets>,
+    ) -> Result<tonic::Response<Self>, Status> {
+        let (requests, queue) = mpsc::unbounded_channel();
+        send(&requests, Request::Open(open));
+        let mut session = Session::default();
+        // A new session is not active, so this is only a heartbeat.
+        for request in session.requests(&sets.borrow(), &Known::default(), Instant::now()) {
+            send(&requests, request);
+        }
+        let mut client = SourcesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let responses = client.sync(UnboundedReceiverStream::new(queue)).await?;
+        let mut responses = responses.into_inner();
+        let first = responses.message().await?;
+        let first = first.ok_or_else(|| Status::unavailable("the replica closed the stream"))?;
+        Ok(tonic::Response::new(Self {
+            session,
+            requests,
+            responses,
+            first: first.response,
+        }))
+    }
+}
+
+impl Writes {
+    fn apply(&self, outcome: Outcome) {
+        match outcome {
+            Outcome::Nothing => {}
+            Outcome::Active(true) => tracing::info!("active: this process sends the instances"),
+            Outcome::Active(false) => {
+                tracing::info!("standby: this process waits until the registry activates it");
+                self.clear();
+            }
+            Outcome::Committed {
+                service,
+                gates,
+                refused,
+            } => {
+                tracing::debug!(%service, refused = refused.len(), "committed");
+                let warn = |(pod, reason)| {
+                    let message = format!("Not registered: {reason}");
+                    let reason = "Refused";
+                    Write::Warn(pod, Warning { reason, message })
+                };
+                set(
+                    &self.gates,
+                    &service,
+                    gates.into_iter().map(Write::OpenGate),
+                );
+                set(&self.refusals, &service, refused.into_iter().map(warn));
+            }
+        }
+    }
+
+    /// A service without Pods gets no more responses that could replace its writes.
+    fn keep_services_of(&self, sets: &Sets) {
+        if let Ok(sets) = sets {
+            self.retain(|service| sets.contains_key(service));
+        }
+    }
+
+    fn clear(&self) {
+        self.retain(|_| false);
+    }
+
+    fn retain(&self, keep: impl Fn(&str) -> bool) {
+        for wanted in [&self.gates, &self.refusals] {
+            wanted.send_if_modified(|wanted| {
+                let before = wanted.len();
+                wanted.retain(|service, _| keep(service));
+                wanted.len() < before
+            });
+        }
+    }
+}
+
+fn set(wanted: &watch::Sender<Wanted>, service: &str, writes: impl Iterator<Item = Write>) {
+    let writes: Vec<Write> = writes.collect();
+    wanted.send_if_modified(|wanted| {
+        if writes.is_empty() {
+            return wanted.remove(service).is_some();
+        }
+        wanted.insert(service.to_owned(), writes);
+        true
+    });
+}
+
+fn send(requests: &mpsc::UnboundedSender<SyncRequest>, request: Request) {
+    let request = Some(request);
+    // If the stream has ended, its responses say why.
+    let _ended = requests.send(SyncRequest { request });
+}
+
+/// In a Pod, this is the name of the Pod.
+fn host_name() -> String {
+    let name = std::env::var("HOSTNAME");
+    let name = name.or_else(|_| std::fs::read_to_string("/proc/sys/kernel/hostname"));
+    name.map_or_else(|_| "unknown".to_owned(), |name| name.trim().to_owned())
+}

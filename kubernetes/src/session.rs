@@ -1,0 +1,244 @@
+//! The protocol of one `Sources.Sync` stream: what to send, and what each response means.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use trimtab_proto::v1::sync_request::Request;
+use trimtab_proto::v1::sync_response::Response;
+use trimtab_proto::v1::{
+    InstanceStatus, ServiceInstances, SourceServices, SyncHeartbeat, SyncResult, SyncState,
+};
+
+use crate::inventory::{Set, Sets};
+use crate::known::Known;
+use crate::pod::PodRef;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An operator can allow refused instances at any time.
+const REPEAT_REFUSED: Duration = Duration::from_secs(5);
+
+/// Restores instances that an operator has removed while the source runs.
+const REPEAT_ALL: Duration = Duration::from_secs(60);
+
+/// No set is sent while this many requests have no response. A heartbeat waits behind them.
+const IN_FLIGHT_MAX: usize = 8;
+
+const PROBLEM_BYTES_MAX: usize = 512;
+
+/// The state of one stream.
+#[derive(Debug, Default)]
+pub(crate) struct Session {
+    state: SyncState,
+    /// The requests without a response, the oldest first.
+    in_flight: VecDeque<InFlight>,
+    /// The problem in the last heartbeat, and when it was sent.
+    heartbeat: Option<(String, Instant)>,
+    /// The last set of each service since the stream became active.
+    sets: HashMap<String, Sent<Set>>,
+    services: Option<Sent<Vec<String>>>,
+}
+
+#[derive(Debug)]
+struct Sent<T> {
+    value: T,
+    repeat_at: Instant,
+}
+
+#[derive(Debug)]
+enum InFlight {
+    /// A heartbeat or the list of services.
+    State,
+    Set {
+        service: String,
+        set: Set,
+    },
+}
+
+/// What a response means for the Pods.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Outcome {
+    Nothing,
+    /// Whether the stream is active from now on.
+    Active(bool),
+    Committed {
+        service: String,
+        /// The Pods whose gates may open.
+        gates: Vec<PodRef>,
+        /// With the reason of the registry.
+        refused: Vec<(PodRef, String)>,
+    },
+}
+
+/// A response that does not fit the oldest request.
+#[derive(Debug, PartialEq)]
+pub(crate) struct UnexpectedResponse;
+
+impl Session {
+    /// When [`Session::requests`] has the next heartbeat.
+    pub(crate) fn heartbeat_due(&self) -> Option<Instant> {
+        let (_, sent) = self.heartbeat.as_ref()?;
+        Some(*sent + HEARTBEAT_INTERVAL)
+    }
+
+    /// Returns the requests that are due, and counts them as sent.
+    pub(crate) fn requests(&mut self, sets: &Sets, known: &Known, now: Instant) -> Vec<Request> {
+        let problem = sets.as_ref().err().map_or("", |problem| shortened(problem));
+        let mut requests = Vec::from_iter(self.next_heartbeat(problem, now));
+        if let (Ok(sets), true) = (sets, self.state.active) {
+            self.sets.retain(|service, _| sets.contains_key(service));
+            for (service, set) in self.due_sets(sets, now) {
+                requests.push(self.send_set(service, set, known, now));
+            }
+            requests.extend(self.next_services(sets, now));
+        }
+        requests
+    }
+
+    fn next_heartbeat(&mut self, problem: &str, now: Instant) -> Option<Request> {
+        // Sets must not follow a heartbeat with a problem.
+        let last = self.heartbeat.as_ref();
+        let is_news = last.is_none_or(|(last, _)| last.is_empty() != problem.is_empty());
+        if !is_news && self.heartbeat_due().is_some_and(|due| now < due) {
+            return None;
+        }
+        let problem = problem.to_owned();
+        self.heartbeat = Some((problem.clone(), now));
+        self.in_flight.push_back(InFlight::State);
+        Some(Request::Heartbeat(SyncHeartbeat { problem }))
+    }
+
+    /// Changes come before repetitions. Among them, the set that was sent longest ago comes first.
+    fn due_sets<'a>(
+        &self,
+        sets: &'a BTreeMap<String, Set>,
+        now: Instant,
+    ) -> Vec<(&'a String, &'a Set)> {
+        let mut due = Vec::new();
+        for (service, set) in sets {
+            let sent = self.sets.get(service);
+            let is_same = sent.is_some_and(|sent| Arc::ptr_eq(&sent.value, set));
+            let repeat_at = sent.map(|sent| sent.repeat_at);
+            if (!is_same || repeat_at <= Some(now)) && !self.is_in_flight(service) {
+                due.push(((is_same, repeat_at), (service, set)));
+            }
+        }
+        due.sort_by_key(|(rank, _)| *rank);
+        due.truncate(IN_FLIGHT_MAX.saturating_sub(self.in_flight.len()));
+        due.into_iter().map(|(_, set)| set).collect()
+    }
+
+    fn is_in_flight(&self, name: &str) -> bool {
+        let mut requests = self.in_flight.iter();
+        requests.any(|request| matches!(request, InFlight::Set { service, .. } if service == name))
+    }
+
+    fn send_set(&mut self, service: &str, set: &Set, known: &Known, now: Instant) -> Request {
+        let sent = Sent {
+            value: Arc::clone(set),
+            repeat_at: now + REPEAT_ALL,
+        };
+        self.sets.insert(service.to_owned(), sent);
+        self.in_flight.push_back(InFlight::Set {
+            service: service.to_owned(),
+            set: Arc::clone(set),
+        });
+        Request::Instances(ServiceInstances {
+            service: service.to_owned(),
+            instances: set.iter().map(|member| member.instance.clone()).collect(),
+            known: known.report(service, self.state.cluster_id, now),
+        })
+    }
+
+    /// The list of services removes the instances of a service that has no Pod any more.
+    fn next_services(&mut self, sets: &BTreeMap<String, Set>, now: Instant) -> Option<Request> {
+        let last = self.services.as_ref();
+        let is_same = last.is_some_and(|last| now < last.repeat_at && sets.keys().eq(&last.value));
+        if is_same || self.sets.len() < sets.len() || self.in_flight.len() >= IN_FLIGHT_MAX {
+            return None;
+        }
+        let services: Vec<String> = sets.keys().cloned().collect();
+        self.services = Some(Sent {
+            value: services.clone(),
+            repeat_at: now + REPEAT_ALL,
+        });
+        self.in_flight.push_back(InFlight::State);
+        Some(Request::Services(SourceServices { services }))
+    }
+
+    pub(crate) fn receive(
+        &mut self,
+        response: Response,
+        known: &mut Known,
+        now: Instant,
+    ) -> Result<Outcome, UnexpectedResponse> {
+        if let Response::Known(message) = response {
+            known.store(message, now);
+            return Ok(Outcome::Nothing);
+        }
+        match (self.in_flight.pop_front(), response) {
+            (Some(InFlight::State), Response::State(state)) => Ok(self.set_state(state)),
+            (Some(InFlight::Set { service, set }), Response::Result(result))
+                if result.service == service =>
+            {
+                Ok(self.committed(&set, result, known, now))
+            }
+            _ => Err(UnexpectedResponse),
+        }
+    }
+
+    fn set_state(&mut self, state: SyncState) -> Outcome {
+        if state == self.state {
+            return Outcome::Nothing;
+        }
+        // Another process may send other sets meanwhile.
+        self.sets.clear();
+        self.services = None;
+        self.state = state;
+        Outcome::Active(state.active)
+    }
+
+    fn committed(
+        &mut self,
+        set: &Set,
+        result: SyncResult,
+        known: &mut Known,
+        now: Instant,
+    ) -> Outcome {
+        let service = result.service;
+        let reasons = result.refused.into_iter();
+        let mut reasons: HashMap<_, _> = reasons.map(|one| (one.instance_id, one.reason)).collect();
+        let (mut gates, mut refused) = (Vec::new(), Vec::new());
+        for member in set.iter() {
+            let Some(instance) = &member.instance.instance else {
+                continue;
+            };
+            if let Some(reason) = reasons.remove(&instance.id) {
+                refused.push((member.pod.clone(), reason));
+            } else if member.is_gate_closed && instance.status() == InstanceStatus::Ready {
+                // Not before READY is committed: an open gate lets Kubernetes stop an old Pod.
+                gates.push(member.pod.clone());
+            }
+        }
+        if refused.len() < set.len() {
+            known.reported(&service, self.state.cluster_id);
+        }
+        if let Some(sent) = self.sets.get_mut(&service).filter(|_| !refused.is_empty()) {
+            sent.repeat_at = now + REPEAT_REFUSED;
+        }
+        Outcome::Committed {
+            service,
+            gates,
+            refused,
+        }
+    }
+}
+
+fn shortened(problem: &str) -> &str {
+    let mut ends = (0..=PROBLEM_BYTES_MAX).rev();
+    ends.find_map(|end| problem.get(..end)).unwrap_or(problem)
+}
+
+#[cfg(test)]
+mod tests;

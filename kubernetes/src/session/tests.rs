@@ -1,0 +1,200 @@
+//! Tests of the order and the times of requests.
+
+use trimtab_proto::v1::InstanceStatus::{Ready, Starting};
+use trimtab_proto::v1::{Instance, RefusedInstance, SourceInstance};
+
+use super::*;
+use crate::inventory::Member;
+use crate::known::tests::route_of;
+
+const CLUSTER: u64 = 2;
+
+/// A session, and its inputs.
+struct Stream {
+    session: Session,
+    known: Known,
+    sets: Sets,
+    now: Instant,
+}
+
+impl Stream {
+    fn active(services: &[&str]) -> Self {
+        let with_set = |service: &&str| (service.to_string(), set(&[("a", Ready)]));
+        let mut stream = Self {
+            session: Session::default(),
+            known: Known::default(),
+            sets: Ok(services.iter().map(with_set).collect()),
+            now: Instant::now(),
+        };
+        assert_eq!(stream.requests(), ["heartbeat"]);
+        assert_eq!(stream.receive(state(true)), Outcome::Active(true));
+        stream
+    }
+
+    fn send(&mut self) -> Vec<Request> {
+        self.session.requests(&self.sets, &self.known, self.now)
+    }
+
+    fn requests(&mut self) -> Vec<String> {
+        self.send().iter().map(text).collect()
+    }
+
+    fn receive(&mut self, response: Response) -> Outcome {
+        let outcome = self.session.receive(response, &mut self.known, self.now);
+        outcome.unwrap()
+    }
+
+    /// Lets time pass, and accepts all requests.
+    fn exchange_after(&mut self, seconds: u64) -> Vec<String> {
+        self.now += Duration::from_secs(seconds);
+        let requests = self.send();
+        for request in &requests {
+            self.receive(match request {
+                Request::Instances(set) => result(&set.service, &[]),
+                _ => state(true),
+            });
+        }
+        requests.iter().map(text).collect()
+    }
+
+    fn change(&mut self, service: &str, pods: &[(&str, InstanceStatus)]) {
+        let sets = self.sets.as_mut().unwrap();
+        sets.insert(service.to_owned(), set(pods));
+    }
+}
+
+fn text(request: &Request) -> String {
+    match request {
+        Request::Heartbeat(heartbeat) if heartbeat.problem.is_empty() => "heartbeat".to_owned(),
+        Request::Heartbeat(heartbeat) => heartbeat.problem.clone(),
+        Request::Instances(set) if set.known.is_some() => format!("{} known", set.service),
+        Request::Instances(set) => set.service.clone(),
+        Request::Services(all) => format!("[{}]", all.services.join(" ")),
+        Request::Open(_) => "open".to_owned(),
+    }
+}
+
+fn pod(name: &str) -> PodRef {
+    PodRef {
+        namespace: "shop".to_owned(),
+        name: name.to_owned(),
+        uid: name.to_owned(),
+    }
+}
+
+fn set(pods: &[(&str, InstanceStatus)]) -> Set {
+    let member = |&(name, status): &(&str, InstanceStatus)| Member {
+        pod: pod(name),
+        is_gate_closed: true,
+        instance: SourceInstance {
+            instance: Some(Instance {
+                id: name.to_owned(),
+                status: status.into(),
+                ..Instance::default()
+            }),
+            ..SourceInstance::default()
+        },
+    };
+    pods.iter().map(member).collect()
+}
+
+fn state(active: bool) -> Response {
+    let cluster_id = CLUSTER;
+    Response::State(SyncState { active, cluster_id })
+}
+
+fn result(service: &str, refused: &[&str]) -> Response {
+    let refuse = |id: &&str| RefusedInstance {
+        instance_id: id.to_string(),
+        reason: "no".to_owned(),
+    };
+    Response::Result(SyncResult {
+        service: service.to_owned(),
+        revision: 1,
+        refused: refused.iter().map(refuse).collect(),
+    })
+}
+
+#[test]
+fn all_sets_are_sent_first_then_changes_and_all_again_each_minute() {
+    let mut stream = Stream::active(&["cart", "shop"]);
+    assert_eq!(stream.exchange_after(0), ["cart", "shop", "[cart shop]"]);
+    assert_eq!(stream.exchange_after(59), ["heartbeat"]);
+    let all = ["heartbeat", "cart", "shop", "[cart shop]"];
+    assert_eq!(stream.exchange_after(1), all);
+    stream.change("shop", &[("b", Ready)]);
+    assert_eq!(stream.exchange_after(0), ["shop"]);
+    stream.sets.as_mut().unwrap().remove("cart");
+    assert_eq!(stream.exchange_after(0), ["[shop]"]);
+}
+
+#[test]
+fn problem_is_sent_at_once_and_stops_all_but_heartbeats() {
+    let mut stream = Stream::active(&["cart"]);
+    let sets = std::mem::replace(&mut stream.sets, Err("€".repeat(200)));
+    assert_eq!(stream.exchange_after(0), ["€".repeat(170)]);
+    assert_eq!(stream.exchange_after(60), ["€".repeat(170)]);
+    stream.sets = sets;
+    assert_eq!(stream.exchange_after(0), ["heartbeat", "cart", "[cart]"]);
+}
+
+#[test]
+fn standby_sends_nothing_and_everything_when_it_is_active_again() {
+    let mut stream = Stream::active(&["cart"]);
+    stream.exchange_after(0);
+    stream.now += HEARTBEAT_INTERVAL;
+    assert_eq!(stream.requests(), ["heartbeat"]);
+    assert_eq!(stream.receive(state(false)), Outcome::Active(false));
+    assert_eq!(stream.exchange_after(1), ["heartbeat"]);
+    assert_eq!(stream.exchange_after(0), ["cart", "[cart]"]);
+}
+
+#[test]
+fn requests_in_flight_are_bounded_but_heartbeats_go_on() {
+    let names = Vec::from_iter((10..20).map(|number| number.to_string()));
+    let mut stream = Stream::active(&Vec::from_iter(names.iter().map(String::as_str)));
+    assert_eq!(stream.requests(), names[..IN_FLIGHT_MAX]);
+    stream.now += HEARTBEAT_INTERVAL;
+    assert_eq!(stream.requests(), ["heartbeat"]);
+    stream.change("10", &[("b", Ready)]);
+    stream.receive(result("10", &[]));
+    stream.receive(result("11", &[]));
+    assert_eq!(stream.requests(), ["18"]);
+}
+
+#[test]
+fn gate_opens_only_for_a_pod_that_was_committed_as_ready() {
+    let mut stream = Stream::active(&[]);
+    stream.change("cart", &[("a", Ready), ("b", Starting), ("c", Ready)]);
+    stream.send();
+    stream.change("cart", &[("a", Ready), ("b", Ready), ("c", Ready)]);
+    assert!(stream.send().is_empty());
+    let expected = Outcome::Committed {
+        service: "cart".to_owned(),
+        gates: vec![pod("a")],
+        refused: vec![(pod("c"), "no".to_owned())],
+    };
+    assert_eq!(stream.receive(result("cart", &["c"])), expected);
+}
+
+#[test]
+fn refused_set_is_repeated_with_the_route_of_the_lost_cluster() {
+    let mut stream = Stream::active(&["catalog"]);
+    stream.receive(Response::Known(route_of(1, 7)));
+    stream.receive(Response::Known(route_of(CLUSTER, 3)));
+    assert_eq!(stream.requests(), ["catalog known", "[catalog]"]);
+    stream.receive(result("catalog", &["a"]));
+    stream.receive(state(true));
+    assert_eq!(stream.exchange_after(4), ["heartbeat"]);
+    assert_eq!(stream.exchange_after(1), ["heartbeat", "catalog known"]);
+    assert_eq!(stream.exchange_after(60)[1], "catalog");
+}
+
+#[test]
+fn result_for_another_service_is_an_error() {
+    let mut stream = Stream::active(&["cart"]);
+    stream.send();
+    let (session, known) = (&mut stream.session, &mut stream.known);
+    let outcome = session.receive(result("shop", &[]), known, stream.now);
+    assert_eq!(outcome, Err(UnexpectedResponse));
+}
