@@ -13,8 +13,6 @@ spec:
   serviceName: {{ .Release.Name }}-replicas
   # The replicas create the cluster when all of them run.
   podManagementPolicy: Parallel
-  # DNS keeps the old address of a Pod for 30 s. The next replica may stop only when all know the new one.
-  minReadySeconds: 35
   selector:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
   template:
@@ -59,7 +57,13 @@ spec:
             - { name: xds, containerPort: 7080 }
             - { name: http, containerPort: 7090 }
           # Ready: a member that has caught up since its start. It stays ready without a quorum, and serves routes.
-          readinessProbe: { httpGet: { scheme: HTTPS, port: http, path: /readyz }, periodSeconds: 2, timeoutSeconds: 3 }
+          readinessProbe:
+            httpGet: { scheme: HTTPS, port: http, path: /readyz }
+            # DNS keeps the old address of a Pod for 30 s. The next replica may stop only when all know the new one.
+            # minReadySeconds is not enough: evictions ignore it, and so do some versions with the policy Parallel.
+            initialDelaySeconds: 35
+            periodSeconds: 2
+            timeoutSeconds: 3
           # Alive: the process answers, also while it waits for `trimtab cluster readmit`.
           livenessProbe: { httpGet: { scheme: HTTPS, port: http, path: /livez }, timeoutSeconds: 5, failureThreshold: 6 }
           volumeMounts:

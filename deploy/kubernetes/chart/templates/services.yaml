@@ -1,5 +1,5 @@
 {{- $component := list . "replica" }}
-# One address for the ready replicas: for xDS clients, the HTTP API and `kubectl port-forward`.
+# One address for the ready replicas: for xDS clients and the HTTP API.
 apiVersion: v1
 kind: Service
 metadata:
