@@ -22,6 +22,8 @@ jobs:
           persist-credentials: false
           # With the tags, because .ci/protos compares with the latest release.
           fetch-depth: 0
+      # For the programs of the Kubernetes tests.
+      - uses: mamba-org/setup-micromamba@v2
       # As root, because the script installs packages, and tests create network namespaces.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
 
