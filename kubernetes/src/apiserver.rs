@@ -34,8 +34,9 @@ pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
 
 /// The message of the apiserver, or else the innermost cause.
 fn describe(error: &(dyn Error + 'static)) -> String {
-    if let Some(kube::Error::Api(status)) = error.downcast_ref() {
-        return status.message.clone();
+    match (error.downcast_ref(), error.source()) {
+        (Some(kube::Error::Api(status)), _) => status.message.clone(),
+        (_, Some(cause)) => describe(cause),
+        (_, None) => format!("the request to the apiserver failed: {error}"),
     }
-    error.source().map_or_else(|| error.to_string(), describe)
 }

@@ -6,18 +6,20 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::apiserver::describe;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// Changes of Pods wait at most this long for zones.
-const READ_TIME_MAX: Duration = Duration::from_secs(3);
+/// Changes of Pods wait at most this long for zones. It is long, because a new process would
+/// otherwise remove the zones of all instances while the apiserver is slow.
+const READ_TIME_MAX: Duration = Duration::from_secs(15);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const READS_AT_ONCE: usize = 32;
 
 const REPEAT_AFTER_SUCCESS: Duration = Duration::from_secs(600);
-const REPEAT_AFTER_FAILURE: Duration = Duration::from_secs(30);
+const REPEAT_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// The zones of the Nodes that have instances.
 pub(super) struct Zones {
@@ -72,14 +74,23 @@ impl Zones {
             }
         }
         if missing > 0 {
-            let failure = failure.unwrap_or_else(|| format!("no response in {READ_TIME_MAX:?}"));
+            let failure = failure.unwrap_or_else(|| format!("no success within {READ_TIME_MAX:?}"));
             tracing::warn!(nodes = missing, "cannot read the zones of Nodes: {failure}");
         }
     }
 }
 
+/// Tries until the apiserver answers or refuses.
 async fn read_zone(api: Api<Node>, node: String) -> kube::Result<(String, String)> {
-    let metadata = api.get_metadata_opt(&node).await?;
+    let metadata = loop {
+        match api.get_metadata_opt(&node).await {
+            Ok(metadata) => break metadata,
+            Err(kube::Error::Api(status)) if status.is_forbidden() => {
+                return Err(kube::Error::Api(status));
+            }
+            Err(_) => sleep(RETRY_PAUSE).await,
+        }
+    };
     let zone = metadata.and_then(|metadata| metadata.labels().get(ZONE_LABEL).cloned());
     Ok((node, zone.unwrap_or_default()))
 }
