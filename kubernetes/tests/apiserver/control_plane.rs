@@ -1,0 +1,177 @@
+//! An etcd and a kube-apiserver for all scenarios.
+
+use std::fs;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use kube::config::{KubeConfigOptions, Kubeconfig};
+use serde_json::json;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::certificates::Certificates;
+use trimtab_tests::eventually::{PATIENCE, wait_at_most};
+use trimtab_tests::process::{Process, command};
+
+const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+const ADMIN_TOKEN: &str = "admin-token";
+
+/// Stands for the namespace of a scenario in the output of Helm.
+const NAMESPACE: &str = "namespace-of-the-scenario";
+
+pub(crate) struct ControlPlane {
+    pub(crate) address: SocketAddr,
+    /// For logs and kubeconfig files.
+    pub(crate) directory: PathBuf,
+    /// The chart's RBAC objects.
+    rights: String,
+    processes: [Process; 2],
+    certificates: Certificates,
+}
+
+fn program(name: &str) -> PathBuf {
+    Path::new(ROOT).join("target/kubernetes/bin").join(name)
+}
+
+pub(crate) fn missing_program() -> Option<PathBuf> {
+    let programs = ["etcd", "kube-apiserver", "kubectl", "helm"].map(program);
+    programs.into_iter().find(|path| !path.exists())
+}
+
+impl ControlPlane {
+    /// Replaces `directory`, and waits until the apiserver is ready.
+    pub(crate) fn start(directory: &Path) -> Self {
+        let _absent = fs::remove_dir_all(directory);
+        fs::create_dir_all(directory).expect("a directory");
+        let tokens = format!("{ADMIN_TOKEN},admin,admin,system:masters");
+        fs::write(directory.join("tokens"), tokens).expect("written");
+        let certificates = Certificates::default();
+        let tls = certificates.of("service/apiserver");
+        let tls = tls.display();
+        let [address, clients, peers] = [(); 3].map(|()| unused_address());
+        let etcd = [
+            format!("--data-dir={tls}/etcd"),
+            format!("--listen-client-urls=http://{clients}"),
+            format!("--advertise-client-urls=http://{clients}"),
+            format!("--listen-peer-urls=http://{peers}"),
+            "--unsafe-no-fsync".to_owned(),
+        ];
+        let apiserver = [
+            format!("--etcd-servers=http://{clients}"),
+            format!("--bind-address={}", address.ip()),
+            format!("--secure-port={}", address.port()),
+            format!("--tls-cert-file={tls}/tls.crt"),
+            format!("--tls-private-key-file={tls}/tls.key"),
+            format!("--service-account-key-file={tls}/tls.crt"),
+            format!("--service-account-signing-key-file={tls}/tls.key"),
+            "--service-account-issuer=https://kubernetes.default.svc".to_owned(),
+            "--service-cluster-ip-range=10.96.0.0/24".to_owned(),
+            "--token-auth-file=tokens".to_owned(),
+            "--authorization-mode=RBAC".to_owned(),
+            // Otherwise it looks for a network interface with a default route.
+            "--advertise-address=127.0.0.1".to_owned(),
+            "--endpoint-reconciler-type=none".to_owned(),
+            // No controller creates the default service accounts.
+            "--disable-admission-plugins=ServiceAccount".to_owned(),
+        ];
+        let start = |name: &str, arguments: &[String]| {
+            let mut command = command(program(name));
+            command.args(arguments).current_dir(directory);
+            Process::start(name, command, directory, drop)
+        };
+        let mut plane = Self {
+            address,
+            directory: directory.to_owned(),
+            rights: String::new(),
+            processes: [start("etcd", &etcd), start("kube-apiserver", &apiserver)],
+            certificates,
+        };
+        plane.write_kubeconfig("admin", address, None);
+        plane.rights = plane.render_rights();
+        let is_ready = || {
+            let ended = plane.processes.iter_mut().find_map(Process::status);
+            assert_eq!(ended, None, "a program has ended; logs: {directory:?}");
+            // Each start of kubectl takes processor time from the apiserver.
+            std::thread::sleep(Duration::from_millis(500));
+            let output = plane.tool("kubectl", "get --raw /readyz").output();
+            output.expect("kubectl runs").status.success().then_some(())
+        };
+        let ready = wait_at_most(PATIENCE * 2, is_ready);
+        assert!(ready.is_some(), "no apiserver; logs: {directory:?}");
+        plane
+    }
+
+    fn render_rights(&self) -> String {
+        let arguments = format!(
+            "template trimtab --namespace {NAMESPACE} --kube-version 1.34.0 \
+             --set sync.namespaces={{{NAMESPACE},{NAMESPACE}-other}} \
+             --show-only templates/sync-rights.yaml"
+        );
+        let mut helm = self.tool("helm", &arguments);
+        helm.arg(Path::new(ROOT).join("deploy/kubernetes/chart"));
+        run(helm, "")
+    }
+
+    /// Writes `NAME.kubeconfig`, and returns its path. With a namespace, the client has only the
+    /// rights of the sync's service account there.
+    pub(crate) fn write_kubeconfig(
+        &self,
+        name: &str,
+        server: SocketAddr,
+        namespace: Option<&str>,
+    ) -> PathBuf {
+        let account = namespace.map(|name| format!("system:serviceaccount:{name}:trimtab-sync"));
+        let config = json!({
+            "current-context": "test",
+            "contexts": [{ "name": "test", "context": { "cluster": "test", "user": "test" } }],
+            "users": [{ "name": "test", "user": { "token": ADMIN_TOKEN, "as": account } }],
+            "clusters": [{ "name": "test", "cluster": {
+                "server": format!("https://{server}"),
+                "tls-server-name": "localhost",
+                "certificate-authority": self.certificates.of("service/apiserver").join("ca.crt"),
+            } }],
+        });
+        let path = self.directory.join(format!("{name}.kubeconfig"));
+        fs::write(&path, config.to_string()).expect("written");
+        path
+    }
+
+    /// A client with all rights.
+    pub(crate) async fn client(&self) -> kube::Client {
+        let file = Kubeconfig::read_from(self.directory.join("admin.kubeconfig"));
+        let options = KubeConfigOptions::default();
+        let config = kube::Config::from_custom_kubeconfig(file.expect("read"), &options).await;
+        config.expect("valid").try_into().expect("a client")
+    }
+
+    /// Gives the sync the chart's rights in `NAMESPACE` and `NAMESPACE-other`.
+    pub(crate) fn grant_rights(&self, namespace: &str) {
+        let apply = self.tool("kubectl", "apply --server-side --validate=false -f -");
+        run(apply, &self.rights.replace(NAMESPACE, namespace));
+    }
+
+    /// Runs kubectl with all rights. Spaces separate the arguments.
+    pub(crate) fn kubectl(&self, arguments: &str) -> String {
+        run(self.tool("kubectl", arguments), "")
+    }
+
+    fn tool(&self, name: &str, arguments: &str) -> Command {
+        let mut command = command(program(name));
+        command.args(arguments.split(' '));
+        command.env("KUBECONFIG", self.directory.join("admin.kubeconfig"));
+        // For the caches.
+        command.env("HOME", &self.directory);
+        command
+    }
+}
+
+fn run(mut command: Command, input: &str) -> String {
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().expect("it starts");
+    let stdin = child.stdin.as_mut().expect("piped");
+    stdin.write_all(input.as_bytes()).expect("written");
+    let output = child.wait_with_output().expect("it ends");
+    assert!(output.status.success(), "{command:?} failed");
+    String::from_utf8(output.stdout).expect("text")
+}

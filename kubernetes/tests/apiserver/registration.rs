@@ -1,0 +1,147 @@
+//! Scenarios in which Pods become instances, or get Events.
+
+use k8s_openapi::api::core::v1::Node;
+use kube::Api;
+use kube::api::PostParams;
+use serde_json::{Value, json};
+use trimtab_proto::v1::{AllowSourceRequest, ChangeOptions, InstanceOrigin};
+
+use crate::control_plane::ControlPlane;
+use crate::stage::{SOURCE, Stage, wait_for};
+
+/// Creates a Node in the zone `west`.
+pub(crate) async fn create_node(plane: &ControlPlane, name: &str) {
+    let labels = json!({ "topology.kubernetes.io/zone": "west" });
+    let node = json!({ "metadata": { "name": name, "labels": labels } });
+    let node: Node = serde_json::from_value(node).expect("a Node");
+    let nodes = Api::<Node>::all(plane.client().await);
+    let created = nodes.create(&PostParams::default(), &node).await;
+    created.expect("created");
+}
+
+pub(crate) async fn instance_follows_the_life_of_its_pod(plane: &ControlPlane) {
+    let stage = Stage::new(plane, "life", 1).await;
+    let pods = &stage.pods;
+    create_node(plane, "life").await;
+    let sync = stage.start_sync("sync");
+    let expect = async |instances: &[&str]| stage.wait_for_instances("catalog", instances).await;
+
+    pods.create(pods.manifest("a", "catalog", "v1"), false)
+        .await;
+    pods.run("b", "catalog", "v1").await;
+    let detail = expect(&["a Starting", "b Ready"]).await.instances.remove(0);
+    let instance = detail.instance.expect("an instance");
+    assert_eq!((&*instance.group, &*instance.zone), ("v1", "west"));
+    let origin = InstanceOrigin {
+        source: SOURCE.to_owned(),
+        namespace: "life".to_owned(),
+        workload: "deployment/catalog-v1".to_owned(),
+    };
+    assert_eq!(detail.origin, Some(origin));
+    pods.wait_for_gate("b").await;
+    assert!(!pods.is_gate_open("a").await);
+
+    pods.set_containers_ready("a").await;
+    pods.wait_for_gate("a").await;
+    // The sync sees the changes in order. So it has seen the open gate of `a`, without `Ready`.
+    pods.delete("b", 0).await;
+    expect(&["a Ready"]).await;
+
+    pods.set_ready("a", false).await;
+    expect(&["a Suspect"]).await;
+    pods.set_ready("a", true).await;
+    expect(&["a Ready"]).await;
+    pods.delete("a", 30).await;
+    expect(&["a Draining"]).await;
+    pods.delete("a", 0).await;
+    expect(&[]).await;
+
+    assert_eq!(pods.events().await, [""; 0]);
+    assert_eq!(sync.terminate(), Some(0));
+}
+
+pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane: &ControlPlane) {
+    let stage = Stage::new(plane, "events", 1).await;
+    let (pods, others) = (&stage.pods, &stage.other_pods);
+    let _syncs = ["first", "second"].map(|host| stage.start_sync(host));
+    pods.run("invalid", "Catalog", "v1").await;
+    let mut bare = pods.manifest("bare", "catalog", "v1");
+    bare["spec"]["readinessGates"] = Value::Null;
+    bare["spec"]["containers"][0]["lifecycle"] = Value::Null;
+    pods.create(bare, true).await;
+    stage.wait_for_instances("catalog", &["bare Ready"]).await;
+
+    others.run("thief", "catalog", "v1").await;
+    let refusals = wait_for(
+        "an Event",
+        async || others.events().await,
+        |e| !e.is_empty(),
+    )
+    .await;
+    assert!(refusals[0].starts_with("thief Warning Refused: Not registered: "));
+    assert!(refusals[0].contains("trimtab source allow"), "{refusals:?}");
+    pods.run("good", "catalog", "v1").await;
+    pods.wait_for_gate("good").await;
+    let mut instances = vec!["bare Ready", "good Ready"];
+    stage.wait_for_instances("catalog", &instances).await;
+    assert!(!others.is_gate_open("thief").await);
+
+    let allow = AllowSourceRequest {
+        service: "catalog".to_owned(),
+        source: SOURCE.to_owned(),
+        namespace: "events-other".to_owned(),
+        deny: false,
+        options: Some(ChangeOptions::default()),
+    };
+    let allowed = stage.sources().await.allow_source(allow).await;
+    allowed.expect("allowed");
+    others.wait_for_gate("thief").await;
+    instances.push("thief Ready");
+    stage.wait_for_instances("catalog", &instances).await;
+
+    assert_eq!(others.events().await, refusals);
+    let events = wait_for("Events", async || pods.events().await, |e| e.len() >= 3).await;
+    let titles = Vec::from_iter(events.iter().filter_map(|event| event.split(':').next()));
+    let expected = [
+        "bare Warning NoPreStopHook",
+        "bare Warning NoReadinessGate",
+        "invalid Warning InvalidLabel",
+    ];
+    assert_eq!(titles, expected);
+    assert!(!pods.is_gate_open("invalid").await);
+}
+
+pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane) {
+    let stage = Stage::without_rights(plane, "few", 1).await;
+    let pods = &stage.pods;
+    create_node(plane, "few").await;
+    for namespace in ["few", "few-other"] {
+        plane.kubectl(&format!(
+            "create role watch -n {namespace} --verb=list,watch --resource=pods"
+        ));
+        plane.kubectl(&format!(
+            "create rolebinding watch -n {namespace} --role=watch \
+             --serviceaccount=few:trimtab-sync"
+        ));
+    }
+
+    let _sync = stage.start_sync("sync");
+    pods.run("invalid", "Catalog", "v1").await;
+    pods.run("a", "catalog", "v1").await;
+    for failure in [
+        "read the zones",
+        "open the readiness gate",
+        "create the Event",
+    ] {
+        stage
+            .wait_for_log("sync", &format!("cannot {failure}"))
+            .await;
+    }
+    pods.run("b", "catalog", "v1").await;
+    let both = ["a Ready", "b Ready"];
+    stage.wait_for_instances("catalog", &both).await;
+
+    plane.grant_rights("few");
+    pods.wait_for_gate("a").await;
+    wait_for("an Event", async || pods.events().await, |e| e.len() == 1).await;
+}
