@@ -37,7 +37,7 @@ def canary(run):
     require(stage.group_state("v2") == "dark", f"v2 is {stage.group_state('v2')}")
 
     run.cleanup.callback(trimtab, "switch catalog v1 --wait")
-    trimtab("canary catalog v2 20% --wait")
+    trimtab("canary catalog v2 --share 20% --wait")
     shares = after_ack(run).shares("v2", 2000)
     figures = ", ".join(f"{share:.1f}% by {name}" for name, share in shares.items())
     require(all(17 <= share <= 23 for share in shares.values()), f"the canary got {figures}")

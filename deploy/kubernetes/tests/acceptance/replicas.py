@@ -113,7 +113,7 @@ def all_volumes_lost(run):
     until("the instances return", lambda: stage.instances("catalog") == before, 300, 1)
     seconds = time.monotonic() - began
     require(not volumes & claims(), "a replica kept its volume")
-    until("both callers use the new registry", lambda: trimtab_json("status catalog")["services"][0]["callers_confirmed"] == 2, 180)
+    until("both callers use the new registry", lambda: trimtab_json("status catalog")["callers_confirmed"] == 2, 180)
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
     require(stage.group_state("v0") == "dark", f"v0 is {stage.group_state('v0')}")

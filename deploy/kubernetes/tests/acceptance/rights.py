@@ -9,22 +9,21 @@ PERMISSION_DENIED = 10
 
 
 def foreign_pods(run):
-    def has_warning(namespace, deployment):
-        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning")["items"]
-        ours = [event for event in events if "trimtab" in event.get("reportingComponent", "")]
-        return any(event["involvedObject"]["name"].startswith(deployment) for event in ours)
+    def has_warning(namespace, name, reason):
+        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning,reason={reason}")["items"]
+        return any(event["involvedObject"]["name"].startswith(f"catalog-{name}") for event in events)
 
     follow_guide("Add a namespace")
     stage.await_syncs()
     before, calls = stage.instances("catalog"), run.traffic.from_now()
-    # Both answer with their own names as release. The first claims the group that has all calls.
-    claims = [("outlet", "foreign", "v1"), ("shop", "invalid", "Not_Valid")]
-    for namespace, name, group in claims:
-        manifest = stage.example(name).replace(f"trimtab/group: {name}", f"trimtab/group: {group}")
+    # Both claim the group that has all calls, and answer with their own names as the release.
+    claims = [("outlet", "foreign", "catalog", "Refused"), ("shop", "invalid", "Catalog", "InvalidLabel")]
+    for namespace, name, service, _ in claims:
+        manifest = stage.example(name).replace(f"catalog, trimtab/group: {name}", f"{service}, trimtab/group: v1")
         stage.apply(run, manifest.replace("namespace: shop", f"namespace: {namespace}").replace("replicas: 3", "replicas: 1"))
-    for namespace, name, group in claims:
-        until(f"an Event about the {name} Pod", lambda: has_warning(namespace, f"catalog-{name}"), interval=1)
-        kubectl(f"--namespace {namespace} wait pods --selector trimtab/group={group} --for condition=ContainersReady --timeout 2m")
+    for namespace, name, service, reason in claims:
+        until(f"an Event about the {name} Pod", lambda: has_warning(namespace, name, reason), interval=1)
+        kubectl(f"--namespace {namespace} wait pods --selector trimtab/service={service} --for condition=ContainersReady --timeout 2m")
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
     require(stage.instances("catalog") == before, "the instances changed")
