@@ -9,7 +9,6 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[4]
-CLUSTER = ROOT / "deploy/kubernetes/tests/cluster"
 COMMAND_SECONDS_MAX = 600
 
 

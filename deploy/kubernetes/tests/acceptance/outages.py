@@ -5,7 +5,7 @@ import time
 from contextlib import contextmanager
 
 import stage
-from commands import CLUSTER, execute, kubectl, kubectl_json, require, until
+from commands import ROOT, execute, kubectl, kubectl_json, require, until
 
 CONTROL_PLANE_SECONDS = 90
 # In this time a sync has sent all that it has to send.
@@ -88,13 +88,14 @@ def two_syncs(run):
 
 @contextmanager
 def stopped(run, component):
-    execute([CLUSTER, run.directory, "stop", component])
+    node = [ROOT / "deploy/kubernetes/tests/node/run", run.directory / "node-state"]
+    execute([*node, "stop", component])
     end = time.monotonic() + CONTROL_PLANE_SECONDS
     try:
         yield
         time.sleep(max(0, end - time.monotonic()))
     finally:
-        execute([CLUSTER, run.directory, "start", component])
+        execute([*node, "start", component])
 
 
 def control_plane(run):
