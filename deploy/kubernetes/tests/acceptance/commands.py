@@ -37,7 +37,9 @@ def log(name):
 def start(name, command, **options):
     """Starts a program with pipes for stdin and stdout. Its errors go to the log `name`."""
     with log(name) as errors:
-        return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, **options)
+        return subprocess.Popen(
+            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True, **options
+        )
 
 
 def execute(command, stdin="", may_fail=False):
@@ -51,7 +53,9 @@ def execute(command, stdin="", may_fail=False):
         stderr.seek(0)
         done.stdout, done.stderr = stdout.read(), stderr.read()
     with log("commands") as file:
-        file.write(f"{began} {line}\n{done.stdout[:5000]}{done.stderr}{time.strftime('%T')} exit code {done.returncode}\n")
+        file.write(
+            f"{began} {line}\n{done.stdout[:5000]}{done.stderr}{time.strftime('%T')} exit code {done.returncode}\n"
+        )
     problem = " ".join((done.stderr or done.stdout).split())[-400:]
     require(may_fail or done.returncode == 0, f"exit code {done.returncode} of {line.splitlines()[0]}: {problem}")
     return done

@@ -32,7 +32,10 @@ def no_sync(run):
         require(stage.instance_of("goes", "web"), "the instance disappeared without a sync")
     until("the deleted Pod disappears", lambda: not stage.instance_of("goes", "web"), 30)
     require(stage.instance_of("stays", "web", status="ready"), "the other Pod disappeared too")
-    return f"no sync for {outage:.0f} s, alarm after {alarm:.0f} s; the restart made 0 revisions; a Pod deleted meanwhile disappeared"
+    return (
+        f"no sync for {outage:.0f} s, alarm after {alarm:.0f} s; the restart made 0 revisions; "
+        "a Pod deleted meanwhile disappeared"
+    )
 
 
 def update_without_sync(run):
@@ -44,12 +47,19 @@ def update_without_sync(run):
         kubectl(f"wait pods {selection} --for condition=ContainersReady --timeout 2m")
         time.sleep(20)
         pods = kubectl_json(f"get pods {selection}")["items"]
-        ready = {pod["metadata"]["name"] for pod in pods if stage.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]}
+        ready = {
+            pod["metadata"]["name"]
+            for pod in pods
+            if stage.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
+        }
         require(ready == old, f"the update did not wait: {ready} are Ready")
         began = time.monotonic()
     stage.await_update()
     require(not old & stage.pod_names(selection), "an old Pod stayed")
-    return f"the update waited 20 s with all old Pods, and was complete {time.monotonic() - began:.0f} s after the start of the syncs"
+    return (
+        "the update waited 20 s with all old Pods, "
+        f"and was complete {time.monotonic() - began:.0f} s after the start of the syncs"
+    )
 
 
 def two_syncs(run):
@@ -83,7 +93,10 @@ def two_syncs(run):
     time.sleep(QUIET_SECONDS)
     require(stage.revisions() == before, "the sync that was frozen made a revision")
     stage.await_syncs()
-    return f"0 revisions while idle; the other acted {killed:.1f} s after a kill, {frozen:.1f} s after a freeze; 0 late revisions"
+    return (
+        f"0 revisions while idle; the other acted {killed:.1f} s after a kill, {frozen:.1f} s after a freeze; "
+        "0 late revisions"
+    )
 
 
 @contextmanager
@@ -111,7 +124,9 @@ def control_plane(run):
 
     before = ids()
     with stopped(run, "kube-apiserver"):
-        alarm = until("an alarm without the apiserver", lambda: stage.has_alarm("source_silent"), CONTROL_PLANE_SECONDS, 1)
+        alarm = until(
+            "an alarm without the apiserver", lambda: stage.has_alarm("source_silent"), CONTROL_PLANE_SECONDS, 1
+        )
     await_recovery()
     with stopped(run, "kubelet"):
         suspect = until("suspect instances", lambda: len(stage.instances("catalog", status="suspect")) == 3, 180, 1)
@@ -128,6 +143,7 @@ def control_plane(run):
         kubectl(f"""patch {binding} --type merge --patch '{{"subjects": {subjects}}}'""")
     await_recovery()
     return (
-        f"{CONTROL_PLANE_SECONDS} s without the apiserver: alarm after {alarm:.0f} s; without the kubelet: suspect after {suspect:.0f} s; "
+        f"{CONTROL_PLANE_SECONDS} s without the apiserver: alarm after {alarm:.0f} s; "
+        f"without the kubelet: suspect after {suspect:.0f} s; "
         f"without RBAC: alarm after {revoked:.0f} s; 0 instances removed"
     )

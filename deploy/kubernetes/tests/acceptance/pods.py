@@ -9,11 +9,16 @@ from commands import kubectl, require, start, trimtab, until
 def labelled_pod(run):
     condition = '{.status.conditions[?(@.type=="ContainersReady")].status}{"\\n"}'
     selection = ["--namespace", "shop", "--selector", "trimtab/service=labelled"]
-    watch = start("watch", ["kubectl", "get", "pods", *selection, "--watch", "--request-timeout=2m", f"--output=jsonpath={condition}"])
+    watch = start(
+        "watch",
+        ["kubectl", "get", "pods", *selection, "--watch", "--request-timeout=2m", f"--output=jsonpath={condition}"],
+    )
     run.cleanup.callback(watch.kill)
     stage.apply(run, stage.web_pod("labelled", "labelled"))
     require("True\n" in watch.stdout, "the container did not become ready")
-    seconds = until("the instance is ready", lambda: stage.instances("labelled", status="ready", group="main"), interval=0.05)
+    seconds = until(
+        "the instance is ready", lambda: stage.instances("labelled", status="ready", group="main"), interval=0.05
+    )
     figures = f"busybox httpd was READY at most {seconds:.2f} s after its container"
     require(seconds <= 2, figures)
     return figures
@@ -58,7 +63,9 @@ def teardown(run):
     def require_retiring():
         statuses = [instance["status"] for instance in stage.instances("catalog", group="v3")]
         state = stage.group_state("v3")
-        require(state == "retiring" and statuses == ["draining"] * 3, f"v3 is {state}, and its instances are {statuses}")
+        require(
+            state == "retiring" and statuses == ["draining"] * 3, f"v3 is {state}, and its instances are {statuses}"
+        )
 
     stage.deploy(run, "v3")
     trimtab("switch catalog v3 --wait")

@@ -34,7 +34,9 @@ def installation(run):
 
     follow_guide("Reach the registry", "Register Pods", "Call a service")
     calls = [json.loads(line) for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()]
-    require(calls and not any(call["error"] for call in calls), "the caller of the example has no calls, or failed ones")
+    require(
+        calls and not any(call["error"] for call in calls), "the caller of the example has no calls, or failed ones"
+    )
     kubectl("--namespace shop delete deployment storefront")
 
     os.environ.update(operator)
@@ -94,7 +96,9 @@ def lost_volume(run):
     with stage.frozen("trimtab-1"):
         change()
     until("all replicas answer", lambda: all(each["reachable"] for each in trimtab_json("cluster status")["replicas"]))
-    return f"waited {WAIT_SECONDS} s, not Ready, 0 restarts; Ready {seconds:.1f} s after readmit; its vote made a quorum"
+    return (
+        f"waited {WAIT_SECONDS} s, not Ready, 0 restarts; Ready {seconds:.1f} s after readmit; its vote made a quorum"
+    )
 
 
 def all_volumes_lost(run):

@@ -10,7 +10,9 @@ PERMISSION_DENIED = 10
 
 def foreign_pods(run):
     def has_warning(namespace, name, reason):
-        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning,reason={reason}")["items"]
+        events = kubectl_json(f"--namespace {namespace} get events --field-selector type=Warning,reason={reason}")[
+            "items"
+        ]
         return any(event["involvedObject"]["name"].startswith(f"catalog-{name}") for event in events)
 
     follow_guide("Add a namespace")
@@ -20,15 +22,23 @@ def foreign_pods(run):
     claims = [("outlet", "foreign", "catalog", "Refused"), ("shop", "invalid", "Catalog", "InvalidLabel")]
     for namespace, name, service, _ in claims:
         manifest = stage.example(name).replace(f"catalog, trimtab/group: {name}", f"{service}, trimtab/group: v1")
-        stage.apply(run, manifest.replace("namespace: shop", f"namespace: {namespace}").replace("replicas: 3", "replicas: 1"))
+        stage.apply(
+            run, manifest.replace("namespace: shop", f"namespace: {namespace}").replace("replicas: 3", "replicas: 1")
+        )
     for namespace, name, service, reason in claims:
         until(f"an Event about the {name} Pod", lambda: has_warning(namespace, name, reason), interval=1)
-        kubectl(f"--namespace {namespace} wait pods --selector trimtab/service={service} --for condition=ContainersReady --timeout 2m")
+        kubectl(
+            f"--namespace {namespace} wait pods --selector trimtab/service={service} "
+            "--for condition=ContainersReady --timeout 2m"
+        )
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
     require(stage.instances("catalog") == before, "the instances changed")
     stage.deploy(run, "v4")
-    return "the Pod of another namespace and the Pod with an invalid label got 0 calls and an Event; 3 new Pods were registered"
+    return (
+        "the Pod of another namespace and the Pod with an invalid label got 0 calls and an Event; "
+        "3 new Pods were registered"
+    )
 
 
 class Stream:
@@ -39,7 +49,9 @@ class Stream:
         files = f"-cacert {certificate}/ca.crt -cert {certificate}/tls.crt -key {certificate}/tls.key".split()
         protos = ["-import-path", ROOT / "proto", "-proto", "trimtab/v1/source_service.proto"]
         flags = [*files, *protos, "-max-time", "60", "-d", "@"]
-        self.process = start("grpcurl", [ROOT / "target/clients/go/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"])
+        self.process = start(
+            "grpcurl", [ROOT / "target/clients/go/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"]
+        )
         run.cleanup.callback(self.process.kill)
         self.send({"open": {"source": source, "process": "acceptance"}})
 
@@ -64,7 +76,10 @@ class Stream:
     def set_instances(self, addresses):
         """Returns the ids that were refused."""
         fields = {"group": "main", "status": "INSTANCE_STATUS_READY"}
-        instances = [{"namespace": "team", "instance": {"id": id, "address": address} | fields} for id, address in addresses.items()]
+        instances = [
+            {"namespace": "team", "instance": {"id": id, "address": address} | fields}
+            for id, address in addresses.items()
+        ]
         response = self.ask({"instances": {"service": "mixed", "instances": instances}})
         require(response and "result" in response, f"the response to a set is {response}")
         return {refused["instanceId"] for refused in response["result"].get("refused", [])}
@@ -73,7 +88,9 @@ class Stream:
 def other_source(run):
     for role in ["source/a", "source/b", "service/mixed"]:
         trimtab(f"cert issue {role} --out certs/{role}")
-    program = "--service mixed --group main --id by-run --port 8099 --tls certs/service/mixed -- python3 -m http.server 8099"
+    program = (
+        "--service mixed --group main --id by-run --port 8099 --tls certs/service/mixed -- python3 -m http.server 8099"
+    )
     process = start("run", ["trimtab", "run", *program.split()])
     run.cleanup.callback(process.wait)
     run.cleanup.callback(process.terminate)
@@ -102,6 +119,11 @@ def other_source(run):
     impostor = Stream(run, "certs/source/a", "b")
     impostor.process.communicate()
     # grpcurl adds 64 to the status code.
-    require(impostor.process.returncode == 64 + 7, f"exit code {impostor.process.returncode} of grpcurl as another source")
+    require(
+        impostor.process.returncode == 64 + 7, f"exit code {impostor.process.returncode} of grpcurl as another source"
+    )
     require(stage.instances("mixed") == before, f"the instances changed to {stage.instances('mixed')}")
-    return f"source/a was refused {len(commands)} commands and the stream of b; its sets with foreign ids and addresses changed 0 of 2 instances"
+    return (
+        f"source/a was refused {len(commands)} commands and the stream of b; "
+        "its sets with foreign ids and addresses changed 0 of 2 instances"
+    )

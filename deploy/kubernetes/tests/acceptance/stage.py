@@ -119,7 +119,10 @@ def deploy(run, group):
 def await_update():
     """Waits until the rolling update of catalog v1 is complete, and the registry has only its new Pods."""
     kubectl("--namespace shop rollout status deployment/catalog-v1 --timeout 3m")
-    until("the old instances are gone", lambda: [each["status"] for each in instances("catalog", group="v1")] == ["ready"] * 3)
+    until(
+        "the old instances are gone",
+        lambda: [each["status"] for each in instances("catalog", group="v1")] == ["ready"] * 3,
+    )
 
 
 def web_pod(name, service):

@@ -52,12 +52,19 @@ class Period:
         """Waits for the calls in flight. Returns the calls of each caller."""
         now, callers = time.time(), self.traffic.calls
         require(self.traffic.began, "the callers did not start")
-        until("both callers end a call", lambda: all(calls and calls[-1]["began"] > now for calls in callers.values()), 60, 0.05)
+        until(
+            "both callers end a call",
+            lambda: all(calls and calls[-1]["began"] > now for calls in callers.values()),
+            60,
+            0.05,
+        )
         return {name: [call for call in calls if call["began"] >= self.began] for name, calls in callers.items()}
 
     def shares(self, release, count):
         """Waits for `count` calls of each caller. Returns the percentage of them that `release` answered."""
-        until(f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), 60 + 2 * count / RATE)
+        until(
+            f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), 60 + 2 * count / RATE
+        )
         releases = {name: Counter(call["release"] for call in calls[:count]) for name, calls in self.calls().items()}
         return {name: 100 * counts[release] / count for name, counts in releases.items()}
 
@@ -74,7 +81,10 @@ class Period:
         for name, calls in self.calls().items():
             failed = [call for call in calls if call["error"]]
             figures.append(f"{name} {len(failed)} of {len(calls):,}")
-            errors += [f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}" for call in failed[:1]]
+            errors += [
+                f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}"
+                for call in failed[:1]
+            ]
             expected = RATE * (time.time() - max(self.began, self.traffic.began))
             if len(calls) < expected / 2:
                 errors.append(f"{name} should have made {expected:.0f} calls")
