@@ -116,6 +116,17 @@ async fn invalid_instance_is_refused_and_the_others_are_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn refused_instance_does_not_get_the_service_after_a_loss_of_data() {
+    let (lost, empty) = tokio::join!(Cluster::start(1), Cluster::start(1));
+    lost.register(1, "pay", "main", "machine").await;
+    let before = active(&lost, |id| channel(&lost, id)).await;
+    let mut after = active(&empty, |id| channel(&empty, id)).await;
+    after.known = before.known;
+    let result = after.sync("pay", &[pod("main", "thief")]).await;
+    assert_eq!(result.expect("sent").refused.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their_service() {
     let cluster = Cluster::start_secure(1).await;
     let other = SourceStream::open(cluster.channel_as(1, "source/b"), "a", "thief").await;

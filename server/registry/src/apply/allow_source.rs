@@ -30,14 +30,14 @@ impl Registry {
             return Ok(unchanged());
         }
         if !deny {
-            self.allow(service, from)?;
+            self.decide_allowed(service, from, false)?;
             let what = format!("allow {from} in service {service}");
             return Ok(self.conclude(at, what, change, Vec::new()));
         }
         let leaves = |instance: &Instance| instance.origin().is_some_and(|own| own.from == *from);
         let what = format!("the instances of {from}");
         let removals = removals(self.service(service).into_iter(), &what, change, leaves)?;
-        self.deny(service, from);
+        self.decide_allowed(service, from, true)?;
         let what = format!("deny {from} in service {service}");
         Ok(self.conclude(at, what, change, removals))
     }

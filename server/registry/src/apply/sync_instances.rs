@@ -8,6 +8,7 @@ use crate::apply::expire_leases::announce_once;
 use crate::apply::registration::create_route;
 use crate::apply::reported_routes::{recover, takes_effect, was_recovered_from};
 use crate::guards::room::{check_room, room_for_group};
+use crate::model::command::Change;
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
@@ -31,8 +32,8 @@ impl Registry {
             return Err(Rejection::OtherLeader);
         }
         let name = &asked.service;
-        let mut changed = self.claim(asked);
         let (mut events, mut refused, mut added) = (Vec::new(), Vec::new(), Vec::new());
+        let mut changed = self.claim(at, asked, &mut events);
         // Instances are added before others are removed. So a group that is being torn down does
         // not end and return when its instances are replaced.
         for instance in &asked.put {
@@ -118,26 +119,38 @@ impl Registry {
 
     /// Gives a new service to the namespace of its oldest instance. After a loss of data, allows
     /// the namespaces that were allowed before. Returns whether a namespace is new.
-    fn claim(&mut self, asked: &SyncInstances) -> bool {
+    fn claim(&mut self, at: Position, asked: &SyncInstances, events: &mut Vec<Event>) -> bool {
+        let name = &asked.service;
         let Some(oldest) = asked.put.first() else {
             return false;
         };
-        let is_unclaimed = self.is_unclaimed(&asked.service);
-        let was_lost = |known: &&KnownService| {
-            let service = self.service(&asked.service);
-            service.map_or(is_unclaimed, |service| {
-                was_recovered_from(service, asked.at_ms, &known.route)
-            })
+        let is_unclaimed = self.is_unclaimed(name);
+        let was_lost = |known: &KnownService| {
+            let is_recovered = |service| was_recovered_from(service, asked.at_ms, &known.route);
+            self.service(name).is_some_and(is_recovered) && !self.is_allowed_confirmed(name)
         };
-        let namespaces = match asked.known.as_deref().filter(was_lost) {
-            Some(known) => known.namespaces.as_slice(),
+        let namespaces = match asked.known.as_deref() {
+            Some(known) if is_unclaimed || was_lost(known) => known.namespaces.as_slice(),
             None if is_unclaimed => std::slice::from_ref(&oldest.namespace),
-            None => &[],
+            _ => &[],
         };
         let mut is_new = false;
-        for namespace in namespaces {
+        for from in namespaces.iter().map(|namespace| asked.from(namespace)) {
             // At a limit the namespace is not allowed, and its instances are refused.
-            is_new |= self.allow(&asked.service, &asked.from(namespace)) == Ok(true);
+            if self.allow(name, &from) != Ok(true) {
+                continue;
+            }
+            is_new = true;
+            // The registry cannot check this report, so operators must be able to.
+            if !is_unclaimed {
+                let mut change = Change {
+                    at_ms: asked.at_ms,
+                    ..Change::default()
+                };
+                change.author.identity = asked.identity.clone();
+                let what = format!("allow {from} in service {name}, as before the loss of data");
+                events.push(Event::ClusterChanged(self.record_at(at, what, &change)));
+            }
         }
         is_new
     }

@@ -160,7 +160,7 @@ fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
     }
     (!named.is_empty()).then(|| {
         format!(
-            "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING until you delete {}",
+            "Trimtab does not stop the instances of a source. They get no new calls, and {group} stays RETIRING while it has any. Delete {}",
             named.join(", ")
         )
     })

@@ -71,4 +71,5 @@ message!(Origin {
 
 message!(Allowed {
     1 namespaces: Vec<Wire<SourceNamespace>> = [message, repeated],
+    2 is_confirmed: bool = [bool],
 });

@@ -85,6 +85,8 @@ impl fmt::Display for Origin {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Allowed {
     pub(crate) namespaces: Vec<SourceNamespace>,
+    /// Whether an operator has allowed or denied one. Reports of sources then add none.
+    pub(crate) is_confirmed: bool,
 }
 
 /// An instance as its source describes it.

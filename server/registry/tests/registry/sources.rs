@@ -226,7 +226,7 @@ fn torn_down_group_drains_until_its_last_instance_is_gone() {
     else {
         panic!("{outcome:?}");
     };
-    assert!(warnings[0].ends_with("delete deployment/v1 in a/shop"));
+    assert!(warnings[0].ends_with("Delete deployment/v1 in a/shop"));
     assert_eq!(world.status("s", "old"), Some(Status::Draining));
 
     world.sync(vec![ready("v2", "new"), ready("v1", "replacement")]);
@@ -298,6 +298,18 @@ fn report_of_a_lost_cluster_gives_no_access_to_an_existing_service() {
     };
     assert_eq!(world.send(forged), (false, vec!["b".to_owned()]));
     assert_eq!(world.weights("s"), "v1=10000");
+}
+
+#[test]
+fn late_report_does_not_undo_a_denial() {
+    let report = SyncInstances {
+        known: Some(Box::new(lost())),
+        ..set("a", "s", vec![ready("v2", "b")])
+    };
+    let mut world = World::default();
+    world.send(report.clone());
+    world.ask(&allow("s", "a/shop", true, forced())).unwrap();
+    assert_eq!(world.send(report), (false, vec!["b".to_owned()]));
 }
 
 #[test]

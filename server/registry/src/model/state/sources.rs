@@ -66,11 +66,27 @@ impl Registry {
         Ok(true)
     }
 
-    /// Denies a namespace that is allowed.
-    pub(crate) fn deny(&mut self, service: &ServiceName, from: &SourceNamespace) {
-        if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
-            allowed.namespaces.retain(|other| other != from);
+    /// Allows or denies a namespace for an operator.
+    pub(crate) fn decide_allowed(
+        &mut self,
+        service: &ServiceName,
+        from: &SourceNamespace,
+        deny: bool,
+    ) -> Result<(), Rejection> {
+        if !deny {
+            self.allow(service, from)?;
         }
+        if let Some(allowed) = Arc::make_mut(&mut self.cluster).allowed.get_mut(service) {
+            allowed.namespaces.retain(|other| !deny || other != from);
+            allowed.is_confirmed = true;
+        }
+        Ok(())
+    }
+
+    /// Whether an operator has allowed or denied a namespace in this service.
+    pub(crate) fn is_allowed_confirmed(&self, service: &ServiceName) -> bool {
+        let allowed = self.cluster.allowed.get(service);
+        allowed.is_some_and(|allowed| allowed.is_confirmed)
     }
 
     /// Whether the name of a service is free for the first namespace that sends instances.

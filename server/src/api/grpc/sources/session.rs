@@ -140,7 +140,8 @@ impl Session {
         Response::State(SyncState { active, cluster_id })
     }
 
-    /// Adds a response for each service of the source whose [`KnownService`] has changed.
+    /// Adds a response for each service whose [`KnownService`] has changed. The source must also
+    /// know the services of others. Else a refused Pod could claim one after a loss of data.
     fn add_known(&mut self, source: &SourceName) {
         let registry = self.context.handle.registry();
         let revision = registry.applied().revision();
@@ -148,7 +149,7 @@ impl Session {
             return;
         }
         let mut before = std::mem::take(&mut self.known);
-        for service in registry.services_of(source) {
+        for service in registry.services() {
             let allowed = registry.allowed_in(service.name()).iter();
             let own = allowed.filter(|from| from.source == *source);
             let retiring = service.groups().filter(|group| group.retiring);
