@@ -5,71 +5,67 @@ use std::time::{Duration, Instant};
 
 use trimtab_proto::v1::KnownService;
 
-/// A standby reports nothing. After this time, the route of the new cluster counts. Otherwise a
-/// takeover could restore an old route after `trimtab forget`.
+/// What is known of a lost cluster counts for this time after the first contact with the new one.
+/// Otherwise a standby could restore an old route days later, for example after `trimtab forget`.
 const REPORT_WITHIN: Duration = Duration::from_secs(600);
 
 /// What the registry has said about each service.
 #[derive(Debug, Default)]
 pub(crate) struct Known {
-    services: HashMap<String, Service>,
-}
-
-#[derive(Debug)]
-struct Service {
-    newest: Stored,
-    /// From the cluster before that of `newest`, until it is reported. A new cluster can send a
-    /// route first: one from its backup, or a guess. With the time when it did.
-    unreported: Option<(Stored, Instant)>,
+    /// The id of the current cluster, and the first contact with it.
+    cluster: Option<(u64, Instant)>,
+    /// By service.
+    current: HashMap<String, Stored>,
+    /// From earlier clusters, until it is reported. The current cluster can send a route before
+    /// that: one from its backup, or a guess.
+    lost: HashMap<String, Stored>,
 }
 
 #[derive(Debug)]
 struct Stored {
     message: KnownService,
-    cluster: u64,
     received: Instant,
-    reported_to: Option<u64>,
 }
 
 impl Known {
-    pub(crate) fn store(&mut self, message: KnownService, now: Instant) {
-        let Some(route) = &message.route else { return };
-        let (name, cluster) = (route.service.clone(), route.cluster_id);
-        tracing::debug!(service = %name, revision = route.revision, "stored the route");
-        let unreported = match self.services.remove(&name) {
-            Some(old) if old.newest.cluster == cluster => old.unreported,
-            Some(old) if old.newest.reported_to != Some(cluster) => Some((old.newest, now)),
-            _ => None,
-        };
-        let newest = Stored {
-            message,
-            cluster,
-            received: now,
-            reported_to: None,
-        };
-        self.services.insert(name, Service { newest, unreported });
+    /// Records which cluster answers.
+    pub(crate) fn set_cluster(&mut self, cluster: u64, now: Instant) {
+        if !self.is_reporting(now) {
+            self.lost.clear();
+        }
+        if self.cluster.is_none_or(|(current, _)| current != cluster) {
+            self.lost.extend(self.current.drain());
+            self.cluster = Some((cluster, now));
+        }
     }
 
-    /// What `cluster` must learn from an earlier cluster.
-    pub(crate) fn report(&self, service: &str, cluster: u64, now: Instant) -> Option<KnownService> {
-        let service = self.services.get(service)?;
-        let stored = match &service.unreported {
-            _ if service.newest.cluster != cluster => &service.newest,
-            Some((stored, replaced)) if now - *replaced < REPORT_WITHIN => stored,
-            _ => return None,
-        };
+    pub(crate) fn store(&mut self, message: KnownService, received: Instant) {
+        let Some(route) = &message.route else { return };
+        let service = route.service.clone();
+        tracing::debug!(%service, revision = route.revision, "stored the route");
+        self.set_cluster(route.cluster_id, received);
+        self.current.insert(service, Stored { message, received });
+    }
+
+    /// What the current cluster must learn from a lost one.
+    pub(crate) fn report(&self, service: &str, now: Instant) -> Option<KnownService> {
+        let stored = self.lost.get(service).filter(|_| self.is_reporting(now))?;
         let mut message = stored.message.clone();
         message.route.as_mut()?.told_ago = (now - stored.received).try_into().ok();
         Some(message)
     }
 
-    /// Records that `cluster` has accepted the report. It stays stored until that cluster sends its
-    /// own route, because the cluster may lose its data before that.
-    pub(crate) fn reported(&mut self, service: &str, cluster: u64) {
-        if let Some(service) = self.services.get_mut(service) {
-            service.newest.reported_to = Some(cluster);
-            service.unreported = None;
+    /// Records that the current cluster has accepted the report. It stays stored until that cluster
+    /// sends its own route, because the cluster may lose its data before that.
+    pub(crate) fn reported(&mut self, service: &str) {
+        if let Some((service, stored)) = self.lost.remove_entry(service) {
+            self.current.entry(service).or_insert(stored);
         }
+    }
+
+    fn is_reporting(&self, now: Instant) -> bool {
+        let since = self.cluster.map(|(_, since)| since);
+        since.is_some_and(|since| now - since < REPORT_WITHIN)
     }
 }
 
@@ -92,8 +88,9 @@ pub(crate) mod tests {
     }
 
     /// The cluster and the revision of the route that `cluster` gets.
-    fn reported_to(known: &Known, cluster: u64) -> Option<(u64, u64)> {
-        let route = known.report("catalog", cluster, Instant::now())?.route?;
+    fn report_to(known: &mut Known, cluster: u64, now: Instant) -> Option<(u64, u64)> {
+        known.set_cluster(cluster, now);
+        let route = known.report("catalog", now)?.route?;
         Some((route.cluster_id, route.revision))
     }
 
@@ -102,10 +99,11 @@ pub(crate) mod tests {
         let (mut known, now) = (Known::default(), Instant::now());
         known.store(route_of(1, 5), now);
         known.store(route_of(1, 7), now);
-        assert_eq!(reported_to(&known, 1), None);
-        let later = now + Duration::from_secs(90);
-        let route = known.report("catalog", 2, later).unwrap().route.unwrap();
-        assert_eq!((route.revision, route.told_ago.unwrap().seconds), (7, 90));
+        assert_eq!(report_to(&mut known, 1, now), None);
+        let later = now + Duration::from_secs(900);
+        known.set_cluster(2, later);
+        let route = known.report("catalog", later).unwrap().route.unwrap();
+        assert_eq!((route.revision, route.told_ago.unwrap().seconds), (7, 900));
     }
 
     #[test]
@@ -113,21 +111,27 @@ pub(crate) mod tests {
         let (mut known, now) = (Known::default(), Instant::now());
         known.store(route_of(1, 7), now);
         known.store(route_of(2, 3), now);
-        known.store(route_of(2, 4), now);
-        assert_eq!(reported_to(&known, 2), Some((1, 7)));
-        assert_eq!(known.report("catalog", 2, now + REPORT_WITHIN), None);
-        known.reported("catalog", 2);
-        assert_eq!(reported_to(&known, 2), None);
+        assert_eq!(report_to(&mut known, 2, now), Some((1, 7)));
+        known.reported("catalog");
+        assert_eq!(report_to(&mut known, 2, now), None);
+        assert_eq!(report_to(&mut known, 3, now), Some((2, 3)));
     }
 
     #[test]
     fn reported_route_stays_until_the_new_cluster_sends_its_own() {
         let (mut known, now) = (Known::default(), Instant::now());
         known.store(route_of(1, 7), now);
-        known.reported("catalog", 2);
-        assert_eq!(reported_to(&known, 3), Some((1, 7)));
-        known.store(route_of(2, 1), now);
-        assert_eq!(reported_to(&known, 2), None);
-        assert_eq!(reported_to(&known, 3), Some((2, 1)));
+        assert_eq!(report_to(&mut known, 2, now), Some((1, 7)));
+        known.reported("catalog");
+        assert_eq!(report_to(&mut known, 3, now), Some((1, 7)));
+    }
+
+    #[test]
+    fn route_of_a_lost_cluster_is_dropped_after_ten_minutes() {
+        let (mut known, now) = (Known::default(), Instant::now());
+        known.store(route_of(1, 7), now);
+        known.set_cluster(2, now);
+        assert_eq!(known.report("catalog", now + REPORT_WITHIN), None);
+        assert_eq!(report_to(&mut known, 3, now + REPORT_WITHIN), None);
     }
 }

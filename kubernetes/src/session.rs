@@ -147,7 +147,7 @@ impl Session {
         Request::Instances(ServiceInstances {
             service: service.to_owned(),
             instances: set.iter().map(|member| member.instance.clone()).collect(),
-            known: known.report(service, self.state.cluster_id, now),
+            known: known.report(service, now),
         })
     }
 
@@ -178,7 +178,10 @@ impl Session {
             return Ok(Outcome::Nothing);
         }
         match (self.in_flight.pop_front(), response) {
-            (Some(InFlight::State), Response::State(state)) => Ok(self.set_state(state)),
+            (Some(InFlight::State), Response::State(state)) => {
+                known.set_cluster(state.cluster_id, now);
+                Ok(self.set_state(state))
+            }
             (Some(InFlight::Set { service, set }), Response::Result(result))
                 if result.service == service =>
             {
@@ -222,7 +225,7 @@ impl Session {
             }
         }
         if refused.len() < set.len() {
-            known.reported(&service, self.state.cluster_id);
+            known.reported(&service);
         }
         if let Some(sent) = self.sets.get_mut(&service).filter(|_| !refused.is_empty()) {
             sent.repeat_at = now + REPEAT_REFUSED;
