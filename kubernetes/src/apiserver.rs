@@ -35,7 +35,13 @@ pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
 /// The message of the apiserver, or else the innermost cause.
 fn describe(error: &(dyn Error + 'static)) -> String {
     match (error.downcast_ref(), error.source()) {
-        (Some(kube::Error::Api(status)), _) => status.message.clone(),
+        (Some(kube::Error::Api(status)), _) => match status.message.as_str() {
+            "" => format!(
+                "the apiserver sent an error without a text, with code {}",
+                status.code
+            ),
+            message => message.to_owned(),
+        },
         (_, Some(cause)) => describe(cause),
         (_, None) => format!("the request to the apiserver failed: {error}"),
     }

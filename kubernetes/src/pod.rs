@@ -1,17 +1,18 @@
 //! Converts a Pod to an instance, or to the reason why it is none.
 
 pub(crate) mod health;
+pub(crate) mod object;
 pub(crate) mod settings;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
 use trimtab_proto::v1::{Instance, SourceInstance};
 
 use crate::pod::health::{GATE, Health};
+use crate::pod::object::{Container, Pod};
 use crate::pod::settings::Settings;
 
 /// The maximum length of the name of a Pod or a workload, and of an instance id.
@@ -86,7 +87,7 @@ impl Summary {
 
 impl Running {
     fn of(pod: &Pod, reference: &PodRef, settings: Settings) -> Option<Self> {
-        let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+        let ip: IpAddr = pod.status.pod_ip.parse().ok()?;
         let instance = Instance {
             id: instance_id(reference),
             group: settings.group,
@@ -97,8 +98,8 @@ impl Running {
         };
         Some(Self {
             service: settings.service,
-            created: pod.creation_timestamp().map(|time| time.0),
-            node: pod.spec.as_ref().and_then(|spec| spec.node_name.clone()),
+            created: pod.metadata.created.0,
+            node: pod.spec.node_name.clone(),
             is_gate_closed: health::has_gate(pod) && !health::is_true(pod, GATE),
             health: Health::of(pod),
             instance: SourceInstance {
@@ -158,11 +159,8 @@ fn advice(pod: &Pod) -> Vec<Warning> {
             ),
         });
     }
-    let has_pre_stop = |container: &Container| {
-        let lifecycle = container.lifecycle.as_ref();
-        lifecycle.is_some_and(|lifecycle| lifecycle.pre_stop.is_some())
-    };
-    if !containers(pod).any(has_pre_stop) {
+    let has_pre_stop = |container: &Container| container.lifecycle.pre_stop.is_some();
+    if !pod.spec.containers.iter().any(has_pre_stop) {
         warnings.push(Warning {
             reason: "NoPreStopHook",
             message: "Calls can fail when this Pod stops, because callers need a moment to leave \
@@ -171,10 +169,6 @@ fn advice(pod: &Pod) -> Vec<Warning> {
         });
     }
     warnings
-}
-
-fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
-    pod.spec.iter().flat_map(|spec| &spec.containers)
 }
 
 #[cfg(test)]

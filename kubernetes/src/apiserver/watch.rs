@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::jiff::Timestamp;
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, ResourceExt};
@@ -17,7 +16,11 @@ use crate::apiserver::zones::Zones;
 use crate::apiserver::{WATCH_SECONDS, describe};
 use crate::inventory::{Inventory, Sets, Update};
 use crate::pod::Summary;
+use crate::pod::object::Pod;
 use crate::pod::settings::SERVICE;
+
+/// A page is in memory as a whole, and one Pod can have more than 1 MiB.
+const PAGE_PODS: u32 = 100;
 
 /// The maximum number of updates that wait while the sets are built.
 const UPDATES_MAX: usize = 4_096;
@@ -101,7 +104,9 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
 
 /// Returns the error, and whether the list was complete before it.
 async fn watch_until_failure(pods: Api<Pod>, namespace: &str, updates: &Updates) -> (String, bool) {
-    let config = watcher::Config::default().labels(SERVICE);
+    let config = watcher::Config::default()
+        .labels(SERVICE)
+        .page_size(PAGE_PODS);
     let mut events = pin!(watcher(pods, config.timeout(WATCH_SECONDS)));
     let (mut list, mut was_listed) = (Vec::new(), false);
     loop {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference, Pod};
+use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::apiserver::describe;
 use crate::pod::health::GATE;
+use crate::pod::object::Pod;
 use crate::pod::{PodRef, Warning};
 
 const WRITES_AT_ONCE: usize = 8;

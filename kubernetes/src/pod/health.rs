@@ -9,9 +9,10 @@
 //!
 //! The Pods of a lost node are often healthy. So they must stay available as a last resort.
 
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod, PodCondition};
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use trimtab_proto::v1::InstanceStatus;
+
+use crate::pod::object::{Condition, ContainerStatus, Pod};
 
 /// The readiness gate that the sync opens.
 pub(crate) const GATE: &str = "trimtab/registered";
@@ -37,7 +38,7 @@ pub(super) enum Health {
 impl Health {
     pub(super) fn of(pod: &Pod) -> Self {
         let reason = condition(pod, READY).and_then(|ready| ready.reason.as_deref());
-        let status = if pod.metadata.deletion_timestamp.is_some() {
+        let status = if pod.metadata.is_being_deleted {
             InstanceStatus::Draining
         } else if gates(pod).any(|gate| gate != GATE && !is_true(pod, gate)) {
             InstanceStatus::Starting
@@ -65,13 +66,10 @@ impl Health {
 /// If its node was lost, `Ready` became false before that, while the same containers ran. A failed
 /// probe changes both conditions at once.
 fn first_probe_due(pod: &Pod) -> Option<Timestamp> {
-    let since = |kind| Some(condition(pod, kind)?.last_transition_time.as_ref()?.0);
+    let since = |kind| condition(pod, kind)?.last_transition_time.0;
     let (lost, returned) = (since(READY)?, since(CONTAINERS_READY)?);
-    let started = |container: &ContainerStatus| {
-        let running = container.state.as_ref()?.running.as_ref()?;
-        Some(running.started_at.as_ref()?.0)
-    };
-    let mut containers = pod.status.as_ref()?.container_statuses.as_ref()?.iter();
+    let started = |container: &ContainerStatus| container.state.running.started_at.0;
+    let mut containers = pod.status.container_statuses.iter();
     let kept_running = containers.all(|c| started(c).is_some_and(|started| started < lost));
     let due = returned.checked_add(FIRST_PROBE_WITHIN).ok()?;
     (lost < returned && kept_running).then_some(due)
@@ -79,9 +77,7 @@ fn first_probe_due(pod: &Pod) -> Option<Timestamp> {
 
 /// Whether all containers have ended for good. Another Pod may have the address already.
 pub(super) fn has_ended(pod: &Pod) -> bool {
-    let status = pod.status.as_ref();
-    let phase = status.and_then(|status| status.phase.as_deref());
-    matches!(phase, Some("Succeeded" | "Failed"))
+    matches!(pod.status.phase.as_str(), "Succeeded" | "Failed")
 }
 
 /// Whether the Pod has the gate [`GATE`].
@@ -94,11 +90,11 @@ pub(super) fn is_true(pod: &Pod, kind: &str) -> bool {
 }
 
 fn gates(pod: &Pod) -> impl Iterator<Item = &str> {
-    let gates = pod.spec.iter().flat_map(|spec| &spec.readiness_gates);
-    gates.flatten().map(|gate| gate.condition_type.as_str())
+    let gates = pod.spec.readiness_gates.iter();
+    gates.map(|gate| gate.condition_type.as_str())
 }
 
-fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a PodCondition> {
-    let conditions = pod.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|condition| condition.type_ == kind)
+fn condition<'a>(pod: &'a Pod, kind: &str) -> Option<&'a Condition> {
+    let mut conditions = pod.status.conditions.iter();
+    conditions.find(|condition| condition.kind == kind)
 }

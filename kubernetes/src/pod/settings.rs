@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod};
+use k8s_openapi::api::core::v1::ContainerPort;
 use kube::ResourceExt;
 
-use crate::pod::{Warning, containers};
+use crate::pod::Warning;
+use crate::pod::object::{Container, Pod};
 
 /// The label that selects the Pods to register.
 pub(crate) const SERVICE: &str = "trimtab/service";
@@ -110,10 +111,8 @@ pub(crate) fn is_name(value: &str) -> bool {
 
 /// The port with this number or name. A name can also be that of a sidecar's port.
 fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
-    let sidecars = pod.spec.iter().flat_map(|spec| &spec.init_containers);
-    let mut ports = containers(pod)
-        .chain(sidecars.flatten())
-        .flat_map(tcp_ports);
+    let containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
+    let mut ports = containers.flat_map(tcp_ports);
     let port = match ports.find(|port| port.name.as_deref() == Some(value)) {
         Some(named) => u16::try_from(named.container_port).ok(),
         None => value.parse().ok(),
@@ -122,7 +121,8 @@ fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
 }
 
 fn only_port(pod: &Pod) -> Result<u16, Warning> {
-    let mut ports: BTreeSet<u16> = containers(pod)
+    let containers = pod.spec.containers.iter();
+    let mut ports: BTreeSet<u16> = containers
         .flat_map(tcp_ports)
         .filter_map(|port| u16::try_from(port.container_port).ok())
         .collect();
@@ -138,6 +138,6 @@ fn only_port(pod: &Pod) -> Result<u16, Warning> {
 }
 
 fn tcp_ports(container: &Container) -> impl Iterator<Item = &ContainerPort> {
-    let ports = container.ports.iter().flatten();
+    let ports = container.ports.iter();
     ports.filter(|port| matches!(port.protocol.as_deref(), None | Some("TCP")))
 }

@@ -1,6 +1,6 @@
 //! Tests of the conversion of Pods.
 
-use k8s_openapi::serde::Deserialize;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use trimtab_proto::v1::InstanceStatus::{self, Draining, Ready, Starting, Suspect};
 
@@ -158,7 +158,7 @@ fn invalid_setting_gives_a_short_warning_and_no_instance() {
 #[test]
 fn missing_gate_or_hook_gives_a_warning_and_an_instance() {
     let changes = json!({ "spec": {
-        "readinessGates": null,
+        "readinessGates": [],
         "containers": [{ "name": "app", "ports": [{ "containerPort": 80 }] }],
     } });
     assert_eq!(instance(changes.clone()).status(), Ready);
@@ -168,7 +168,7 @@ fn missing_gate_or_hook_gives_a_warning_and_an_instance() {
 #[test]
 fn pod_without_address_or_after_its_end_is_no_instance() {
     for status in [
-        json!({ "podIP": null }),
+        json!({ "podIP": "" }),
         json!({ "phase": "Succeeded" }),
         json!({ "phase": "Failed" }),
     ] {

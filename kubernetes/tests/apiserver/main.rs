@@ -41,6 +41,7 @@ macro_rules! scenarios {
 const SCENARIOS: &[(&str, Scenario)] = scenarios![
     registration::instance_follows_the_life_of_its_pod,
     registration::invalid_and_refused_pods_get_one_event_and_others_sync,
+    registration::pod_with_extreme_fields_stops_nothing,
     registration::rights_to_watch_are_enough_to_register,
     failures::restart_makes_no_revision_and_removes_pods_deleted_meanwhile,
     failures::standby_replaces_a_killed_and_a_frozen_sync,

@@ -111,6 +111,36 @@ pub(crate) async fn invalid_and_refused_pods_get_one_event_and_others_sync(plane
     assert!(!pods.is_gate_open("invalid").await);
 }
 
+pub(crate) async fn pod_with_extreme_fields_stops_nothing(plane: &ControlPlane) {
+    let stage = Stage::new(plane, "extreme", 1).await;
+    let pods = &stage.pods;
+    let mut sync = stage.start_sync("watches");
+    pods.create(pods.manifest("odd", "catalog", "v1"), false)
+        .await;
+    pods.run("plain", "catalog", "v1").await;
+    pods.wait_for_gate("plain").await;
+
+    let time = "9999-12-31T23:59:59Z";
+    let nested = (0..150).fold(json!({}), |inner, _| json!({ "f:a": inner }));
+    let fields = json!([{ "op": "add", "path": "/metadata/managedFields/-", "value": {
+        "manager": "tenant", "operation": "Update", "apiVersion": "v1",
+        "time": time, "fieldsType": "FieldsV1", "fieldsV1": nested,
+    } }]);
+    let ready = ["ContainersReady", "Ready"]
+        .map(|kind| json!({ "type": kind, "status": "True", "lastTransitionTime": time }));
+    let status = json!({ "status": { "conditions": ready } });
+    let patch = |arguments: String| plane.kubectl(&format!("patch pod odd -n extreme {arguments}"));
+    patch(format!("--type=json --patch={fields}"));
+    patch(format!("--subresource=status --patch={status}"));
+    let opened = "opened the readiness gate pod=extreme/odd";
+    stage.wait_for_log("watches", opened).await;
+
+    sync.kill();
+    let _sync = stage.start_sync("lists");
+    pods.delete("plain", 0).await;
+    stage.wait_for_instances("catalog", &["odd Ready"]).await;
+}
+
 pub(crate) async fn rights_to_watch_are_enough_to_register(plane: &ControlPlane) {
     let stage = Stage::without_rights(plane, "few", 1).await;
     let pods = &stage.pods;
