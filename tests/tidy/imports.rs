@@ -50,6 +50,7 @@ const REGISTRY: &[&[&str]] = &[
     &["model::instances"],
     &["model::instance"],
     &["model::rejection"],
+    &["model::source"],
     &["model::name", "model::metadata"],
     &["model::address"],
     &["model::text"],

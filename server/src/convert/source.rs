@@ -1,14 +1,12 @@
 //! Converts the messages of sources.
 
 use trimtab_proto::v1::{self, InstanceStatus};
+use trimtab_registry::command::{AllowSource, KnownService, RemoveSource, SyncedInstance};
 use trimtab_registry::instance::{Capacity, Metadata, Status};
 use trimtab_registry::limits::{GROUPS_MAX, NAMESPACES_MAX};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use trimtab_registry::rejection::Invalid;
-use trimtab_registry::source::{
-    AllowSource, KnownService, Namespace, Origin, RemoveSource, SourceName, SourceNamespace,
-    SyncedInstance, Workload,
-};
+use trimtab_registry::source::{Namespace, Origin, SourceName, SourceNamespace, Workload};
 use trimtab_registry::text::Identity;
 use trimtab_tls::roles::TRUST_DOMAIN;
 

@@ -1,6 +1,6 @@
 //! Decisions of operators about sources: allow or deny a namespace, and remove a source.
 
-use crate::model::command::Change;
+use crate::model::command::{AllowSource, Change, RemoveSource};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::Instance;
 use crate::model::name::{InstanceId, ServiceName};
@@ -8,7 +8,6 @@ use crate::model::outcome::{Done, Outcome};
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::Position;
 use crate::model::service::Service;
-use crate::model::source::{AllowSource, RemoveSource};
 use crate::model::state::Registry;
 
 /// Instances to remove, by service.

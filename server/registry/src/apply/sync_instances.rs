@@ -8,7 +8,7 @@ use crate::apply::expire_leases::announce_once;
 use crate::apply::registration::create_route;
 use crate::apply::reported_routes::{recover, takes_effect, was_recovered_from};
 use crate::guards::room::{check_room, room_for_group};
-use crate::model::command::Change;
+use crate::model::command::{Change, KnownService, SyncInstances, SyncedInstance};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
@@ -17,9 +17,7 @@ use crate::model::outcome::{Done, Outcome};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
-use crate::model::source::{
-    KnownService, Namespace, Origin, SourceNamespace, SyncInstances, SyncedInstance,
-};
+use crate::model::source::{Namespace, Origin, SourceNamespace};
 use crate::model::state::Registry;
 
 impl Registry {

@@ -4,14 +4,14 @@ use super::{
     DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
 };
 use crate::model::command::{
-    AdjustInstance, Adjustment, Change, Command, Deregister, ExpireLeases, Expiry, Forget,
-    KnownRoute, MoveRollout, Register, RegisterBatch, Revoke, Rollback, RollbackTarget,
-    ServiceShift, SetStatus, Share, Shift, StartRollout, SteerRollout, Target, Teardown, Undo,
+    AdjustInstance, Adjustment, AllowSource, Change, Command, Deregister, ExpireLeases, Expiry,
+    Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource, Revoke, Rollback,
+    RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout, SteerRollout,
+    SyncInstances, Target, Teardown, Undo,
 };
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
 use crate::model::rule::{Rule, Rules};
-use crate::model::source::{AllowSource, RemoveSource, SyncInstances};
 use crate::model::text::Author;
 
 oneof!(Command {

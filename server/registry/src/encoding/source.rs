@@ -3,12 +3,11 @@
 use std::collections::BTreeMap;
 
 use super::{DecodeError, Field, Message, Wire, enumeration, message, required_message, unknown};
-use crate::model::command::{Change, KnownRoute};
-use crate::model::instance::Status;
-use crate::model::source::{
-    AllowSource, Allowed, KnownService, Origin, RemoveSource, SourceNamespace, SyncInstances,
-    SyncedInstance,
+use crate::model::command::{
+    AllowSource, Change, KnownRoute, KnownService, RemoveSource, SyncInstances, SyncedInstance,
 };
+use crate::model::instance::Status;
+use crate::model::source::{Allowed, Origin, SourceNamespace};
 
 message!(SyncInstances {
     1 term: u64 = [uint64],

@@ -1,5 +1,7 @@
 //! Commands: the contents of log entries.
 
+mod source;
+
 use prost::bytes::Bytes;
 
 use crate::model::instance::{
@@ -11,8 +13,9 @@ use crate::model::revision::Revision;
 use crate::model::rollout::{Action, Finding, Move, Plan};
 use crate::model::route::{BasisPoints, Route, Weights};
 use crate::model::rule::Rules;
-use crate::model::source::{AllowSource, RemoveSource, SyncInstances};
 use crate::model::text::{Author, Identity, Reason, RequestId};
+
+pub use source::{AllowSource, KnownService, RemoveSource, SyncInstances, SyncedInstance};
 
 /// The maximum number of services in one shift, rollback or forget command.
 pub const SERVICES_PER_CHANGE_MAX: usize = 64;

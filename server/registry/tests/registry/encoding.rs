@@ -6,11 +6,10 @@
 
 use std::path::PathBuf;
 
-use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, Target};
+use trimtab_registry::command::{Adjustment, Command, ExpireLeases, Expiry, SyncInstances, Target};
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, Move};
-use trimtab_registry::source::SyncInstances;
 
 use crate::properties::reborn;
 use crate::rollout::{start, steer};

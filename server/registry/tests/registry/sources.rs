@@ -1,14 +1,15 @@
 //! Instances of sources: complete sets, namespaces, teardown and recovery.
 
-use trimtab_registry::command::{Adjustment, Change, Command, KnownRoute};
+use trimtab_registry::command::{
+    Adjustment, AllowSource, Change, Command, KnownRoute, KnownService, RemoveSource,
+    SyncInstances, SyncedInstance,
+};
 use trimtab_registry::event::Event;
 use trimtab_registry::instance::{DeclaredStatus, Metadata, Status};
 use trimtab_registry::name::Address;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
-use trimtab_registry::source::{
-    AllowSource, KnownService, RemoveSource, SourceNamespace, SyncInstances, SyncedInstance,
-};
+use trimtab_registry::source::SourceNamespace;
 
 use crate::properties::reborn;
 use crate::registration::{known, register_knowing};

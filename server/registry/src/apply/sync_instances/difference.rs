@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use crate::model::command::{SyncInstances, SyncedInstance};
 use crate::model::instance::Status;
 use crate::model::name::{ID_BYTES_MAX, InstanceId};
-use crate::model::source::{SyncInstances, SyncedInstance};
 use crate::model::state::Registry;
 
 /// The size of the texts in one command, in bytes. It keeps the log entry far below its limit.

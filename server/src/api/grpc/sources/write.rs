@@ -7,10 +7,9 @@ use tonic::Status;
 use trimtab_proto::v1::{
     KnownService, RefusedInstance, ServiceInstances, SourceInstance, SyncResult,
 };
-use trimtab_registry::command::Command;
+use trimtab_registry::command::{Command, SyncInstances, SyncedInstance};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::outcome::Outcome;
-use trimtab_registry::source::{SyncInstances, SyncedInstance};
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
