@@ -51,6 +51,7 @@ impl AdminClient {
             async move { sources(channel).remove_source(request).await }
         })
         .await
+        .map(|answer| answer.change.unwrap_or_default())
     }
 
     async fn set_allowed(
@@ -70,5 +71,6 @@ impl AdminClient {
             async move { sources(channel).allow_source(request).await }
         })
         .await
+        .map(|answer| answer.change.unwrap_or_default())
     }
 }

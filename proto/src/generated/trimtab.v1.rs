@@ -6579,12 +6579,24 @@ pub struct AllowSourceRequest {
     pub options: ::core::option::Option<ChangeOptions>,
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AllowSourceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<SourceChange>,
+}
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveSourceRequest {
     #[prost(string, tag = "1")]
     pub source: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub options: ::core::option::Option<ChangeOptions>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveSourceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<SourceChange>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6736,7 +6748,10 @@ pub mod sources_client {
         pub async fn allow_source(
             &mut self,
             request: impl tonic::IntoRequest<super::AllowSourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::SourceChange>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::AllowSourceResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -6757,7 +6772,10 @@ pub mod sources_client {
         pub async fn remove_source(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveSourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::SourceChange>, tonic::Status> {
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveSourceResponse>,
+            tonic::Status,
+        > {
             self.inner
                 .ready()
                 .await
@@ -6811,11 +6829,17 @@ pub mod sources_server {
         async fn allow_source(
             &self,
             request: tonic::Request<super::AllowSourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::SourceChange>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AllowSourceResponse>,
+            tonic::Status,
+        >;
         async fn remove_source(
             &self,
             request: tonic::Request<super::RemoveSourceRequest>,
-        ) -> std::result::Result<tonic::Response<super::SourceChange>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::RemoveSourceResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct SourcesServer<T> {
@@ -6989,7 +7013,7 @@ pub mod sources_server {
                         T: Sources,
                     > tonic::server::UnaryService<super::AllowSourceRequest>
                     for AllowSourceSvc<T> {
-                        type Response = super::SourceChange;
+                        type Response = super::AllowSourceResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
@@ -7034,7 +7058,7 @@ pub mod sources_server {
                         T: Sources,
                     > tonic::server::UnaryService<super::RemoveSourceRequest>
                     for RemoveSourceSvc<T> {
-                        type Response = super::SourceChange;
+                        type Response = super::RemoveSourceResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,

@@ -7,8 +7,8 @@ use futures_util::stream::{self, BoxStream};
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1::sources_server::Sources;
 use trimtab_proto::v1::{
-    AllowSourceRequest, ListSourcesRequest, ListSourcesResponse, RemoveSourceRequest, SourceChange,
-    SyncRequest, SyncResponse,
+    AllowSourceRequest, AllowSourceResponse, ListSourcesRequest, ListSourcesResponse,
+    RemoveSourceRequest, RemoveSourceResponse, SyncRequest, SyncResponse,
 };
 
 use crate::admin::Admin;
@@ -55,18 +55,20 @@ impl Sources for SourcesService {
     async fn allow_source(
         &self,
         request: Request<AllowSourceRequest>,
-    ) -> Result<Response<SourceChange>, Status> {
+    ) -> Result<Response<AllowSourceResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?.proven()?;
         let response = self.admin.allow_source(client, request.into_inner());
-        Ok(Response::new(response.await?))
+        let change = Some(response.await?);
+        Ok(Response::new(AllowSourceResponse { change }))
     }
 
     async fn remove_source(
         &self,
         request: Request<RemoveSourceRequest>,
-    ) -> Result<Response<SourceChange>, Status> {
+    ) -> Result<Response<RemoveSourceResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?.proven()?;
         let response = self.admin.remove_source(client, request.into_inner());
-        Ok(Response::new(response.await?))
+        let change = Some(response.await?);
+        Ok(Response::new(RemoveSourceResponse { change }))
     }
 }
