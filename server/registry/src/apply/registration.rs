@@ -10,7 +10,7 @@ use crate::guards::room::{check_room, room_for_group};
 use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
-use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
@@ -53,7 +53,7 @@ impl Registry {
         let first = BatchInstance::from(asked.instance.clone());
         let process = (asked.instance.process_id, asked.instance.first_lease);
         for own in iter::once(first).chain(others.iter().cloned()) {
-            let instance = Instance::new(own, process, Arc::clone(&attributes), at.revision());
+            let instance = Instance::new(own, process, attributes.clone(), at.revision());
             let added = insert_instance(service, addresses, instance, asked.at_ms, &mut events);
             instances.push(added);
         }
@@ -354,25 +354,13 @@ pub(super) fn create_route(service: &mut Service, at: Revision, id: &InstanceId,
 }
 
 impl Service {
-    /// Returns the attributes of a new instance. If an instance near it in the list has equal
-    /// attributes, both share the memory.
-    pub(super) fn share(
-        &self,
-        id: &InstanceId,
-        attributes: SharedAttributes,
-    ) -> Arc<SharedAttributes> {
+    /// Returns the attributes of a new instance. They share memory with instances near it in the
+    /// list.
+    pub(super) fn share(&self, id: &InstanceId, all: SharedAttributes) -> Attributes {
         let position = self
             .instances
             .partition_point(|instance| instance.id() < id);
-        let near = self
-            .instances
-            .iter()
-            .skip(position.saturating_sub(NEAR))
-            .take(2 * NEAR);
-        let mut near = near.map(|instance| &instance.attributes);
-        match near.find(|shared| ***shared == attributes) {
-            Some(same) => Arc::clone(same),
-            None => Arc::new(attributes),
-        }
+        let end = self.instances.len().min(position + NEAR);
+        Attributes::sharing(all, &self.instances[position.saturating_sub(NEAR)..end])
     }
 }

@@ -220,7 +220,7 @@ impl SyncInstances {
         service.instance(&instance.id).is_some_and(|old| {
             old.address == instance.address
                 && (old.declared_status, old.suspect_since().is_some()) == status(service, instance)
-                && *old.attributes == self.attributes(instance)
+                && old.attributes.matches(&self.attributes(instance))
         })
     }
 }

@@ -113,6 +113,7 @@ message!(StoredInstance {
     9 declared_status: u32 = [uint32],
     10 force_drained: bool = [bool],
     11 status_sequence: u32 = [uint32],
+    12 own_metadata: BTreeMap<String, String> = [btree_map = "string, string"],
 });
 
 message!(Group {

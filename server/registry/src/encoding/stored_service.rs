@@ -9,8 +9,8 @@ use crate::model::command::KnownRoute;
 use crate::model::drain::Drain;
 use crate::model::group::Group;
 use crate::model::history::RouteChange;
-use crate::model::instance::shared_attributes::SharedAttributes;
-use crate::model::instance::{Capacity, DeclaredStatus, Instance};
+use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
+use crate::model::instance::{Capacity, DeclaredStatus, Instance, Metadata};
 use crate::model::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::revision::Revision;
@@ -56,6 +56,7 @@ pub(crate) struct StoredInstance {
     pub(crate) declared_status: DeclaredStatus,
     pub(crate) force_drained: bool,
     pub(crate) status_sequence: u32,
+    pub(crate) own_metadata: Metadata,
 }
 
 impl From<&Service> for StoredService {
@@ -63,8 +64,9 @@ impl From<&Service> for StoredService {
         let mut indexes = BTreeMap::new();
         let mut attributes = Vec::new();
         let instances = service.instances.iter().map(|instance| {
-            let index = *indexes.entry(&instance.attributes).or_insert_with(|| {
-                attributes.push(Arc::clone(&instance.attributes));
+            let shared = &instance.attributes.shared;
+            let index = *indexes.entry(shared).or_insert_with(|| {
+                attributes.push(Arc::clone(shared));
                 attributes.len() as u32 - 1
             });
             StoredInstance::new(instance, index)
@@ -106,14 +108,18 @@ impl StoredInstance {
             declared_status: instance.declared_status,
             force_drained: instance.force_drained,
             status_sequence: instance.status_sequence,
+            own_metadata: instance.attributes.own_metadata.clone(),
         }
     }
 
-    fn restore(self, attributes: Arc<SharedAttributes>) -> Instance {
+    fn restore(self, shared: Arc<SharedAttributes>) -> Instance {
         Instance {
             id: self.id,
             address: self.address,
-            attributes,
+            attributes: Attributes {
+                shared,
+                own_metadata: self.own_metadata,
+            },
             process_id: self.process_id,
             address_since: self.address_since,
             lease: self.lease,

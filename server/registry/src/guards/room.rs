@@ -25,7 +25,7 @@ pub(crate) fn check_room(
     }
     let room = SERVICE_METADATA_BYTES_MAX.saturating_sub(service.instances.metadata_bytes());
     let added = metadata.bytes() * ids.len();
-    let replaced = registered().map(|instance| instance.metadata().bytes());
+    let replaced = registered().map(|instance| instance.metadata_bytes());
     if added > room && added > room + replaced.sum::<usize>() {
         return Err(Rejection::Full {
             what: format!(

@@ -5,9 +5,8 @@ pub(crate) mod shared_attributes;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::num::{NonZeroU16, NonZeroU32};
-use std::sync::Arc;
 
-use crate::model::instance::shared_attributes::SharedAttributes;
+use crate::model::instance::shared_attributes::Attributes;
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::revision::Revision;
 use crate::model::source::{Origin, SourceName};
@@ -190,7 +189,7 @@ impl From<InstanceSpec> for BatchInstance {
 pub struct Instance {
     pub(crate) id: InstanceId,
     pub(crate) address: Address,
-    pub(crate) attributes: Arc<SharedAttributes>,
+    pub(crate) attributes: Attributes,
     pub(crate) process_id: Option<NonZeroU32>,
     /// The revision of the first registration by its process.
     pub(crate) address_since: Revision,
@@ -214,7 +213,7 @@ impl Instance {
     pub(crate) fn new(
         own: BatchInstance,
         (process_id, first_lease): (Option<NonZeroU32>, Option<Revision>),
-        attributes: Arc<SharedAttributes>,
+        attributes: Attributes,
         lease: Revision,
     ) -> Self {
         Self {
@@ -239,7 +238,7 @@ impl Instance {
 
     /// The release it runs.
     pub fn group(&self) -> &GroupName {
-        &self.attributes.group
+        &self.attributes.shared.group
     }
 
     /// The address that callers connect to.
@@ -262,33 +261,38 @@ impl Instance {
 
     /// See [`InstanceSpec::may_take_address`].
     pub fn may_take_address(&self) -> bool {
-        self.attributes.may_take_address
+        self.attributes.shared.may_take_address
     }
 
     /// Its failure domain.
     pub fn zone(&self) -> &Zone {
-        &self.attributes.zone
+        &self.attributes.shared.zone
     }
 
     /// Further attributes for callers.
-    pub fn metadata(&self) -> &Metadata {
-        &self.attributes.metadata
+    pub fn metadata(&self) -> Metadata {
+        self.attributes.metadata()
+    }
+
+    /// The length of all keys and values of its metadata together.
+    pub(crate) fn metadata_bytes(&self) -> usize {
+        self.attributes.shared.metadata.bytes() + self.attributes.own_metadata.bytes()
     }
 
     /// The identity that its certificate must prove. `None`: it serves plain
     /// text.
     pub fn tls_identity(&self) -> Option<&TlsIdentity> {
-        self.attributes.tls_identity.as_ref()
+        self.attributes.shared.tls_identity.as_ref()
     }
 
     /// The identity of the client that registered it. Empty without TLS.
     pub fn registered_by(&self) -> &Identity {
-        &self.attributes.registered_by
+        &self.attributes.shared.registered_by
     }
 
     /// Where a synced instance comes from. `None`: it has registered itself, and has a lease.
     pub fn origin(&self) -> Option<&Origin> {
-        self.attributes.origin.as_deref()
+        self.attributes.shared.origin.as_deref()
     }
 
     /// Whether it comes from this source.
@@ -315,19 +319,19 @@ impl Instance {
 
     /// The capacity that it registered.
     pub fn declared_capacity(&self) -> Capacity {
-        self.attributes.capacity
+        self.attributes.shared.capacity
     }
 
     /// How long the lease lasts without a keepalive.
     pub fn ttl(&self) -> Ttl {
-        self.attributes.ttl
+        self.attributes.shared.ttl
     }
 
     /// The effective capacity: the one that an operator set, or else the
     /// registered one.
     pub fn capacity(&self) -> u32 {
         self.capacity_override
-            .unwrap_or(self.attributes.capacity)
+            .unwrap_or(self.attributes.shared.capacity)
             .get()
     }
 

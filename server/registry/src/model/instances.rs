@@ -38,7 +38,7 @@ impl Instances {
         Instances {
             metadata_bytes: sorted
                 .iter()
-                .map(|instance| instance.metadata().bytes())
+                .map(|instance| instance.metadata_bytes())
                 .sum(),
             sorted: Arc::new(sorted),
         }
@@ -63,12 +63,12 @@ impl Instances {
     /// Adds an instance. Returns the instance that it replaces.
     pub(crate) fn insert(&mut self, instance: Arc<Instance>) -> Option<Arc<Instance>> {
         let index = self.search(instance.id());
-        self.metadata_bytes += instance.metadata().bytes();
+        self.metadata_bytes += instance.metadata_bytes();
         let all = Arc::make_mut(&mut self.sorted);
         match index {
             Ok(index) => {
                 let replaced = std::mem::replace(&mut all[index], instance);
-                self.metadata_bytes -= replaced.metadata().bytes();
+                self.metadata_bytes -= replaced.metadata_bytes();
                 Some(replaced)
             }
             Err(index) => {
@@ -85,7 +85,7 @@ impl Instances {
     pub(crate) fn remove(&mut self, id: &InstanceId) -> Option<Arc<Instance>> {
         let index = self.search(id).ok()?;
         let removed = Arc::make_mut(&mut self.sorted).remove(index);
-        self.metadata_bytes -= removed.metadata().bytes();
+        self.metadata_bytes -= removed.metadata_bytes();
         Some(removed)
     }
 

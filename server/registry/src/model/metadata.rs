@@ -1,7 +1,9 @@
 //! Metadata that an instance registers for its callers.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::{fmt, iter};
+
+use arcstr::ArcStr;
 
 use crate::model::printable::is_printable;
 use crate::model::validation_error::Invalid;
@@ -18,6 +20,9 @@ pub const METADATA_BYTES_MAX: usize = 4_096;
 /// The key by which an instance says which version of HTTP it speaks.
 const PROTOCOL_KEY: &str = "trimtab.protocol";
 
+/// Ends each key and each value. It is not printable, so they cannot contain it.
+const TERMINATOR: char = '\0';
+
 /// The version of HTTP that an instance speaks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
@@ -27,10 +32,11 @@ pub enum Protocol {
     Http2,
 }
 
-/// Key-value pairs for the callers of an instance, sorted by key. A small `BTreeMap` would take
-/// several times the memory.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Metadata(Vec<(String, String)>);
+/// Key-value pairs for the callers of an instance, sorted by key. Cheap to clone.
+///
+/// All pairs are in one string. A map would take several times the memory.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Metadata(ArcStr);
 
 // === impl Protocol ===
 
@@ -61,12 +67,49 @@ impl Metadata {
     /// value of `trimtab.protocol` that is no [`Protocol`].
     pub fn new(pairs: BTreeMap<String, String>) -> Result<Self, Invalid> {
         check(&pairs)?;
-        Ok(Self(pairs.into_iter().collect()))
+        let pairs = pairs.iter().map(|(key, value)| (&**key, &**value));
+        Ok(Self::from_sorted(pairs))
+    }
+
+    fn from_sorted<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut text = String::new();
+        for part in pairs.into_iter().flat_map(<[&str; 2]>::from) {
+            text.push_str(part);
+            text.push(TERMINATOR);
+        }
+        Self(text.into())
     }
 
     /// The pairs, in the order of their keys.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
-        self.0.iter().map(|(key, value)| (&**key, &**value))
+        let mut parts = self.0.split_terminator(TERMINATOR);
+        iter::from_fn(move || Some((parts.next()?, parts.next()?)))
+    }
+
+    /// The pairs of both. Their keys must differ.
+    pub(crate) fn union(&self, other: &Self) -> Self {
+        if other.is_empty() {
+            return self.clone();
+        }
+        let mut pairs: Vec<_> = self.iter().chain(other.iter()).collect();
+        pairs.sort_unstable();
+        Self::from_sorted(pairs)
+    }
+
+    /// The pairs that `other` has too.
+    pub(crate) fn intersection(&self, other: &Self) -> Self {
+        let others: Vec<_> = other.iter().collect();
+        Self::from_sorted(self.iter().filter(|pair| others.contains(pair)))
+    }
+
+    /// The pairs that `subset` does not have. `None` if it has a pair that is not in `self`.
+    pub(crate) fn without(&self, subset: &Self) -> Option<Self> {
+        let mut removed = subset.iter().peekable();
+        let rest = self
+            .iter()
+            .filter(|pair| removed.next_if_eq(pair).is_none());
+        let rest = Self::from_sorted(rest);
+        removed.next().is_none().then_some(rest)
     }
 
     /// The value of the key `trimtab.protocol`.
@@ -77,15 +120,18 @@ impl Metadata {
 
     /// The length of all keys and values together.
     pub fn bytes(&self) -> usize {
-        self.0
-            .iter()
-            .map(|(key, value)| key.len() + value.len())
-            .sum()
+        self.0.len() - self.0.matches(TERMINATOR).count()
     }
 
     /// Whether there are no pairs.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+}
+
+impl fmt::Debug for Metadata {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
     }
 }
 

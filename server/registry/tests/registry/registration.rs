@@ -140,7 +140,7 @@ fn batch_registers_as_single_registrations_would() {
                 instance.group().clone(),
                 instance.address().clone(),
             );
-            (of, instance.metadata().clone(), instance.status())
+            (of, instance.metadata(), instance.status())
         };
         view.instances.iter().map(one).collect::<Vec<_>>()
     };

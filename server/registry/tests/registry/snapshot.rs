@@ -1,9 +1,12 @@
 //! A snapshot contains the whole registry, and does not change with it. An inconsistent snapshot is
 //! refused.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use proptest::collection::{btree_map, vec};
+use proptest::{prop_assert_eq, proptest};
 use trimtab_registry::command::Adjustment;
+use trimtab_registry::instance::{InstanceSpec, Metadata};
 use trimtab_registry::snapshot::Snapshot;
 use trimtab_registry::state::Registry;
 
@@ -68,12 +71,59 @@ fn instances_share_their_attributes() {
         let service = registry.service(&service("s")).unwrap();
         let mut said = BTreeMap::new();
         for instance in service.instances() {
-            let pairs: Vec<_> = instance.metadata().iter().collect();
-            let alike = (instance.group(), instance.zone(), pairs);
+            let alike = (instance.group(), instance.zone(), instance.metadata());
             let kept = std::ptr::from_ref(instance.group());
             assert_eq!(*said.entry(alike).or_insert(kept), kept);
         }
         assert!(said.len() < service.instances().len());
+    }
+}
+
+fn with_metadata(id: &str, pairs: BTreeMap<String, String>) -> InstanceSpec {
+    InstanceSpec {
+        metadata: Metadata::new(pairs).unwrap(),
+        ..spec("v1", id)
+    }
+}
+
+#[test]
+fn instances_with_a_value_of_their_own_share_the_other_attributes() {
+    let mut world = World::with(&[]);
+    let image = "x".repeat(500);
+    for number in 0..100 {
+        let pod = format!("pod-{number}");
+        let pairs = [("image".into(), image.clone()), ("pod".into(), pod.clone())];
+        let spec = with_metadata(&pod, pairs.into());
+        world.ask(&register_spec("s", spec)).unwrap();
+    }
+    let bytes = encode(&world.registry);
+    assert!(bytes.len() < 100 * image.len() / 4, "{}", bytes.len());
+    for registry in [&world.registry, &decode(&bytes).unwrap()] {
+        let instances = registry.service(&service("s")).unwrap().instances();
+        let copies = instances.map(|instance| std::ptr::from_ref(instance.group()));
+        // The first instance shares nothing: it has no other one to compare with.
+        assert_eq!(copies.collect::<BTreeSet<_>>().len(), 2);
+    }
+}
+
+proptest! {
+    /// Few keys and values, so that instances have all kinds of overlaps.
+    #[test]
+    fn each_instance_keeps_exactly_its_metadata(
+        registered in vec(("i[0-5]", btree_map("[a-d]", "x{0,2}", 0..4)), 1..30),
+    ) {
+        let mut world = World::with(&[]);
+        for (id, pairs) in &registered {
+            world.ask(&register_spec("s", with_metadata(id, pairs.clone()))).unwrap();
+        }
+        let restored = decode(&encode(&world.registry)).unwrap();
+        prop_assert_eq!(&restored, &world.registry);
+        for (id, pairs) in BTreeMap::from_iter(registered) {
+            let found = restored.service(&service("s")).unwrap().instance(&instance(&id));
+            let metadata = found.unwrap().metadata();
+            let expected = pairs.iter().map(|(key, value)| (&**key, &**value));
+            prop_assert_eq!(Vec::from_iter(metadata.iter()), Vec::from_iter(expected));
+        }
     }
 }
 

@@ -91,7 +91,10 @@ impl Audience {
     fn transport(self, instance: &Instance) -> Transport<'_> {
         Transport {
             identity: instance.tls_identity().filter(|_| self.has_certificate),
-            protocol: instance.metadata().protocol().filter(|_| self.is_envoy),
+            protocol: self
+                .is_envoy
+                .then(|| instance.metadata().protocol())
+                .flatten(),
         }
     }
 

@@ -23,7 +23,7 @@ pub struct Registered<'a> {
     group: &'a GroupName,
     zone: &'a Zone,
     capacity: Capacity,
-    metadata: &'a Metadata,
+    metadata: Metadata,
     ttl: Ttl,
     tls_identity: Option<&'a TlsIdentity>,
 }
@@ -60,7 +60,7 @@ impl<'a> Registered<'a> {
             group: &asked.instance.group,
             zone: &asked.instance.zone,
             capacity: asked.instance.capacity,
-            metadata: &asked.instance.metadata,
+            metadata: asked.instance.metadata.clone(),
             ttl: asked.ttl,
             tls_identity: asked.instance.tls_identity.as_ref(),
         }

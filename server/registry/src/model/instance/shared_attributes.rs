@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::model::instance::{Capacity, InstanceSpec, Metadata, Ttl};
+use crate::model::instance::{Capacity, Instance, InstanceSpec, Metadata, Ttl};
 use crate::model::name::{GroupName, TlsIdentity, Zone};
 use crate::model::source::Origin;
 use crate::model::text::Identity;
@@ -23,6 +23,16 @@ pub(crate) struct SharedAttributes {
     pub(crate) origin: Option<Arc<Origin>>,
 }
 
+/// All attributes of one instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Attributes {
+    pub(crate) shared: Arc<SharedAttributes>,
+    /// The pairs that are not in `shared`, such as the name of a pod.
+    pub(crate) own_metadata: Metadata,
+}
+
+// === impl SharedAttributes ===
+
 impl SharedAttributes {
     pub(crate) fn new(asked: &InstanceSpec, ttl: Ttl) -> Self {
         Self {
@@ -36,5 +46,61 @@ impl SharedAttributes {
             registered_by: asked.registered_by.clone(),
             origin: None,
         }
+    }
+
+    /// Whether all attributes but the metadata are equal.
+    fn is_like(&self, other: &Self) -> bool {
+        let Self {
+            ttl,
+            capacity,
+            group,
+            zone,
+            metadata: _,
+            tls_identity,
+            may_take_address,
+            registered_by,
+            origin,
+        } = other;
+        (&self.zone, &self.group, &self.ttl, &self.capacity) == (zone, group, ttl, capacity)
+            && (&self.tls_identity, &self.may_take_address) == (tls_identity, may_take_address)
+            && (&self.registered_by, &self.origin) == (registered_by, origin)
+    }
+}
+
+// === impl Attributes ===
+
+impl Attributes {
+    /// The attributes of a new instance. They share as much as possible with one of `neighbors`.
+    pub(crate) fn sharing(mut all: SharedAttributes, neighbors: &[Arc<Instance>]) -> Self {
+        let known = neighbors.iter().find_map(|neighbor| {
+            let shared = Some(&neighbor.attributes.shared).filter(|shared| shared.is_like(&all))?;
+            Some(Self {
+                own_metadata: all.metadata.without(&shared.metadata)?,
+                shared: Arc::clone(shared),
+            })
+        });
+        if let Some(known) = known {
+            return known;
+        }
+        // The pairs that two instances of a release have in common are usually those of all.
+        let mut own_metadata = Metadata::default();
+        if let Some(neighbor) = neighbors.iter().find(|other| *other.group() == all.group) {
+            let common = all.metadata.intersection(&neighbor.metadata());
+            own_metadata = all.metadata.without(&common).unwrap_or_default();
+            all.metadata = common;
+        }
+        Self {
+            shared: Arc::new(all),
+            own_metadata,
+        }
+    }
+
+    pub(crate) fn metadata(&self) -> Metadata {
+        self.shared.metadata.union(&self.own_metadata)
+    }
+
+    /// Whether these are the attributes `all`.
+    pub(crate) fn matches(&self, all: &SharedAttributes) -> bool {
+        self.shared.is_like(all) && self.metadata() == all.metadata
     }
 }
