@@ -98,6 +98,21 @@ fn ack_waits_as_long_as_the_registry_asks_and_covers_later_deltas() {
 }
 
 #[test]
+fn delayed_ack_of_a_routine_change_does_not_delay_that_of_a_later_update() {
+    let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
+    caller.open(Duration::ZERO);
+    take(&mut caller, 0, Some(Answer::Welcome(Welcome::default())));
+    assert_eq!(take(&mut caller, 0, Some(whole(1))), [1]);
+
+    assert_eq!(take(&mut caller, 100, Some(delta(2, 2_500))), [0; 0]);
+    assert_eq!(take(&mut caller, 200, Some(delta(3, 250))), [0; 0]);
+    assert_eq!(take(&mut caller, 450, None), [3]);
+
+    assert_eq!(take(&mut caller, 500, Some(delta(4, 2_500))), [0; 0]);
+    assert_eq!(take(&mut caller, 600, Some(whole(5))), [5]);
+}
+
+#[test]
 fn view_of_an_earlier_cluster_is_not_acknowledged_to_its_successor() {
     let mut caller = Caller::new("web-1", "", &[SERVICE], 1).unwrap();
     let welcome = |cluster_id, restored_from| {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use trimtab_registry::instance::Instance;
+use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
@@ -27,6 +27,8 @@ pub struct Step {
     pub groups: BTreeSet<GroupName>,
     /// Instances that were added, removed or changed.
     pub instances: BTreeMap<InstanceId, Extent>,
+    /// Whether no command waits for its acks: only instances joined or changed, by themselves.
+    pub is_routine: bool,
 }
 
 /// How much of an instance changed.
@@ -43,6 +45,13 @@ impl Step {
     pub fn between(old: &ServiceView, new: &ServiceView) -> Step {
         let (before, after) = (old.effective_route(), new.effective_route());
         let same_route = Arc::ptr_eq(before, after);
+        let groups = changed_groups(old, new);
+        let instances = changed_instances(&old.instances, &new.instances);
+        let is_routine = old.route_revision == new.route_revision
+            && groups.is_empty()
+            && !instances.is_empty()
+            && (instances.keys())
+                .all(|id| is_routine(old.instances.get(id), new.instances.get(id)));
         Step {
             from: old.revision.0,
             to: new.revision.0,
@@ -53,8 +62,9 @@ impl Step {
             salt: before.salt != after.salt,
             route_revision: old.route_revision != new.route_revision,
             address_reuse: old.address_reuse != new.address_reuse,
-            groups: changed_groups(old, new),
-            instances: changed_instances(&old.instances, &new.instances),
+            groups,
+            instances,
+            is_routine,
         }
     }
 
@@ -66,12 +76,23 @@ impl Step {
         self.salt |= next.salt;
         self.route_revision |= next.route_revision;
         self.address_reuse |= next.address_reuse;
+        self.is_routine &= next.is_routine;
         self.groups.extend(next.groups.iter().cloned());
         for (id, extent) in &next.instances {
             let known = self.instances.entry(id.clone()).or_insert(*extent);
             *known = (*known).max(*extent);
         }
     }
+}
+
+/// Commands wait for callers after a removal, a drain, and an operator's change of an instance.
+fn is_routine(before: Option<&Arc<Instance>>, after: Option<&Arc<Instance>>) -> bool {
+    let set_by_operator =
+        |instance: &Instance| (instance.force_drained, instance.capacity_override);
+    after.is_some_and(|after| {
+        after.status() != Status::Draining
+            && before.is_none_or(|before| set_by_operator(before) == set_by_operator(after))
+    })
 }
 
 fn changed_groups(old: &ServiceView, new: &ServiceView) -> BTreeSet<GroupName> {
@@ -126,5 +147,39 @@ fn extent(before: &Instance, after: &Instance) -> Option<Extent> {
         (before.status() != after.status()).then_some(Extent::Status)
     } else {
         Some(Extent::Whole)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use trimtab_registry::instance::DeclaredStatus;
+
+    use super::*;
+    use crate::views::fallback::testing::Catalog;
+
+    fn step(change: impl FnOnce(&mut Catalog)) -> Step {
+        let mut catalog = Catalog::with(&[("v1", 3), ("v2", 3)]);
+        let before = catalog.view();
+        change(&mut catalog);
+        Step::between(&before, &catalog.view())
+    }
+
+    #[test]
+    fn changes_that_commands_wait_for_are_not_routine() {
+        let mut joined = step(|catalog| drop(catalog.register("v1", "new", "127.0.0.1:1", "a", 1)));
+        assert!(joined.is_routine);
+        assert!(step(|catalog| catalog.suspect(&["v1-0"])).is_routine);
+        let awaited = [
+            step(|catalog| catalog.weigh(&[("v1", 5_000), ("v2", 5_000)])),
+            step(|catalog| catalog.tear_down("v2")),
+            step(|catalog| catalog.drain("v1-0")),
+            step(|catalog| catalog.declare("v1-0", DeclaredStatus::Draining)),
+            step(|catalog| catalog.deregister("v1-0")),
+        ];
+        for step in &awaited {
+            assert!(!step.is_routine, "{step:?}");
+        }
+        joined.extend(&awaited[0]);
+        assert!(!joined.is_routine);
     }
 }

@@ -13,8 +13,10 @@ use crate::long_work;
 use crate::views::delta::Step;
 use crate::views::encode::{self, Encoded};
 
-/// Maximum number of steps. A caller that is further behind gets the whole view.
-const STEPS_MAX: usize = 64;
+/// Number of steps that a view may always keep. A large view keeps as many as they may name
+/// instances: it changes more often, and costs more to send. A caller that is further behind gets
+/// the whole view.
+const STEPS_MIN: usize = 64;
 
 /// The steps name at most 1 / `STEPS_PART_OF_VIEW` of the instances of a view. With more, a delta
 /// would be as large as the view.
@@ -35,6 +37,10 @@ const SEND_TIME: Duration = Duration::from_micros(25);
 
 /// Maximum time that callers wait before an ack.
 const ACK_AFTER_MAX: Duration = Duration::from_millis(500);
+
+/// Acks of routine changes wait this many times longer. An ack costs as much as its update, so one
+/// should cover many updates.
+const ROUTINE_ACK_FACTOR: u32 = 10;
 
 /// Time that each caller waits before its ack if a service has this number of `callers`. So acks
 /// do not delay updates.
@@ -119,7 +125,7 @@ impl PublishedView {
         self.steps.push_back(Arc::new(step));
         let named_max = (self.view.instances.len() / STEPS_PART_OF_VIEW).max(STEP_INSTANCES_MIN);
         let mut named: usize = self.steps.iter().map(|step| step.instances.len()).sum();
-        while self.steps.len() > STEPS_MAX || named > named_max {
+        while self.steps.len() > named_max.max(STEPS_MIN) || named > named_max {
             let Some(oldest) = self.steps.pop_front() else {
                 break;
             };
@@ -178,7 +184,12 @@ impl PublishedView {
         let mut steps = self.steps.iter().skip(first);
         let mut step = Step::clone(steps.next()?);
         steps.for_each(|next| step.extend(next));
-        let ack_after = ack_after(self.callers);
+        let ack_after = ack_after(self.callers)
+            * if step.is_routine {
+                ROUTINE_ACK_FACTOR
+            } else {
+                1
+            };
         let bytes = encode::encode_delta(&step, &self.view, self.digest(), ack_after);
         deltas.insert(revision, bytes.clone());
         Some(bytes)
@@ -270,6 +281,19 @@ mod tests {
         assert!(new.wait_for_lookups().now_or_never().is_none());
         new.encoded();
         assert!(new.wait_for_lookups().now_or_never().is_some());
+    }
+
+    #[test]
+    fn caller_of_a_large_service_gets_a_delta_after_hundreds_of_changes() {
+        let mut catalog = Catalog::with(&[("v1", 1_000)]);
+        let mut published = PublishedView::after(None, catalog.view(), 0);
+        let first = published.view.revision.0;
+        for number in 0..400 {
+            catalog.deregister(&format!("v1-{number}"));
+            published = PublishedView::after(Some(&published), catalog.view(), 0);
+            // With more than 333, the delta would name more than half of the instances.
+            assert_eq!(published.delta_since(first).is_some(), number < 333);
+        }
     }
 
     #[test]

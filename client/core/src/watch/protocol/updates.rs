@@ -13,7 +13,7 @@ use crate::watch::received_view::ReceivedView;
 use crate::watch::subscriptions::{Source, Subscriptions, ViewState};
 
 /// The maximum time for which a registry can delay an ack.
-const ACK_DELAY_MAX: Duration = Duration::from_secs(1);
+const ACK_DELAY_MAX: Duration = Duration::from_secs(5);
 
 impl WatchProtocol {
     /// Applies an update of one service. Revisions never decrease. Returns the service if its state
@@ -47,6 +47,9 @@ impl WatchProtocol {
         // A replica without a leader may be behind.
         let replaces_any = is_first && self.is_current;
         self.subscription(&service).has_state = true;
+        if !matches!(update, Response::Delta(_)) {
+            self.schedule_ack(&service, known, Duration::ZERO);
+        }
         let newer = match update {
             Response::View(update) => {
                 self.subscription(&service).awaits_view = false;
@@ -77,6 +80,16 @@ impl WatchProtocol {
 
     fn subscription(&mut self, service: &Arc<str>) -> &mut SubscriptionState {
         self.subscribed.entry(Arc::clone(service)).or_default()
+    }
+
+    /// Sets the time of the ack for an update of the state `known`. One ack covers all updates
+    /// since the last ack, so it is sent at the earliest of their times.
+    fn schedule_ack(&mut self, service: &Arc<str>, known: &ViewState, delay: Duration) {
+        let at = self.now + delay;
+        let subscription = self.subscription(service);
+        if subscription.acked >= known.revision() || at < subscription.ack_at {
+            subscription.ack_at = at;
+        }
     }
 
     /// Whether the known view is from another cluster than the replica's.
@@ -162,13 +175,8 @@ impl WatchProtocol {
         match applied {
             Ok(view) => {
                 tracing::debug!(%service, revision = delta.revision, "delta received");
-                let now = self.now;
-                let subscription = self.subscription(service);
-                // If an ack for an earlier delta still waits, it also covers this delta.
-                if subscription.acked >= known.revision() {
-                    let delay = Duration::from_millis(delta.ack_after_ms.into());
-                    subscription.ack_at = now + delay.min(ACK_DELAY_MAX);
-                }
+                let delay = Duration::from_millis(delta.ack_after_ms.into());
+                self.schedule_ack(service, known, delay.min(ACK_DELAY_MAX));
                 Ok(Some(ViewState::Present {
                     view,
                     checksum: 0,
