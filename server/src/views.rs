@@ -4,5 +4,6 @@ pub mod delta;
 pub mod encode;
 pub mod encoded_view;
 pub mod fallback;
+mod listeners;
 pub mod notifier;
 pub mod store;

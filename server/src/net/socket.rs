@@ -159,8 +159,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Socket<S> {
         self.unresponsive.limit(context, written)
     }
 
+    /// h2 asks once before the first request. If it is false then, h2 copies messages of up to
+    /// 1 KiB into one buffer. Otherwise each message above 256 bytes is a system call, as most
+    /// deltas are.
     fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
+        self.opening.is_none() && self.socket.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

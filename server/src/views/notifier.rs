@@ -1,6 +1,7 @@
 //! Wakes the task of one watch stream, and queues which services changed.
 
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::task::Context;
 
 use futures_util::task::AtomicWaker;
@@ -12,11 +13,21 @@ use trimtab_registry::name::ServiceName;
 #[derive(Debug, Default)]
 pub struct Notifier {
     waker: AtomicWaker,
+    /// The port of the client. All streams of a connection have the same one.
+    pub(super) port: u16,
     /// Services that changed, the oldest change first. Each is in the list once.
     due: Mutex<VecDeque<ServiceName>>,
 }
 
 impl Notifier {
+    /// Creates the notifier for a stream of the client at this address.
+    pub fn new(client: SocketAddr) -> Notifier {
+        Notifier {
+            port: client.port(),
+            ..Notifier::default()
+        }
+    }
+
     pub fn wake(&self) {
         self.waker.wake();
     }

@@ -1,8 +1,11 @@
 //! The latest view of each service, encoded once and shared by all readers and callers.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
+use std::future::poll_fn;
+use std::mem;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -15,10 +18,8 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::views::encoded_view::{Published, PublishedView};
+use crate::views::listeners::{Listener, Listeners, Position};
 use crate::views::notifier::Notifier;
-
-/// Maximum number of callers that are woken before other tasks can run.
-const WAKE_BATCH: usize = 256;
 
 /// How often the views of groups are updated if no caller reads them.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,8 +29,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Views {
     services: DashMap<ServiceName, Arc<WatchedService>>,
     revision: AtomicU64,
-    /// Services whose callers are to be woken, each with the number of its next listener.
-    to_wake: Mutex<VecDeque<(Arc<WatchedService>, u64)>>,
+    /// Services whose callers are being woken. Each is in the list once.
+    to_wake: Mutex<VecDeque<Arc<WatchedService>>>,
     has_to_wake: Notify,
     /// Changes when a service begins or ends.
     service_list: watch::Sender<u64>,
@@ -48,25 +49,9 @@ struct WatchedService {
     computing: Mutex<()>,
 }
 
-/// The callers of a service in the order of their arrival. Callers of one connection usually
-/// arrive together, so their updates are sent together.
-#[derive(Debug, Default)]
-struct Listeners {
-    next: u64,
-    all: BTreeMap<u64, Arc<Listener>>,
-}
-
-#[derive(Debug)]
-struct Listener {
-    notifier: Arc<Notifier>,
-    service: ServiceName,
-    /// Whether it was notified and has not read the view yet.
-    is_notified: AtomicBool,
-}
-
 #[derive(Debug)]
 pub struct Subscription {
-    number: u64,
+    position: Position,
     listener: Arc<Listener>,
     watched: Arc<WatchedService>,
     views: Arc<Views>,
@@ -90,7 +75,7 @@ impl Views {
             loop {
                 self.has_to_wake.notified().await;
                 while self.wake_batch() {
-                    yield_now().await;
+                    requeue().await;
                 }
             }
         };
@@ -113,16 +98,17 @@ impl Views {
 
     /// Wakes the next batch of callers. Returns false if there was none.
     pub fn wake_batch(&self) -> bool {
-        let Some((watched, next)) = self.to_wake().pop_front() else {
+        let Some(watched) = self.to_wake().pop_front() else {
             return false;
         };
-        if let Some(next) = watched.wake_from(next) {
-            self.to_wake().push_back((watched, next));
+        let has_more = watched.listeners().wake_batch();
+        if has_more {
+            self.to_wake().push_back(watched);
         }
         true
     }
 
-    fn to_wake(&self) -> MutexGuard<'_, VecDeque<(Arc<WatchedService>, u64)>> {
+    fn to_wake(&self) -> MutexGuard<'_, VecDeque<Arc<WatchedService>>> {
         self.to_wake.lock()
     }
 
@@ -153,7 +139,7 @@ impl Views {
             let changes = watched.group_changes.load(Ordering::Acquire);
             let before = watched.latest();
             if watched.is_outdated() && !before.is_service() {
-                let callers = watched.listeners().all.len();
+                let callers = watched.listeners().len();
                 watched.advance(self.group_or_absent(name, before.present(), callers));
             }
             watched.computed_changes.store(changes, Ordering::Release);
@@ -209,22 +195,18 @@ impl Views {
         service: &ServiceName,
         notifier: &Arc<Notifier>,
     ) -> Subscription {
-        let listener = Arc::new(Listener {
-            notifier: Arc::clone(notifier),
-            service: service.clone(),
-            is_notified: AtomicBool::new(false),
-        });
+        let listener = Arc::new(Listener::new(service, notifier));
         // It may be the name of a group.
         let unknown = || WatchedService::new(1);
         // The listener is added while the entry is locked, so that `forget` does not remove the
         // entry as unused.
         let entry = self.services.entry(service.clone()).or_insert_with(unknown);
         let watched = Arc::clone(&entry);
-        let number = watched.listeners().add(Arc::clone(&listener));
+        let position = watched.listeners().add(Arc::clone(&listener));
         drop(entry);
         listener.notify();
         Subscription {
-            number,
+            position,
             listener,
             watched,
             views: Arc::clone(self),
@@ -298,7 +280,7 @@ impl Views {
         // Only this thread publishes, so what is read here is still the latest
         // when the entry is locked.
         let (latest, callers) = match self.services.get(service) {
-            Some(watched) => (Some(watched.latest()), watched.listeners().all.len()),
+            Some(watched) => (Some(watched.latest()), watched.listeners().len()),
             None => (None, 0),
         };
         let before = latest.as_ref().and_then(|published| published.present());
@@ -333,8 +315,9 @@ impl Views {
     }
 
     fn wake(&self, watched: Arc<WatchedService>) {
-        if !watched.listeners().all.is_empty() {
-            self.to_wake().push_back((watched, 0));
+        let has_begun = watched.listeners().changed();
+        if has_begun {
+            self.to_wake().push_back(watched);
             self.has_to_wake.notify_one();
         }
     }
@@ -342,9 +325,23 @@ impl Views {
     /// Removes a name without a service and without callers.
     fn forget(&self, service: &ServiceName) {
         self.services.remove_if(service, |_, watched| {
-            watched.listeners().all.is_empty() && !watched.latest().is_service()
+            watched.listeners().is_empty() && !watched.latest().is_service()
         });
     }
+}
+
+/// Continues after the tasks that are ready now. `yield_now` may continue earlier, and then the run
+/// queue would grow to all callers.
+async fn requeue() {
+    let mut has_waited = false;
+    poll_fn(|context| {
+        if mem::replace(&mut has_waited, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 // === impl WatchedService ===
@@ -373,7 +370,7 @@ impl WatchedService {
 
     fn replace(&self, published: Published) -> Arc<Published> {
         let mut latest = self.latest.write();
-        std::mem::replace(&mut *latest, Arc::new(published))
+        mem::replace(&mut *latest, Arc::new(published))
     }
 
     /// Replaces an older view of a group. The name may be that of a service by now.
@@ -387,39 +384,6 @@ impl WatchedService {
     fn listeners(&self) -> MutexGuard<'_, Listeners> {
         self.listeners.lock()
     }
-
-    /// Wakes a batch of listeners, from this number on. Returns the number of the
-    /// next one.
-    fn wake_from(&self, next: u64) -> Option<u64> {
-        let listeners = self.listeners();
-        let mut rest = listeners.all.range(next..);
-        for (_, listener) in rest.by_ref().take(WAKE_BATCH) {
-            listener.notify();
-        }
-        rest.next().map(|(number, _)| *number)
-    }
-}
-
-// === impl Listeners ===
-
-impl Listeners {
-    fn add(&mut self, listener: Arc<Listener>) -> u64 {
-        let number = self.next;
-        self.next += 1;
-        self.all.insert(number, listener);
-        number
-    }
-}
-
-// === impl Listener ===
-
-impl Listener {
-    /// Notifies the caller once until it reads the view.
-    fn notify(&self) {
-        if !self.is_notified.swap(true, Ordering::AcqRel) {
-            self.notifier.notify(&self.service);
-        }
-    }
 }
 
 // === impl Subscription ===
@@ -428,7 +392,7 @@ impl Subscription {
     /// The latest view. The notifier is notified when it changes.
     pub fn latest(&self) -> Arc<Published> {
         // In this order, so that a change in between notifies again.
-        self.listener.is_notified.swap(false, Ordering::AcqRel);
+        self.listener.rearm();
         self.views.read(&self.listener.service, &self.watched)
     }
 
@@ -440,7 +404,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.watched.listeners().all.remove(&self.number);
+        self.watched.listeners().remove(self.position);
         self.views.forget(&self.listener.service);
     }
 }

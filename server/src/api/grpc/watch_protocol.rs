@@ -101,12 +101,12 @@ impl WatchStream {
         reports: Arc<Reports>,
     ) -> WatchStream {
         WatchStream {
+            notifier: Arc::new(Notifier::new(client.address)),
             replica,
             client,
             views,
             callers,
             reports,
-            notifier: Arc::default(),
             services: HashMap::new(),
             connection: None,
             report_limit: ReportLimit::default(),
