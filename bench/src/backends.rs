@@ -2,6 +2,7 @@
 //! workloads.
 
 mod cluster;
+pub(crate) mod consul;
 pub(crate) mod etcd;
 pub(crate) mod null;
 pub(crate) mod rnacos;
@@ -15,8 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use serde::de::IgnoredAny;
 use tonic::async_trait;
 use trimtab_proto::v1::View;
+use trimtab_tls::Credentials;
 
 pub(crate) use self::cluster::Cluster;
 use crate::counting_channel::ConnectionOptions;
@@ -42,6 +45,19 @@ pub(crate) trait Backend: Send + Sync {
     /// The command that starts a server. `data` is its data directory. `addresses` has the
     /// addresses of all servers.
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command>;
+    /// The command that starts the last server of `addresses` as a learner: a server without a
+    /// vote.
+    fn learner_command(&self, _addresses: &[Vec<SocketAddr>], _data: &Path) -> Result<Command> {
+        Err(Error::Unsupported)
+    }
+    /// Asks the server at `address` to add a learner that has started.
+    async fn add_learner(&self, _address: SocketAddr, _learner: SocketAddr) -> Result<()> {
+        Err(Error::Unsupported)
+    }
+    /// The certificate of a process of this service. `None` without TLS.
+    fn service_certificate(&self, _service: &str) -> Result<Option<Credentials>> {
+        Ok(None)
+    }
     /// Whether the server can respond to requests that need a working cluster.
     async fn is_ready(&self, address: SocketAddr) -> bool;
     async fn status(&self, _address: SocketAddr) -> Result<Status> {
@@ -54,6 +70,8 @@ pub(crate) trait Backend: Send + Sync {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Status {
     pub(crate) is_leader: bool,
+    /// The Raft term. Each election increases it.
+    pub(crate) term: u64,
     /// Index of the last entry in the replicated log.
     pub(crate) log_index: u64,
 }
@@ -128,7 +146,7 @@ pub(crate) trait KeepaliveStream: Send {
     async fn extend_all(&mut self) -> Result<()>;
 }
 
-/// A caller that watches a service. It acknowledges each change if the backend supports acks.
+/// A caller that watches a service. It acknowledges changes if the backend supports acks.
 #[async_trait]
 pub(crate) trait Watcher: Send {
     /// Waits for the next change, and returns its revision.
@@ -142,11 +160,12 @@ pub(crate) struct Lease {
     pub(crate) id: u64,
 }
 
-/// The response to a lookup. Only [`Found::count`] decodes a view, to save CPU time in the load
+/// The response to a lookup. Only [`Found::count`] decodes it, to save CPU time in the load
 /// generator.
 #[derive(Clone, Debug)]
 pub(crate) enum Found {
     EncodedView(Bytes),
+    JsonArray(Bytes),
     Instances(usize),
 }
 
@@ -154,6 +173,10 @@ impl Found {
     pub(crate) fn count(self) -> Result<usize> {
         match self {
             Self::Instances(count) => Ok(count),
+            Self::JsonArray(array) => {
+                let array = serde_json::from_slice::<Vec<IgnoredAny>>(&array);
+                Ok(array.map_err(Error::other("decoding JSON"))?.len())
+            }
             Self::EncodedView(view) => {
                 let view = View::decode(view).map_err(Error::other("decoding a view"))?;
                 Ok(view.instances.len())

@@ -9,6 +9,7 @@ use clap::Args;
 use tokio::time::timeout;
 
 use crate::backends::Backend;
+use crate::backends::consul::Consul;
 use crate::backends::etcd::Etcd;
 use crate::backends::null::Null;
 use crate::backends::rnacos::Rnacos;
@@ -25,8 +26,8 @@ use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
 pub(crate) const EXAMPLES: &str = "\
 Servers run on loopback, and their data is removed afterwards. Only addresses in 127.0.0.0/8 are
-registered. etcd (Debian: apt-get install etcd-server) and rnacos (cargo install rnacos --locked) must
-be on PATH. A backend that is missing is left out, with a notice.
+registered. etcd (Debian: apt-get install etcd-server), consul (conda-forge) and rnacos (cargo install
+rnacos --locked) must be on PATH. A backend that is missing is left out, with a notice.
 
 Examples:
   cargo run --release -p trimtab-bench -- compare
@@ -35,7 +36,7 @@ Examples:
   cargo run --release -p trimtab-bench -- compare --output run.json --picture run.svg";
 
 /// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
-const RUN_TIMEOUT: Duration = Duration::from_secs(180);
+const RUN_TIMEOUT: Duration = Duration::from_secs(240);
 /// The command fails if a run with one of these backends fails. For other backends, it only prints
 /// a notice.
 const OWN_BACKENDS: [&str; 3] = ["null", "trimtab", "trimtab-tls"];
@@ -51,7 +52,7 @@ pub(crate) struct CompareArgs {
     /// Run only these workloads
     #[arg(long, value_name = "WORKLOAD,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Run only these backends: null, trimtab, trimtab-tls, etcd, r-nacos
+    /// Run only these backends: null, trimtab, trimtab-tls, etcd, consul, r-nacos
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     backends: Vec<String>,
     /// Runs of each short workload with each backend [default: 3, with --quick 1]
@@ -97,7 +98,14 @@ impl CompareArgs {
     }
 
     fn backends(&self) -> Result<Vec<Box<dyn Backend>>> {
-        let names = ["null", "trimtab", "trimtab-tls", "etcd", "r-nacos"];
+        let names = [
+            "null",
+            "trimtab",
+            "trimtab-tls",
+            "etcd",
+            "consul",
+            "r-nacos",
+        ];
         check_names("--backends", &self.backends, &names)?;
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         for name in names {
@@ -111,6 +119,7 @@ impl CompareArgs {
                         ..self.servers.trimtab()?
                     }),
                     "etcd" => Box::new(Etcd),
+                    "consul" => Box::new(Consul),
                     _ => Box::new(Rnacos),
                 });
             }

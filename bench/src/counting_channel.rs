@@ -21,6 +21,8 @@ use trimtab_tls::{Credentials, Expected, RoleMapping};
 use crate::error::{Error, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval at which the client crate pings an idle connection.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of connections that are opened at the same time. It is below the length of a
 /// listener's accept queue.
 const CONNECTING_MAX: usize = 64;
@@ -38,6 +40,8 @@ pub(crate) struct ConnectionOptions {
     pub(crate) window: Option<u32>,
     /// Number of bytes received on all these connections, without the overhead of TLS, TCP and IP.
     pub(crate) received: Arc<AtomicU64>,
+    /// Whether idle connections send HTTP/2 pings, as those of the client crate do.
+    pub(crate) pings: bool,
     /// The certificate of the client. `None` disables TLS.
     pub(crate) tls: Option<Credentials>,
 }
@@ -65,11 +69,14 @@ impl Channels {
 async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Channel> {
     let (window, received) = (options.window, options.received.clone());
     let tls = options.tls.clone();
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+    let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(Error::other("parsing an address"))?
         .connect_timeout(CONNECT_TIMEOUT)
         .initial_stream_window_size(window)
         .initial_connection_window_size(window);
+    if options.pings {
+        endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
+    }
     let connector = service_fn(move |_| {
         let (received, tls) = (received.clone(), tls.clone());
         async move {

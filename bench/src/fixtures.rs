@@ -5,13 +5,12 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 /// Number of instances in each service. Some workloads use a different number.
 pub(crate) const PER_SERVICE: usize = 100;
 const ZONES: [&str; 3] = ["eu-west-1a", "eu-west-1b", "eu-west-1c"];
-/// The metadata of each instance.
-const METADATA: [(&str, &str); 5] = [
+/// The metadata that all instances have in common.
+const COMMON_METADATA: [(&str, &str); 4] = [
     ("build", "6f1c2d9e8b7a4f3e5d6c7b8a9f0e1d2c3b4a5968"),
     ("protocol", "grpc"),
     ("team", "shopping-catalog"),
     ("image", "registry.internal/shop/catalog:2026.11.23"),
-    ("started-by", "deploy/rolling"),
 ];
 const FIRST_PORT: u16 = 8_080;
 
@@ -24,6 +23,8 @@ pub(crate) struct Instance {
     pub(crate) group: String,
     pub(crate) address: SocketAddrV4,
     pub(crate) zone: &'static str,
+    /// The metadata value that no other instance has.
+    pub(crate) pod: String,
 }
 
 impl Instance {
@@ -44,12 +45,25 @@ impl Instance {
             group: group_name(0),
             address: SocketAddrV4::new(Ipv4Addr::from(host), port),
             zone: ZONES[number % ZONES.len()],
+            pod: pod_name(service, number),
         }
     }
 
     pub(crate) fn in_group(mut self, number: usize) -> Self {
         self.group = group_name(number);
         self
+    }
+
+    /// Returns its five pairs of metadata. `M` is the map type that the backend needs.
+    pub(crate) fn metadata<'a, V, M>(&'a self) -> M
+    where
+        V: From<&'a str>,
+        M: FromIterator<(String, V)>,
+    {
+        let pairs = COMMON_METADATA.into_iter().chain([("pod", &*self.pod)]);
+        pairs
+            .map(|(key, value)| (key.to_owned(), value.into()))
+            .collect()
     }
 }
 
@@ -62,10 +76,7 @@ pub(crate) fn service_name(prefix: &str, number: usize) -> String {
     format!("{prefix}-{number:05}")
 }
 
-/// Returns the metadata of each instance. `M` is the map type that the backend needs.
-pub(crate) fn metadata<V: From<&'static str>, M: FromIterator<(String, V)>>() -> M {
-    let pairs = METADATA.iter();
-    pairs
-        .map(|&(key, value)| (key.to_owned(), value.into()))
-        .collect()
+/// Returns a name in the form that the Pods of a Kubernetes Deployment have.
+pub(crate) fn pod_name(service: &str, number: usize) -> String {
+    format!("{service}-7d9f8b6c5d-{number:05x}")
 }

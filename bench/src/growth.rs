@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::backends::{Backend, Client, Cluster};
@@ -21,6 +20,7 @@ use crate::picture::{self, Panel};
 use crate::process::{Memory, raise_file_limit};
 use crate::report::number;
 use crate::server_args::ServerArgs;
+use crate::watchers::{self, Watchers};
 
 pub(crate) const EXAMPLES: &str = "\
 Each size is a registry of its own on loopback. Costs are CPU time of its servers, less what they use at rest, so they
@@ -41,7 +41,7 @@ const TTL: Duration = Duration::from_secs(600);
 /// Number of instances in each service. Some sizes have a different number in the measured service.
 const INSTANCES: usize = 10;
 const WATCHER_CONNECTIONS: usize = 50;
-/// Maximum number of concurrent requests that open watches or register instances.
+/// Maximum number of concurrent requests that register instances.
 const IN_FLIGHT: usize = 200;
 const REPETITIONS: std::ops::Range<u32> = 3..300;
 
@@ -227,7 +227,8 @@ async fn measure(
         .await?;
     let connections = size.watchers.min(WATCHER_CONNECTIONS);
     let callers = connect(&cluster, cluster.addresses(), connections).await?;
-    let _watching = watch(&callers, size.watchers).await?;
+    let watchers = watchers::open(&callers, "watcher", MEASURED, size.watchers).await?;
+    let _watching = Watchers::follow(watchers);
 
     sleep(time).await;
     let (before, begun) = (cluster.cpu(), Instant::now());
@@ -286,22 +287,6 @@ async fn connect(
 /// Registers an instance. Returns the revision, which Trimtab also uses as the id of the lease.
 async fn register(client: &Arc<dyn Client>, connection: usize, instance: Instance) -> Result<u64> {
     Ok(client.register(connection, &instance, TTL).await?.id)
-}
-
-/// Opens watches of the measured service. They end when the returned tasks are dropped.
-async fn watch(client: &Arc<dyn Client>, count: usize) -> Result<JoinSet<Result<()>>> {
-    let opening = stream::iter(0..count)
-        .map(|number| client.watch(number, format!("watcher-{number}"), MEASURED));
-    let watchers: Vec<_> = opening.buffer_unordered(IN_FLIGHT).try_collect().await?;
-    let mut tasks = JoinSet::new();
-    for mut watcher in watchers {
-        tasks.spawn(async move {
-            loop {
-                watcher.next().await?;
-            }
-        });
-    }
-    Ok(tasks)
 }
 
 struct Meter<'a> {

@@ -3,6 +3,7 @@
 mod backends;
 mod background_load;
 mod bounds;
+mod caller_runtime;
 mod closed_loop;
 mod compare;
 mod counting_channel;
@@ -19,6 +20,7 @@ mod release_binary;
 mod report;
 mod results;
 mod server_args;
+mod watchers;
 mod workloads;
 
 use std::process::ExitCode;
@@ -42,8 +44,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run workloads with Trimtab, etcd, r-nacos and a server that does nothing, and judge the
-    /// bounds
+    /// Run workloads with Trimtab, etcd, Consul, r-nacos and a server that does nothing, and judge
+    /// the bounds
     #[command(after_help = compare::EXAMPLES)]
     Compare(CompareArgs),
     /// Measure how costs grow with services, instances, watchers, groups and replicas

@@ -1,9 +1,12 @@
 //! The workloads. Each workload has its own module.
 
 pub(crate) mod churn;
+pub(crate) mod deploy;
 pub(crate) mod expiry;
 pub(crate) mod failover;
+pub(crate) mod herd;
 pub(crate) mod keepalive;
+pub(crate) mod learners;
 pub(crate) mod lookup;
 pub(crate) mod memory;
 pub(crate) mod overload;
@@ -12,6 +15,7 @@ pub(crate) mod reconnect;
 pub(crate) mod register;
 pub(crate) mod rollouts;
 pub(crate) mod watch;
+pub(crate) mod xds;
 
 use std::path::Path;
 use std::time::Duration;
@@ -53,7 +57,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register",
         description: "instances register: 1, 64 and 512 calls in flight, and 100 instances in a call",
-        backends: &["null", "trimtab", "etcd", "r-nacos"],
+        backends: &["null", "trimtab", "etcd", "consul", "r-nacos"],
         runs_once: false,
         run: |trial| Box::pin(register::run(trial, 1)),
         ..DEFAULT
@@ -61,7 +65,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register-3",
         description: "the same with 3 replicas",
-        backends: &["trimtab", "etcd", "r-nacos"],
+        backends: &["trimtab", "etcd", "consul", "r-nacos"],
         runs_once: false,
         run: |trial| Box::pin(register::run(trial, 3)),
         ..DEFAULT
@@ -69,7 +73,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "lookup",
         description: "64 clients look up a service of 100 instances",
-        backends: &["null", "trimtab", "trimtab-tls", "etcd"],
+        backends: &["null", "trimtab", "trimtab-tls", "etcd", "consul"],
         runs_once: false,
         run: |trial| Box::pin(lookup::run(trial)),
         ..DEFAULT
@@ -92,14 +96,57 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "watch",
         description: "weights change: the time until the last of 10,000 watchers has the change",
-        run: |trial| Box::pin(watch::run(trial)),
+        run: |trial| Box::pin(watch::weights(trial)),
         runs_once: false,
+        ..DEFAULT
+    },
+    Workload {
+        name: "instance",
+        description: "an instance changes, 100 ms after the last of 10,000 watchers had the last change",
+        backends: &["trimtab", "etcd"],
+        run: |trial| Box::pin(watch::instance(trial, 1)),
+        runs_once: false,
+        ..DEFAULT
+    },
+    Workload {
+        name: "instance-x10",
+        description: "the same with 100,000 watchers",
+        backends: &["trimtab", "etcd"],
+        run: |trial| Box::pin(watch::instance(trial, 10)),
+        ..DEFAULT
+    },
+    Workload {
+        name: "xds",
+        description: "weights change: server CPU for 5,000 xDS clients, and for as many callers with the crate",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(xds::run(trial)),
+        ..DEFAULT
+    },
+    Workload {
+        name: "deploy",
+        description: "1,000 instances are replaced in 10 s while 5,000 callers watch, with a rollback",
+        backends: &["trimtab", "etcd"],
+        run: |trial| Box::pin(deploy::run(trial)),
+        ..DEFAULT
+    },
+    Workload {
+        name: "herd",
+        description: "10,000 callers connect to 3 replicas in one second, while keepalives and writes go on",
+        backends: &["trimtab-tls"],
+        run: |trial| Box::pin(herd::run(trial)),
+        ..DEFAULT
+    },
+    Workload {
+        name: "learners",
+        description: "the CPU time of the leader, without and with 10,000 callers on replicas without a vote",
+        backends: &["trimtab"],
+        run: |trial| Box::pin(learners::run(trial)),
         ..DEFAULT
     },
     Workload {
         name: "memory",
         description: "memory of an instance; time from a start after SIGKILL to the first correct answer",
-        backends: &["trimtab", "etcd", "r-nacos"],
+        backends: &["trimtab", "etcd", "consul", "r-nacos"],
         run: |trial| Box::pin(memory::run(trial)),
         ..DEFAULT
     },
@@ -113,7 +160,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "failover",
         description: "the leader of 3 replicas is killed, or stops: the time until writes succeed",
-        backends: &["trimtab", "trimtab-tls", "etcd"],
+        backends: &["trimtab", "trimtab-tls", "etcd", "consul"],
         run: |trial| Box::pin(failover::run(trial)),
         ..DEFAULT
     },
@@ -203,8 +250,12 @@ pub(crate) struct Profile {
     /// Number of leases in `keepalive`.
     pub(crate) leases: usize,
     pub(crate) watchers: usize,
-    /// Number of weight changes in `watch`.
+    /// Number of changes that the watchers get.
     pub(crate) changes: u32,
+    /// Number of instances that `deploy` replaces, and that send keepalives in `herd`.
+    pub(crate) fleet: usize,
+    /// Number of writes in each measurement of `learners`.
+    pub(crate) writes: u32,
     /// Number of instances in `memory`.
     pub(crate) instances: usize,
     /// Number of leases that expire together in `expiry`.
@@ -233,6 +284,8 @@ impl Profile {
             leases: 20_000,
             watchers: 10_000,
             changes: 20,
+            fleet: 1_000,
+            writes: 1_000,
             instances: 100_000,
             expiring: 10_000,
             expiring_ttl: Duration::from_secs(12),
@@ -254,6 +307,8 @@ impl Profile {
             leases: 500,
             watchers: 100,
             changes: 3,
+            fleet: 20,
+            writes: 10,
             instances: 2_000,
             expiring: 200,
             expiring_ttl: Duration::from_secs(4),

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -57,11 +58,41 @@ impl<'a> Cluster<'a> {
     }
 
     fn spawn(&self, index: usize) -> Result<Process> {
+        self.spawn_with(index, |data| {
+            self.backend.command(index, &self.addresses, data)
+        })
+    }
+
+    /// `command` gets the data directory of the server.
+    fn spawn_with(
+        &self,
+        index: usize,
+        command: impl FnOnce(&Path) -> Result<Command>,
+    ) -> Result<Process> {
         let name = format!("{}-{}", self.backend.name(), index + 1);
         let data = self.directory.join(&name);
         std::fs::create_dir_all(&data).map_err(Error::io("creating a directory"))?;
-        let mut command = self.backend.command(index, &self.addresses, &data)?;
-        Process::start(&name, &mut command, &self.directory)
+        Process::start(&name, &mut command(&data)?, &self.directory)
+    }
+
+    /// Starts a server without a vote, adds it to the cluster, and waits until it is ready.
+    pub(crate) async fn start_learner(&mut self) -> Result<()> {
+        let (backend, index) = (self.backend, self.servers.len());
+        let own = free_addresses(backend.addresses_per_server())?;
+        let (first, learner) = (self.addresses[0][0], own[0]);
+        self.addresses.push(own);
+        let server = self.spawn_with(index, |data| backend.learner_command(&self.addresses, data));
+        self.servers.push(server?);
+        let begun = Instant::now();
+        // It fails until the learner listens.
+        while let Err(error) = backend.add_learner(first, learner).await {
+            self.servers[index].check()?;
+            if begun.elapsed() > START_TIMEOUT {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        self.wait_until_ready(index).await
     }
 
     async fn wait_until_ready(&mut self, index: usize) -> Result<()> {
@@ -86,6 +117,11 @@ impl<'a> Cluster<'a> {
     /// The address of each server for clients.
     pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
         self.addresses.iter().map(|server| server[0]).collect()
+    }
+
+    /// All addresses of one server. Its backend says what each one is for.
+    pub(crate) fn addresses_of(&self, index: usize) -> &[SocketAddr] {
+        &self.addresses[index]
     }
 
     /// Opens `connections` connections, distributed over all servers.

@@ -88,6 +88,7 @@ impl Backend for Etcd {
         let id = status.header.map(|header| header.member_id);
         Ok(Status {
             is_leader: id == Some(status.leader),
+            term: status.raft_term,
             log_index: status.raft_index,
         })
     }

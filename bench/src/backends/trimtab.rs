@@ -2,6 +2,7 @@
 
 pub(crate) mod client;
 mod watcher;
+pub(crate) mod xds_watcher;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -13,7 +14,7 @@ use tempfile::TempDir;
 use tonic::async_trait;
 use trimtab_proto::v1::cluster_client::ClusterClient;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
-use trimtab_proto::v1::{ListServicesRequest, StatusRequest};
+use trimtab_proto::v1::{AddReplicaRequest, ListServicesRequest, StatusRequest};
 use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Credentials, Role};
@@ -48,8 +49,7 @@ impl Certificates {
         let directory = tempfile::tempdir().map_err(Error::io("creating a directory"))?;
         let path = directory.path().join("client");
         issue(&authority, &Role::Operator("bench".into()), &path)?;
-        let client = Credentials::load(&path, GRACE_MAX);
-        let client = client.map_err(Error::other("reading a certificate"))?;
+        let client = load(&path)?;
         Ok(Self {
             authority,
             directory,
@@ -57,15 +57,19 @@ impl Certificates {
         })
     }
 
-    /// Returns the directory with the certificate of a replica. Issues the certificate if it does
-    /// not exist.
-    fn replica(&self, id: u64) -> Result<PathBuf> {
-        let path = self.directory.path().join(id.to_string());
+    /// Returns the directory `name`, which has a certificate of this role. Issues the certificate
+    /// if it does not exist.
+    fn directory(&self, name: &str, role: &Role) -> Result<PathBuf> {
+        let path = self.directory.path().join(name);
         if !path.exists() {
-            issue(&self.authority, &Role::Replica(Some(id)), &path)?;
+            issue(&self.authority, role, &path)?;
         }
         Ok(path)
     }
+}
+
+fn load(path: &Path) -> Result<Credentials> {
+    Credentials::load(path, GRACE_MAX).map_err(Error::other("reading a certificate"))
 }
 
 fn issue(authority: &Authority, role: &Role, path: &Path) -> Result<()> {
@@ -93,23 +97,46 @@ impl Backend for Trimtab {
         "the change, on the disks of a majority. Keepalives are in memory"
     }
 
+    /// The second address is for xDS.
+    fn addresses_per_server(&self) -> usize {
+        2
+    }
+
     fn command(&self, index: usize, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command> {
         let peers: Vec<String> = (1..)
             .zip(addresses)
             .map(|(id, server)| format!("{id}={}", server[0]))
             .collect();
-        let mut command = Command::new(&self.binary);
-        command
-            .args(["serve", "--until-stdin-closes"])
-            .args(["--id", &(index + 1).to_string()])
-            .args(["--peers", &peers.join(",")])
-            .arg("--data-dir")
-            .arg(data);
-        if let Some(certificates) = &self.certificates {
-            let directory = certificates.replica(index as u64 + 1)?;
-            command.arg("--tls").arg(directory);
-        }
+        let mut command = self.serve(index, &addresses[index], data)?;
+        command.args(["--peers", &peers.join(",")]);
         Ok(command)
+    }
+
+    fn learner_command(&self, addresses: &[Vec<SocketAddr>], data: &Path) -> Result<Command> {
+        let index = addresses.len() - 1;
+        let mut command = self.serve(index, &addresses[index], data)?;
+        command
+            .args(["--listen", &addresses[index][0].to_string()])
+            .args(["--join", &addresses[0][0].to_string()]);
+        Ok(command)
+    }
+
+    async fn add_learner(&self, address: SocketAddr, learner: SocketAddr) -> Result<()> {
+        let mut client = ClusterClient::new(single(address, self.credentials()).await?.get(0));
+        let request = AddReplicaRequest {
+            address: learner.to_string(),
+            ..AddReplicaRequest::default()
+        };
+        let added = client.add_replica(request).await;
+        added.map(drop).map_err(Error::call("adding a replica"))
+    }
+
+    fn service_certificate(&self, service: &str) -> Result<Option<Credentials>> {
+        let Some(certificates) = &self.certificates else {
+            return Ok(None);
+        };
+        let role = Role::Service(service.into());
+        load(&certificates.directory(&format!("service-{service}"), &role)?).map(Some)
     }
 
     async fn is_ready(&self, address: SocketAddr) -> bool {
@@ -125,6 +152,7 @@ impl Backend for Trimtab {
         let replica = status.replicas.iter().find(|replica| replica.id == id);
         Ok(Status {
             is_leader: status.leader_id == id,
+            term: replica.map_or(0, |replica| replica.term),
             log_index: replica.map_or(0, |replica| replica.commit_index),
         })
     }
@@ -139,6 +167,24 @@ impl Backend for Trimtab {
 }
 
 impl Trimtab {
+    /// The flags that voters and learners have in common. `own` has the addresses of the server.
+    fn serve(&self, index: usize, own: &[SocketAddr], data: &Path) -> Result<Command> {
+        let id = index as u64 + 1;
+        let mut command = Command::new(&self.binary);
+        command
+            .args(["serve", "--until-stdin-closes"])
+            .args(["--id", &id.to_string()])
+            .args(["--xds", &own[1].to_string()])
+            .arg("--data-dir")
+            .arg(data);
+        if let Some(certificates) = &self.certificates {
+            let role = Role::Replica(Some(id));
+            let directory = certificates.directory(&format!("replica-{id}"), &role)?;
+            command.arg("--tls").arg(directory);
+        }
+        Ok(command)
+    }
+
     fn credentials(&self) -> Option<&Credentials> {
         self.certificates
             .as_ref()

@@ -8,10 +8,10 @@ use std::time::Instant;
 
 use super::Trial;
 use super::register::{TTL, register_all};
-use super::watch;
 use crate::backends::Watcher;
 use crate::error::Result;
 use crate::fixtures::Instance;
+use crate::watchers;
 
 pub(crate) const TIME: &str = "all watch again after, s";
 const SERVICE: &str = "reconnect";
@@ -32,7 +32,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         let mut options = cluster.connection_options(moved);
         options.addresses = vec![*address];
         let client = cluster.connect_with(&options).await?;
-        open.push(watch::open(&client, &format!("watcher-{index}"), SERVICE, moved).await?);
+        open.push(watchers::open(&client, &format!("watcher-{index}"), SERVICE, moved).await?);
     }
     cluster.servers[leader].kill();
     let begun = Instant::now();
@@ -40,7 +40,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     options.addresses.remove(leader);
     let client = cluster.connect_with(&options).await?;
     let name = format!("watcher-{leader}");
-    let back = watch::open(&Arc::clone(&client), &name, SERVICE, moved).await?;
+    let back = watchers::open(&Arc::clone(&client), &name, SERVICE, moved).await?;
     trial.record(CASE, TIME, begun.elapsed().as_secs_f64());
     drop((open, back));
     Ok(())

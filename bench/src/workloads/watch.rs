@@ -1,63 +1,86 @@
-//! Changes the weights of a service. Measures the time until the last of many watchers receives the
-//! change.
+//! Changes a service. Measures the time until the last of many watchers receives the change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::Trial;
 use super::register::{TTL, register_all};
-use crate::backends::{Client, Watcher};
+use crate::backends::Client;
 use crate::error::{Error, Result};
-use crate::fixtures::Instance;
+use crate::fixtures::{Instance, pod_name};
 use crate::process::Memory;
+use crate::watchers::{self, Watchers};
 
 pub(crate) const LAST_WATCHER: &str = "last watcher, median, ms";
 pub(crate) const CPU: &str = "server CPU of a change, ms";
 pub(crate) const BYTES: &str = "bytes of a watcher and change, B";
-const CONNECTIONS: usize = 50;
-/// Maximum number of watches that are opened at the same time.
-const OPENING_MAX: usize = 200;
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(20);
+const WATCHERS_PER_CONNECTION: usize = 200;
 /// The HTTP/2 window of a watcher that does not read. It is smaller than a view of 100 instances.
 const SLOW_WINDOW_BYTES: u32 = 16 << 10;
 
 /// The parameters of a measurement.
 struct Case {
     name: String,
+    change: Change,
     watchers: usize,
     instances: usize,
     /// Number of additional watchers that do not read.
     slow: usize,
 }
 
-pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
-    let watchers = trial.profile.watchers;
-    let (fewer, slow) = (watchers / 10, watchers / 100);
-    let cases = [
-        Case {
-            name: format!("{watchers} watchers"),
-            watchers,
-            instances: 2,
-            slow: 0,
-        },
-        Case {
-            name: format!("{fewer} watchers of 100 instances, {slow} more do not read"),
-            watchers: fewer,
-            instances: 100,
-            slow,
-        },
-    ];
-    for case in &cases {
-        measure(case, &mut trial).await?;
+#[derive(Clone, Copy, PartialEq)]
+enum Change {
+    /// The weights change. The next change waits for all acks, as a deploy script does.
+    Weights,
+    /// An instance registers again, with other metadata. The next change does not wait for acks.
+    Instance,
+}
+
+impl Change {
+    /// The time from the end of a change to the next one.
+    fn pause(self) -> Duration {
+        match self {
+            Change::Weights => Duration::from_millis(20),
+            Change::Instance => Duration::from_millis(100),
+        }
     }
-    Ok(())
+}
+
+pub(super) async fn weights(mut trial: Trial<'_>) -> Result<()> {
+    let watchers = trial.profile.watchers;
+    let many = Case {
+        name: format!("{watchers} watchers"),
+        change: Change::Weights,
+        watchers,
+        instances: 2,
+        slow: 0,
+    };
+    measure(&many, &mut trial).await?;
+    let (watchers, slow) = (watchers / 10, watchers / 100);
+    let with_slow = Case {
+        name: format!("{watchers} watchers of 100 instances, {slow} more do not read"),
+        change: Change::Weights,
+        watchers,
+        instances: 100,
+        slow,
+    };
+    measure(&with_slow, &mut trial).await
+}
+
+/// `factor` multiplies the number of watchers of the profile.
+pub(super) async fn instance(mut trial: Trial<'_>, factor: usize) -> Result<()> {
+    let watchers = trial.profile.watchers * factor;
+    let case = Case {
+        name: format!("{watchers} watchers"),
+        change: Change::Instance,
+        watchers,
+        instances: 10,
+        slow: 0,
+    };
+    measure(&case, &mut trial).await
 }
 
 async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
@@ -70,34 +93,28 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     let mut slow_options = cluster.connection_options(case.slow.max(1));
     slow_options.window = Some(SLOW_WINDOW_BYTES);
     let slow_client = cluster.connect_with(&slow_options).await?;
-    let _slow = open(&slow_client, "slow", &service, case.slow).await?;
+    let _slow = watchers::open(&slow_client, "slow", &service, case.slow).await?;
 
-    let options = cluster.connection_options(case.watchers.min(CONNECTIONS));
+    let options = cluster.connection_options(case.watchers.div_ceil(WATCHERS_PER_CONNECTION));
     let client = cluster.connect_with(&options).await?;
     let memory_before = cluster.memory(Memory::Resident);
-    let watchers = open(&client, "watcher", &service, case.watchers).await?;
-    let (arrivals, receiver) = unbounded_channel();
-    let mut tasks = JoinSet::new();
-    for watcher in watchers {
-        tasks.spawn(follow(watcher, arrivals.clone()));
-    }
+    let watchers = watchers::open(&client, "watcher", &service, case.watchers).await?;
     let mut changes = Changes {
+        case,
         client: writer,
         service,
-        watchers: case.watchers,
-        waits_for_acks: case.slow == 0,
-        arrivals: receiver,
+        watchers: Watchers::follow(watchers),
     };
     // The first change is a warm-up. It is not measured.
-    changes.next(1).await?;
+    changes.make(1).await?;
 
     let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
     let (mut last_watcher, mut last_ack) = (Vec::new(), Vec::new());
     for number in 0..trial.profile.changes {
-        let (arrived, acknowledged) = changes.next(number + 2).await?;
+        sleep(case.change.pause()).await;
+        let (arrived, acknowledged) = changes.make(number + 2).await?;
         last_watcher.push(arrived);
         last_ack.extend(acknowledged);
-        sleep(PAUSE).await;
     }
     let count = f64::from(trial.profile.changes);
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
@@ -119,76 +136,46 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
 }
 
 /// Returns the median. Sorts the values.
-fn median(values: &mut [f64]) -> f64 {
+pub(super) fn median(values: &mut [f64]) -> f64 {
     values.sort_by(f64::total_cmp);
     values[values.len() / 2]
 }
 
-pub(super) async fn open(
-    client: &Arc<dyn Client>,
-    name: &str,
-    service: &str,
-    count: usize,
-) -> Result<Vec<Box<dyn Watcher>>> {
-    stream::iter(0..count)
-        .map(|number| client.watch(number, format!("{name}-{number}"), service))
-        .buffer_unordered(OPENING_MAX)
-        .try_collect()
-        .await
-}
-
-/// Sends the revision of each change that the watcher receives to `arrivals`. Ends after an error.
-async fn follow(mut watcher: Box<dyn Watcher>, arrivals: UnboundedSender<Result<u64>>) {
-    loop {
-        let change = watcher.next().await;
-        let has_failed = change.is_err();
-        if arrivals.send(change).is_err() || has_failed {
-            return;
-        }
-    }
-}
-
-struct Changes {
+struct Changes<'a> {
+    case: &'a Case,
     client: Arc<dyn Client>,
     service: String,
-    watchers: usize,
-    waits_for_acks: bool,
-    arrivals: UnboundedReceiver<Result<u64>>,
+    watchers: Watchers,
 }
 
-impl Changes {
-    /// Changes the weights. Returns two times in milliseconds: until the last watcher has the
-    /// change, and until the registry has the acks of all watchers. The second time is `None` if it
-    /// is not measured.
-    async fn next(&mut self, number: u32) -> Result<(f64, Option<f64>)> {
-        let Self {
-            client,
-            service,
-            watchers,
-            waits_for_acks,
-            arrivals,
-        } = self;
+impl Changes<'_> {
+    /// Makes the change with this number; the first one has 1. Returns two times in milliseconds:
+    /// until the last watcher has the change, and until the registry has the acks of all watchers.
+    /// The second time is `None` if it is not measured.
+    async fn make(&mut self, number: u32) -> Result<(f64, Option<f64>)> {
+        let (case, client, service) = (self.case, &self.client, &self.service);
         let begun = Instant::now();
+        let elapsed = || begun.elapsed().as_secs_f64() * 1e3;
         let arrived = async {
-            for _ in 0..*watchers {
-                let change = arrivals.recv().await;
-                change.ok_or_else(|| Error::Other("all watchers ended".to_owned()))??;
-            }
-            Ok::<_, Error>(begun.elapsed().as_secs_f64() * 1e3)
+            self.watchers.wait_for_changes(number.into()).await?;
+            Ok(elapsed())
         };
         let acknowledged = async {
-            let revision = client.shift(service, number % 10_000).await?;
-            if !*waits_for_acks {
-                return Ok::<_, Error>(None);
+            if case.change == Change::Instance {
+                let mut instance = Instance::of_service(service, 0);
+                instance.pod = pod_name(service, case.instances + number as usize);
+                return client.register(0, &instance, TTL).await.map(|_| None);
+            }
+            let revision = client.shift(service, number).await?;
+            if case.slow > 0 {
+                return Ok(None);
             }
             match client.wait_for_acks(service, revision).await {
-                Ok(()) => Ok(Some(begun.elapsed().as_secs_f64() * 1e3)),
+                Ok(()) => Ok(Some(elapsed())),
                 Err(Error::Unsupported) => Ok(None),
                 Err(error) => Err(error),
             }
         };
-        let both = async { tokio::try_join!(arrived, acknowledged) };
-        let late = |_| Err(Error::Timeout("a change".to_owned(), CHANGE_TIMEOUT));
-        timeout(CHANGE_TIMEOUT, both).await.unwrap_or_else(late)
+        tokio::try_join!(arrived, acknowledged)
     }
 }

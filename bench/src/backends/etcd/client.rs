@@ -11,14 +11,14 @@ use super::v3::kv_client::KvClient;
 use super::v3::lease_client::LeaseClient;
 use super::v3::watch_client::WatchClient;
 use super::v3::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
-    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
-    watch_request,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
+    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
+    WatchResponse, request_op, watch_request,
 };
 use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
-use crate::fixtures::{Instance, metadata};
+use crate::fixtures::Instance;
 
 /// Maximum number of keepalives in flight on a stream.
 const KEEPALIVES_IN_FLIGHT: usize = 1_000;
@@ -60,7 +60,7 @@ fn put(instance: &Instance, lease: i64) -> PutRequest {
         "address": instance.address.to_string(),
         "zone": instance.zone,
         "capacity": 100,
-        "metadata": metadata::<_, serde_json::Map<String, serde_json::Value>>(),
+        "metadata": instance.metadata::<_, serde_json::Map<String, serde_json::Value>>(),
     });
     PutRequest {
         key: format!("{}/{}", instance.service, instance.id).into(),
@@ -106,6 +106,14 @@ impl Client for EtcdClient {
         let success = instances.iter().map(operation).collect();
         let answer = self.kv(connection).txn(TxnRequest { success }).await;
         answer.map(drop).map_err(Error::call("putting many keys"))
+    }
+
+    /// Revokes the lease, which deletes its key.
+    async fn deregister(&self, connection: usize, lease: &Lease) -> Result<()> {
+        let id = lease.id.cast_signed();
+        let mut client = self.leases(connection);
+        let answer = client.lease_revoke(LeaseRevokeRequest { id }).await;
+        answer.map(drop).map_err(Error::call("revoking a lease"))
     }
 
     /// Makes a serializable read: the server reads its local state, like Trimtab.

@@ -18,7 +18,7 @@ use super::proto::{Body, Metadata, Payload};
 use crate::backends::{Client, Lease};
 use crate::counting_channel::Channels;
 use crate::error::{Error, Result};
-use crate::fixtures::{Instance, metadata};
+use crate::fixtures::Instance;
 
 const ANSWERS_MAX: usize = 16;
 
@@ -102,7 +102,7 @@ impl RnacosClient {
                 "ephemeral": true,
                 "clusterName": "DEFAULT",
                 "serviceName": instance.service,
-                "metadata": metadata::<_, serde_json::Map<String, Value>>(),
+                "metadata": instance.metadata::<_, serde_json::Map<String, Value>>(),
             },
         });
         let mut grpc = ready(&self.channels, connection).await?;

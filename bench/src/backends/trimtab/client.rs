@@ -1,7 +1,5 @@
 //! A client of Trimtab's gRPC API. It also works with the null server.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -19,16 +17,16 @@ use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_proto::v1::{
     AcksRequest, DeregisterRequest, GroupWeight, Instance as WireInstance, InstanceStatus,
-    KeepaliveRequest, KeepaliveResponse, LeaseRef, OtherInstance, RegisterBatchRequest,
-    RegisterBatchResponse, RegisterRequest, ResolveRequest, ServiceShift, ShiftRequest, Weights,
-    register_batch_result, resolve_response, service_shift,
+    KeepaliveRequest, KeepaliveResponse, LeaseRef, RegisterBatchRequest, RegisterBatchResponse,
+    RegisterRequest, ResolveRequest, ServiceShift, ShiftRequest, Weights, register_batch_result,
+    resolve_response, service_shift,
 };
 
 use super::watcher;
 use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
-use crate::fixtures::{Instance, group_name, metadata};
+use crate::fixtures::{Instance, group_name};
 use crate::open_loop;
 
 /// A client with one or more connections.
@@ -125,28 +123,18 @@ pub(in crate::backends) fn wire_instance(instance: &Instance) -> WireInstance {
         address: instance.address.to_string(),
         zone: instance.zone.to_owned(),
         capacity: 0,
-        metadata: metadata(),
+        metadata: instance.metadata(),
         status: InstanceStatus::Ready.into(),
         tls_identity: String::new(),
     }
 }
 
-/// Groups instances into one request for each service and zone, like the client crate.
+/// Instances with different metadata cannot share a request.
 fn register_requests(instances: &[Instance], ttl: Duration) -> Vec<RegisterRequest> {
-    let mut requests: BTreeMap<(&str, &str), RegisterRequest> = BTreeMap::new();
-    for instance in instances {
-        match requests.entry((&instance.service, instance.zone)) {
-            Entry::Vacant(vacant) => {
-                vacant.insert(register_request(instance, ttl));
-            }
-            Entry::Occupied(mut first) => first.get_mut().others.push(OtherInstance {
-                id: instance.id.clone(),
-                address: instance.address.to_string(),
-                status: InstanceStatus::Ready.into(),
-            }),
-        }
-    }
-    requests.into_values().collect()
+    let instances = instances.iter();
+    instances
+        .map(|instance| register_request(instance, ttl))
+        .collect()
 }
 
 fn check_all_registered(response: &RegisterBatchResponse) -> Result<()> {
@@ -285,7 +273,7 @@ impl Client for TrimtabClient {
         caller: String,
         service: &str,
     ) -> Result<Box<dyn Watcher>> {
-        watcher::open(self.discovery(connection), caller, service).await
+        watcher::open(self.channels.get(connection), caller, service).await
     }
 
     async fn wait_for_acks(&self, service: &str, revision: u64) -> Result<()> {

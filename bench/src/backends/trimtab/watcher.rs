@@ -1,35 +1,60 @@
-//! A caller that watches a service in Trimtab, and acknowledges each view or delta.
+//! A caller that watches a service in Trimtab, and sends acks when the client crate would.
 //!
-//! It decodes messages, like the watchers of the other backends. It does not apply them: in
-//! production, this work runs on the machines of the callers.
+//! It decodes the revision of an update, but not its instances. The watchers of etcd do not parse
+//! their values either. In production, this work runs on the machines of the callers.
 
+use std::pin::Pin;
 use std::time::Duration;
 
+use http::uri::PathAndQuery;
+use prost::Message;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, Sleep, sleep};
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Streaming, async_trait};
-use trimtab_proto::v1::discovery_client::DiscoveryClient;
+use tonic::{Request, Streaming, async_trait};
+use tonic_prost::ProstCodec;
 use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::watch_response::Kind as Answer;
-use trimtab_proto::v1::{Ack, Hello, Subscribe, WatchRequest, WatchResponse};
+use trimtab_proto::v1::{Ack, Hello, Subscribe, ViewUpdate, WatchRequest};
 
 use crate::backends::Watcher;
+use crate::counting_channel::RESPONSE_BYTES_MAX;
 use crate::error::{Error, Result};
 
 /// Maximum number of queued requests: hello, subscribe and acks.
 const REQUESTS_MAX: usize = 4;
 
+/// The fields of a `trimtab.v1.WatchResponse` that a watcher reads.
+#[derive(Message)]
+struct WatchResponse {
+    #[prost(message, optional, tag = "1")]
+    view: Option<ViewUpdate>,
+    #[prost(message, optional, tag = "7")]
+    delta: Option<ViewDelta>,
+}
+
+/// The fields of a `trimtab.v1.ViewDelta` that a watcher reads.
+#[derive(Message)]
+struct ViewDelta {
+    #[prost(uint64, tag = "3")]
+    revision: u64,
+    #[prost(uint32, tag = "15")]
+    ack_after_ms: u32,
+}
+
 struct TrimtabWatcher {
     service: String,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
+    /// The revision to acknowledge at `ack_at`.
+    unacked: Option<u64>,
+    ack_at: Pin<Box<Sleep>>,
 }
 
 /// Opens a watch, and waits for the first view.
 pub(super) async fn open(
-    mut client: DiscoveryClient<Channel>,
+    channel: Channel,
     name: String,
     service: &str,
 ) -> Result<Box<dyn Watcher>> {
@@ -47,13 +72,19 @@ pub(super) async fn open(
     };
     send(&requests, Ask::Hello(hello)).await?;
     send(&requests, Ask::Subscribe(subscribe)).await?;
-    let responses = client.watch(ReceiverStream::new(receiver)).await;
+    let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+    client.ready().await.map_err(Error::other("connecting"))?;
+    let request = Request::new(ReceiverStream::new(receiver));
+    let path = PathAndQuery::from_static("/trimtab.v1.Discovery/Watch");
+    let responses = client.streaming(request, path, ProstCodec::default()).await;
     let mut watcher = TrimtabWatcher {
         service: service.to_owned(),
         requests,
         responses: responses
             .map_err(Error::call("opening a watch"))?
             .into_inner(),
+        unacked: None,
+        ack_at: Box::pin(sleep(Duration::ZERO)),
     };
     watcher.next().await?;
     Ok(Box::new(watcher))
@@ -64,33 +95,42 @@ async fn send(requests: &mpsc::Sender<WatchRequest>, ask: Ask) -> Result<()> {
     sent.map_err(Error::other("sending on a watch"))
 }
 
+impl TrimtabWatcher {
+    async fn acknowledge(&mut self) -> Result<()> {
+        let Some(revision) = self.unacked.take() else {
+            return Ok(());
+        };
+        let service = self.service.clone();
+        send(&self.requests, Ask::Ack(Ack { service, revision })).await
+    }
+}
+
 #[async_trait]
 impl Watcher for TrimtabWatcher {
     async fn next(&mut self) -> Result<u64> {
-        let (revision, ack_after) = loop {
-            let response = self.responses.message().await;
+        let (revision, ack_after_ms) = loop {
+            let response = tokio::select! {
+                biased;
+                response = self.responses.message() => response,
+                () = &mut self.ack_at, if self.unacked.is_some() => {
+                    self.acknowledge().await?;
+                    continue;
+                }
+            };
             let response = response.map_err(Error::call("watching"))?;
             let response = response.ok_or_else(|| Error::Other("a watch ended".to_owned()))?;
-            match response.kind {
-                Some(Answer::View(update)) => break (update.revision, Duration::ZERO),
-                Some(Answer::Delta(delta)) => {
-                    let ack_after = Duration::from_millis(delta.ack_after_ms.into());
-                    break (delta.revision, ack_after);
-                }
-                _ => {}
+            if let Some(update) = response.view {
+                break (update.revision, 0);
+            } else if let Some(delta) = response.delta {
+                break (delta.revision, delta.ack_after_ms);
             }
         };
-        let service = self.service.clone();
-        let ack = Ask::Ack(Ack { service, revision });
-        if ack_after.is_zero() {
-            send(&self.requests, ack).await?;
-        } else {
-            let requests = self.requests.clone();
-            tokio::spawn(async move {
-                sleep(ack_after).await;
-                // Ignores the error if the watch has ended.
-                let _ = send(&requests, ack).await;
-            });
+        let is_waiting = self.unacked.replace(revision).is_some();
+        let ack_at = Instant::now() + Duration::from_millis(ack_after_ms.into());
+        if ack_after_ms == 0 {
+            self.acknowledge().await?;
+        } else if !is_waiting || ack_at < self.ack_at.deadline() {
+            self.ack_at.as_mut().reset(ack_at);
         }
         Ok(revision)
     }

@@ -1,0 +1,93 @@
+//! Many watchers of one service, each in its own task.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::backends::{Client, Watcher};
+use crate::error::{Error, Result};
+
+/// Maximum number of watches that are opened at the same time.
+pub(crate) const OPENING_MAX: usize = 200;
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Opens watches, distributed over the connections of the client. They read nothing yet.
+pub(crate) async fn open(
+    client: &Arc<dyn Client>,
+    name: &str,
+    service: &str,
+    count: usize,
+) -> Result<Vec<Box<dyn Watcher>>> {
+    stream::iter(0..count)
+        .map(|number| client.watch(number, format!("{name}-{number}"), service))
+        .buffer_unordered(OPENING_MAX)
+        .try_collect()
+        .await
+}
+
+/// Watchers that read all changes. They end on drop.
+pub(crate) struct Watchers {
+    progress: Vec<Arc<Progress>>,
+    /// A task ends only with an error.
+    tasks: JoinSet<Error>,
+}
+
+/// What one watcher has received.
+#[derive(Default)]
+struct Progress {
+    changes: AtomicU64,
+    revision: AtomicU64,
+}
+
+impl Watchers {
+    pub(crate) fn follow(watchers: Vec<Box<dyn Watcher>>) -> Self {
+        let (mut progress, mut tasks) = (Vec::new(), JoinSet::new());
+        for mut watcher in watchers {
+            let own = Arc::<Progress>::default();
+            progress.push(Arc::clone(&own));
+            tasks.spawn(async move {
+                loop {
+                    match watcher.next().await {
+                        Ok(revision) => own.revision.store(revision, Relaxed),
+                        Err(error) => return error,
+                    }
+                    own.changes.fetch_add(1, Relaxed);
+                }
+            });
+        }
+        Self { progress, tasks }
+    }
+
+    /// Waits until each watcher has received this number of changes.
+    pub(crate) async fn wait_for_changes(&mut self, count: u64) -> Result<()> {
+        self.wait(|progress| progress.changes.load(Relaxed) >= count)
+            .await
+    }
+
+    /// Waits until each watcher has this revision, or a later one.
+    pub(crate) async fn wait_for_revision(&mut self, revision: u64) -> Result<()> {
+        self.wait(|progress| progress.revision.load(Relaxed) >= revision)
+            .await
+    }
+
+    async fn wait(&mut self, is_done: impl Fn(&Progress) -> bool) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        for progress in &self.progress {
+            while !is_done(progress) {
+                if let Some(ended) = self.tasks.try_join_next() {
+                    return Err(ended.unwrap_or_else(Error::other("a watcher")));
+                }
+                if Instant::now() > deadline {
+                    return Err(Error::Timeout("a change".to_owned(), TIMEOUT));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,88 @@
+//! Replaces all instances of a large service, while many callers watch it. In the middle, the
+//! weights return to the old release. Each caller has its own connection.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use tokio::time::sleep;
+
+use super::Trial;
+use super::register::{CONNECTIONS, TTL, register_all};
+use crate::backends::{Client, Lease};
+use crate::caller_runtime::CallerRuntime;
+use crate::error::{Error, Result};
+use crate::fixtures::Instance;
+use crate::watchers::{self, Watchers};
+
+pub(crate) const ROLLBACK: &str = "rollback to the last watcher, s";
+pub(crate) const SLOWEST: &str = "slowest replacement, s";
+const SERVICE: &str = "deploy";
+/// The time from one replacement to the next.
+const INTERVAL: Duration = Duration::from_millis(10);
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let (instances, callers) = (trial.profile.fleet, trial.profile.watchers / 2);
+    let cluster = trial.start(1).await?;
+    let writer = cluster.connect(CONNECTIONS).await?;
+    let old = (0..instances).map(|number| Instance::of_service(SERVICE, number));
+    let old = register_all(&writer, old, TTL).await?;
+    let canary = Instance::of_service(SERVICE, 2 * instances).in_group(1);
+    writer.register(0, &canary, TTL).await?;
+    writer.shift(SERVICE, 5_000).await?;
+    let mut options = cluster.connection_options(callers);
+    options.pings = true;
+    let runtime = CallerRuntime::start()?;
+    let watchers = runtime.enter(async {
+        let client = cluster.connect_with(&options).await?;
+        let watchers = watchers::open(&client, "caller", SERVICE, callers).await?;
+        Ok::<_, Error>(Watchers::follow(watchers))
+    });
+    let mut watchers = watchers.await?;
+
+    let duration = INTERVAL.mul_f64(instances as f64);
+    let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
+    let begun = Instant::now();
+    let replace = |(number, old)| replace(&writer, number, old, instances + number);
+    let replacements = try_join_all(old.iter().enumerate().map(replace));
+    let rollback = async {
+        sleep(duration / 2).await;
+        // From the planned time, so that a load generator that is late does not hide a delay.
+        let revision = writer.shift(SERVICE, 10_000).await?;
+        watchers.wait_for_revision(revision).await?;
+        Ok::<_, Error>(begun.elapsed().saturating_sub(duration / 2))
+    };
+    let (replacements, rollback) = tokio::try_join!(replacements, rollback)?;
+    let revision = writer.shift(SERVICE, 0).await?;
+    watchers.wait_for_revision(revision).await?;
+    let settled = begun.elapsed().saturating_sub(duration);
+
+    let case = format!("{instances} instances, {callers} watchers");
+    let slowest = replacements.into_iter().max().unwrap_or_default();
+    let cpu = cluster.cpu().saturating_sub(cpu_before);
+    let received = (options.received.load(Relaxed) - received_before) as f64;
+    trial.record(&case, ROLLBACK, rollback.as_secs_f64());
+    trial.record(&case, SLOWEST, slowest.as_secs_f64());
+    let settled = settled.as_secs_f64();
+    trial.record(&case, "end of the deploy to the last watcher, s", settled);
+    trial.record(&case, "server CPU, s", cpu.as_secs_f64());
+    trial.record(&case, "bytes of a watcher, B", received / callers as f64);
+    Ok(())
+}
+
+/// Waits for the turn of the `number`th instance. Then registers the instance with the number
+/// `new`, and deregisters `old`. Returns the time that both took.
+async fn replace(
+    writer: &Arc<dyn Client>,
+    number: usize,
+    old: &Lease,
+    new: usize,
+) -> Result<Duration> {
+    let (begun, wait) = (Instant::now(), INTERVAL.mul_f64(number as f64));
+    sleep(wait).await;
+    let new = Instance::of_service(SERVICE, new).in_group(1);
+    writer.register(number, &new, TTL).await?;
+    writer.deregister(number, old).await?;
+    Ok(begun.elapsed().saturating_sub(wait))
+}

@@ -1,0 +1,157 @@
+//! Many callers connect to three replicas in the same second, while instances send keepalives and
+//! register.
+//!
+//! The callers do not use the client crate. Thousands of them in one process would delay each other
+//! beyond its time limits.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, sleep_until};
+
+use super::register::{CONNECTIONS, TTL, register_all};
+use super::{Trial, keepalive};
+use crate::backends::trimtab::client::TrimtabClient;
+use crate::backends::{Client, KeepaliveStream, Watcher};
+use crate::caller_runtime::CallerRuntime;
+use crate::counting_channel::ConnectionOptions;
+use crate::error::{Error, Result};
+use crate::fixtures::{Instance, PER_SERVICE, service_name};
+
+const CONNECTED: &str = "all watch after, s";
+pub(crate) const ELECTIONS: &str = "elections";
+pub(crate) const REMOVED: &str = "live instances removed";
+pub(crate) const SLOWEST_WRITE: &str = "slowest write, s";
+const REPLICAS: usize = 3;
+/// The time in which all callers begin to connect.
+const ARRIVAL: Duration = Duration::from_secs(1);
+/// As in the client crate.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+const RETRIES_MAX: usize = 10;
+/// The shortest TTL that Trimtab allows.
+const LIVE_TTL: Duration = Duration::from_secs(3);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+/// The service that the callers watch.
+const SERVICE: &str = "herd";
+const SERVICE_INSTANCES: usize = 10;
+/// Number of certificates of the callers. Each identity has a quota.
+const IDENTITIES: usize = 10;
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let (callers, live) = (trial.profile.watchers, trial.profile.fleet);
+    let cluster = trial.start(REPLICAS).await?;
+    let certificates = (0..IDENTITIES).map(|number| {
+        let caller = service_name("caller", number);
+        trial.backend.service_certificate(&caller)
+    });
+    let certificates = certificates.collect::<Result<Vec<_>>>()?;
+    let addresses = cluster.addresses();
+    let herd = (0..callers).map(|number| ConnectionOptions {
+        addresses: vec![addresses[number % REPLICAS]],
+        connections: 1,
+        pings: true,
+        tls: certificates[number % IDENTITIES].clone(),
+        ..ConnectionOptions::default()
+    });
+    let (herd, runtime) = (herd.collect(), CallerRuntime::start()?);
+
+    let client = cluster.connect(CONNECTIONS).await?;
+    let watched = (0..SERVICE_INSTANCES).map(|number| Instance::of_service(SERVICE, number));
+    register_all(&client, watched, TTL).await?;
+    let leases = (0..live).map(|number| Instance::new("live", number));
+    let leases = register_all(&client, leases, LIVE_TTL).await?;
+    let streams = keepalive::open(&*client, &leases, CONNECTIONS, PER_SERVICE).await?;
+    let mut keepalives: JoinSet<()> = streams.into_iter().map(keep_alive).collect();
+    let (_, before) = cluster.leader().await?;
+
+    let (cpu_before, begun) = (cluster.cpu(), Instant::now());
+    let mut slowest_write = Duration::ZERO;
+    let measure = async {
+        let connected = runtime.enter(connect(herd)).await?;
+        let (took, cpu_connected) = (begun.elapsed(), cluster.cpu());
+        // A lease that missed its keepalives at the last moment ends in this time.
+        sleep(LIVE_TTL).await;
+        Ok::<_, Error>((connected, took, cpu_connected))
+    };
+    let ((_watchers, failed), took, cpu_connected) = tokio::select! {
+        measured = measure => measured?,
+        error = write(&client, &mut slowest_write) => return Err(error),
+    };
+    let cpu_afterwards = cluster.cpu().saturating_sub(cpu_connected);
+    let mut found = 0;
+    for number in 0..live.div_ceil(PER_SERVICE) {
+        let service = service_name("live", number);
+        found += client.lookup(0, &service).await?.count()?;
+    }
+    keepalives.abort_all();
+    let (_, after) = cluster.leader().await?;
+
+    let case = format!("{callers} callers");
+    trial.record(&case, CONNECTED, took.as_secs_f64());
+    trial.record(&case, "failed attempts", failed as f64);
+    trial.record(&case, ELECTIONS, (after.term - before.term) as f64);
+    trial.record(&case, REMOVED, (live - found) as f64);
+    trial.record(&case, SLOWEST_WRITE, slowest_write.as_secs_f64());
+    let cpu = cpu_connected.saturating_sub(cpu_before).as_secs_f64() * 1e6;
+    trial.record(&case, "server CPU of each, us", cpu / callers as f64);
+    let percent = 100.0 * cpu_afterwards.div_duration_f64(LIVE_TTL);
+    trial.record(&case, "server CPU afterwards, % of a core", percent);
+    Ok(())
+}
+
+/// Sends keepalives as often as the client crate does, until a lease is lost.
+async fn keep_alive(mut stream: Box<dyn KeepaliveStream>) {
+    while stream.extend_all().await.is_ok() {
+        sleep(LIVE_TTL / 3).await;
+    }
+}
+
+/// Registers instances one after another, at each replica in turn, until a registration fails.
+async fn write(client: &Arc<dyn Client>, slowest: &mut Duration) -> Error {
+    let mut number = 0;
+    loop {
+        let (begun, instance) = (Instant::now(), Instance::new("written", number));
+        if let Err(error) = client.register(number, &instance, TTL).await {
+            return error;
+        }
+        *slowest = begun.elapsed().max(*slowest);
+        number += 1;
+        sleep(WRITE_INTERVAL).await;
+    }
+}
+
+/// Returns when each caller has the view of the service. Also returns the number of failed
+/// attempts.
+async fn connect(herd: Vec<ConnectionOptions>) -> Result<(Vec<Box<dyn Watcher>>, usize)> {
+    let (begun, count) = (tokio::time::Instant::now(), herd.len());
+    let tasks = herd.into_iter().enumerate().map(|(number, options)| {
+        let start = begun + ARRIVAL.mul_f64(number as f64 / count as f64);
+        tokio::spawn(async move {
+            sleep_until(start).await;
+            watch(&options, format!("caller-{number}")).await
+        })
+    });
+    let connected = try_join_all(tasks).await;
+    let connected = connected.map_err(Error::other("a caller"))?.into_iter();
+    let (watchers, failed): (_, Vec<usize>) = connected.collect::<Result<_>>()?;
+    Ok((watchers, failed.iter().sum()))
+}
+
+/// Connects and opens a watch. Also returns the number of failed attempts.
+async fn watch(options: &ConnectionOptions, name: String) -> Result<(Box<dyn Watcher>, usize)> {
+    let mut failed = 0;
+    loop {
+        let attempt = async {
+            let client = TrimtabClient::connect(options).await?;
+            client.watch(0, name.clone(), SERVICE).await
+        };
+        match attempt.await {
+            Ok(watcher) => return Ok((watcher, failed)),
+            Err(error) if failed == RETRIES_MAX => return Err(error),
+            Err(_) => failed += 1,
+        }
+        sleep(RETRY_DELAY_MAX.mul_f64(rand::random())).await;
+    }
+}

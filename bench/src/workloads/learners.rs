@@ -1,0 +1,98 @@
+//! Measures the CPU time of the leader for the same writes, without callers and with many callers
+//! on learners: replicas without a vote. Each caller has its own connection.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::interval;
+
+use super::Trial;
+use super::register::{TTL, register_all};
+use crate::backends::{Client, Cluster};
+use crate::error::Result;
+use crate::fixtures::{Instance, PER_SERVICE};
+use crate::process::{Memory, Process};
+use crate::watchers::{self, Watchers};
+
+pub(crate) const WITHOUT: &str = "no callers";
+pub(crate) const LEADER_CPU: &str = "CPU of the leader, % of a core";
+const VOTERS: usize = 3;
+const LEARNERS: usize = 2;
+const SERVICE: &str = "watched";
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+/// One of this many writes changes the weights of the watched service.
+const WRITES_PER_SHIFT: u32 = 100;
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let mut cluster = trial.start(VOTERS).await?;
+    for _ in 0..LEARNERS {
+        cluster.start_learner().await?;
+    }
+    let (leader, _) = cluster.leader().await?;
+    let mut options = cluster.connection_options(1);
+    options.addresses = vec![options.addresses[leader]];
+    let writer = cluster.connect_with(&options).await?;
+    let instances =
+        (0..PER_SERVICE).map(|number| Instance::of_service(SERVICE, number).in_group(number % 2));
+    register_all(&writer, instances, TTL).await?;
+    measure(&mut trial, WITHOUT, &cluster, leader, &writer).await?;
+
+    let callers = trial.profile.watchers;
+    let case = format!("{callers} callers on {LEARNERS} learners");
+    let mut options = cluster.connection_options(callers);
+    options.addresses.drain(..VOTERS);
+    let (cpu_before, memory_before) = (
+        cluster.servers[leader].cpu(),
+        cluster.memory(Memory::Resident),
+    );
+    let client = cluster.connect_with(&options).await?;
+    let mut watchers = Watchers::follow(watchers::open(&client, "caller", SERVICE, callers).await?);
+    let cpu = cluster.servers[leader].cpu().saturating_sub(cpu_before);
+    let revision = measure(&mut trial, &case, &cluster, leader, &writer).await?;
+    watchers.wait_for_revision(revision).await?;
+
+    let memory = cluster.memory(Memory::Resident);
+    let memory = memory.saturating_sub(memory_before) as f64 / callers as f64;
+    let cpu = cpu.as_secs_f64() * 1e6 / callers as f64;
+    trial.record(&case, "CPU of the leader when a caller connects, us", cpu);
+    trial.record(&case, "memory of a caller, B", memory);
+    Ok(())
+}
+
+/// Writes at a fixed rate, and records the CPU times. Returns the revision of the last shift.
+async fn measure(
+    trial: &mut Trial<'_>,
+    case: &str,
+    cluster: &Cluster<'_>,
+    leader: usize,
+    writer: &Arc<dyn Client>,
+) -> Result<u64> {
+    let cpu = || {
+        let learners = cluster.servers[VOTERS..].iter().map(Process::cpu).sum();
+        [cluster.servers[leader].cpu(), learners]
+    };
+    let (before, begun) = (cpu(), Instant::now());
+    let (mut ticks, mut revision) = (interval(WRITE_INTERVAL), 0);
+    let prefix = case.replace(' ', "-");
+    for number in 0..trial.profile.writes {
+        ticks.tick().await;
+        if number % WRITES_PER_SHIFT == 0 {
+            // It differs from all earlier weights.
+            let weight = u32::from(case != WITHOUT) + 2 * (1 + number / WRITES_PER_SHIFT);
+            revision = writer.shift(SERVICE, weight).await?;
+        } else {
+            let instance = Instance::new(&prefix, number as usize);
+            writer.register(0, &instance, TTL).await?;
+        }
+    }
+    let (after, elapsed) = (cpu(), begun.elapsed());
+    let percent = |at: usize| {
+        100.0
+            * after[at]
+                .saturating_sub(before[at])
+                .div_duration_f64(elapsed)
+    };
+    trial.record(case, LEADER_CPU, percent(0));
+    trial.record(case, "CPU of the learners, % of a core", percent(1));
+    Ok(revision)
+}

@@ -1,0 +1,75 @@
+//! Changes the weights of a service. Compares the server CPU time for xDS clients with that for
+//! callers with the client crate. Each of them has its own connection.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::sleep;
+
+use super::Trial;
+use super::register::{TTL, register_all};
+use super::watch::{BYTES, CPU, LAST_WATCHER, median};
+use crate::backends::Cluster;
+use crate::backends::trimtab::xds_watcher;
+use crate::counting_channel::Channels;
+use crate::error::Result;
+use crate::fixtures::{Instance, PER_SERVICE};
+use crate::process::Memory;
+use crate::watchers::{self, OPENING_MAX, Watchers};
+
+const CRATE: &str = "callers with the crate";
+const XDS: &str = "xDS clients";
+const SERVICE: &str = "xds";
+/// The time after a change, for each caller. All acks arrive in it, so they count for the change.
+const PAUSE_PER_CALLER: Duration = Duration::from_micros(50);
+
+pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
+    let count = trial.profile.watchers / 2;
+    for kind in [CRATE, XDS] {
+        let directory = trial.directory.join(kind);
+        let cluster = Cluster::start(trial.backend, 1, &directory).await?;
+        let writer = cluster.connect(1).await?;
+        let instances = (0..PER_SERVICE)
+            .map(|number| Instance::of_service(SERVICE, number).in_group(number % 2));
+        register_all(&writer, instances, TTL).await?;
+        writer.shift(SERVICE, 5_000).await?;
+
+        let memory_before = cluster.memory(Memory::Resident);
+        let mut options = cluster.connection_options(count);
+        let watchers = if kind == CRATE {
+            let client = cluster.connect_with(&options).await?;
+            watchers::open(&client, "caller", SERVICE, count).await?
+        } else {
+            options.addresses = vec![cluster.addresses_of(0)[1]];
+            let channels = Channels::open(&options).await?;
+            let open = |at| xds_watcher::open(channels.get(at), format!("caller-{at}"), SERVICE);
+            let opening = stream::iter(0..count).map(open);
+            opening.buffer_unordered(OPENING_MAX).try_collect().await?
+        };
+        let mut watchers = Watchers::follow(watchers);
+        let pause = PAUSE_PER_CALLER.mul_f64(count as f64);
+        sleep(pause).await;
+
+        let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
+        let mut last_watcher = Vec::new();
+        for number in 1..=trial.profile.changes {
+            let begun = Instant::now();
+            writer.shift(SERVICE, 5_000 + 100 * number).await?;
+            watchers.wait_for_changes(number.into()).await?;
+            last_watcher.push(begun.elapsed().as_secs_f64() * 1e3);
+            sleep(pause).await;
+        }
+        let changes = f64::from(trial.profile.changes);
+        let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
+        let received = (options.received.load(Relaxed) - received_before) as f64;
+        let memory = cluster.memory(Memory::Resident);
+        let memory = memory.saturating_sub(memory_before) as f64;
+        let (case, count) = (format!("{count} {kind}"), count as f64);
+        trial.record(&case, LAST_WATCHER, median(&mut last_watcher));
+        trial.record(&case, CPU, cpu / changes);
+        trial.record(&case, BYTES, received / changes / count);
+        trial.record(&case, "memory of a caller, B", memory / count);
+    }
+    Ok(())
+}
