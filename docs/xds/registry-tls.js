@@ -9,7 +9,9 @@ const os = require("node:os");
 const path = require("node:path");
 const tls = require("node:tls");
 
-const bootstrap = JSON.parse(fs.readFileSync(process.env.GRPC_XDS_BOOTSTRAP));
+// As in gRPC, the file has precedence.
+const { GRPC_XDS_BOOTSTRAP: file, GRPC_XDS_BOOTSTRAP_CONFIG: text } = process.env;
+const bootstrap = JSON.parse(file ? fs.readFileSync(file) : text);
 const [server] = bootstrap.xds_servers;
 const [{ type, config: files }] = server.channel_creds;
 
