@@ -3,10 +3,10 @@
 pub mod cluster_load;
 pub(crate) mod convert;
 pub mod disruptions;
+pub(crate) mod faulty_instances;
 pub mod group_load;
 pub(crate) mod history;
 pub mod release_comparison;
 pub mod report_limit;
 pub mod reports;
-pub(crate) mod sick_instances;
 mod totals;

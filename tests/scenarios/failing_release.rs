@@ -147,7 +147,7 @@ async fn client_errors_and_unreachable_calls_refuse_a_switch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sick_instance_does_not_refuse_a_switch_and_is_named() {
+async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
     let switched = switch_after(|reports| {
         reports.loads[1].errors = 300;
         reports.instance_errors.push(InstanceErrors {

@@ -41,7 +41,7 @@ pub(crate) struct RollbackArgs {
     #[arg(required = true, value_name = "SERVICE [GROUP] | SERVICE=GROUP ...")]
     targets: Vec<String>,
 
-    /// Undo only the last change of weights or policy. Repeat it to undo the change before
+    /// Undo only the last change of the route. Repeat it to undo the change before
     #[arg(long, conflicts_with = "to")]
     step: bool,
 

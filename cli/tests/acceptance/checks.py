@@ -107,23 +107,23 @@ def dead_old_instance(client, stage):
     is_rolled_back(stage, 8 * MINUTE)
 
 
-def sick_canary(client, stage):
+def faulty_canary(client, stage):
     stage.serve(OLD)
     stage.serve(NEW, instances=9)
-    stage.serve(NEW, instances=1, name="sick")
+    stage.serve(NEW, instances=1, name="faulty")
     stage.call(client)
     stage.start(SHORT)
     stage.reaches(["progressing"], 5 * MINUTE, share=50)
-    stage.plant("--fail 100%", "sick")
+    stage.plant("--fail 100%", "faulty")
     named, end = {}, time.time() + MINUTE
     while time.time() < end:
         alarms = (stage.registry.json(f"status {stage.service}") or {}).get("alarms", [])
         require(not any("rollback" in (alarm["action"] or {}) for alarm in alarms), f"a rollback is advised: {alarms}")
         said = [("an alarm", alarm["message"]) for alarm in alarms]
         said.append(("the rollout", (stage.rollout() or {}).get("message", "")))
-        named = {source: message for source, message in said if "sick-1" in message} | named
+        named = {source: message for source, message in said if "faulty-1" in message} | named
         time.sleep(2)
-    stage.plant("", "sick")
+    stage.plant("", "faulty")
     is_shipped(stage, 10 * MINUTE)
     require(named, "the instance was not named")
     return "; ".join(f'{source} said "{message}"' for source, message in named.items())
@@ -239,7 +239,7 @@ CHECKS = {
 for client in ("crate", "grpcio"):
     CHECKS[f"6-shared-outage-{client}"] = partial(shared_outage, client)
     CHECKS[f"6-dead-old-instance-{client}"] = partial(dead_old_instance, client)
-    CHECKS[f"6-sick-canary-{client}"] = partial(sick_canary, client)
+    CHECKS[f"6-faulty-canary-{client}"] = partial(faulty_canary, client)
 for client in ("envoy", "grpcio"):
     CHECKS[f"stock-no-calls-{client}"] = partial(bad_release, "--fail 100%", 0, client)
     CHECKS[f"stock-few-calls-{client}"] = partial(bad_release, "--fail 100%", 0.7, client)

@@ -32,8 +32,8 @@ pub(crate) fn register(trio: &Trio, ids: &[u64], addresses: [&str; 2]) -> Vec<Pr
 #[test]
 fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
     let mut trio = Trio::start();
-    let sick = trio.others(trio.leader())[0];
-    let others = trio.others(sick);
+    let faulty = trio.others(trio.leader())[0];
+    let others = trio.others(faulty);
     let instances = ["v41", "v42"].map(|group| Instance::start(group, group));
     let addresses = instances.each_ref().map(Instance::address);
     let _registered = register(&trio, &others, addresses.each_ref().map(String::as_str));
@@ -49,7 +49,7 @@ fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
     let status = trio.run(&others, &["status", "catalog", "--output", "json"]);
     assert_eq!(status.json()["callers"], callers.len());
 
-    trio.kill_and_restart(sick);
+    trio.kill_and_restart(faulty);
     let done = trio.run(&others, &["switch", "catalog", "v42", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(done.stderr.contains("8 of 8 callers"), "{}", done.stderr);

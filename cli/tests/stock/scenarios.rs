@@ -103,7 +103,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: refusal::play,
     },
     Scenario {
-        name: "envoy_reports_sick_instance_and_hang",
+        name: "envoy_reports_faulty_instance_and_hang",
         play: faults::through_envoy,
     },
     Scenario {
@@ -111,7 +111,7 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: faults::client_errors_through_envoy,
     },
     Scenario {
-        name: "grpcio_reports_sick_instance_and_hang",
+        name: "grpcio_reports_faulty_instance_and_hang",
         play: faults::from_grpcio,
     },
     Scenario {

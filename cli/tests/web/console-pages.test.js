@@ -111,7 +111,7 @@ test('axe finds no violation, light and wide or dark and narrow, and nothing scr
   await check('cluster', page.getByRole('heading', { name: 'Replica 1 is the leader' }));
 });
 
-test('of 5,000 services, the sick one is first', async (t) => {
+test('of 5,000 services, the faulty one is first', async (t) => {
   const large = await Registry.start();
   t.after(() => large.stop());
   await caller.kill();

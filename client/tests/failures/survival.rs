@@ -30,13 +30,13 @@ async fn without_limits(client: &Client) -> Catalog {
     CatalogClient::new(client.service("catalog").idempotent(true).await.unwrap())
 }
 
-/// Makes calls while the instances `sick` have a fault, and after they recovered. Panics if a call
-/// fails.
+/// Makes calls while the instances `faulty` have a fault, and after they recovered. Panics if a
+/// call fails.
 async fn survives(
     caller: impl AsyncFn(&Client) -> Catalog,
     fault: Fault,
     instances: usize,
-    sick: std::ops::Range<usize>,
+    faulty: std::ops::Range<usize>,
 ) {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", instances).await;
@@ -44,7 +44,7 @@ async fn survives(
     let traffic = Traffic::start(&caller(&client).await, CALLERS);
     traffic.goes_on(500).await;
     traffic.slowest();
-    for instance in &instances[sick.clone()] {
+    for instance in &instances[faulty.clone()] {
         instance.fail(fault);
     }
     traffic.goes_on(3_000).await;
@@ -52,12 +52,12 @@ async fn survives(
         tokio::time::sleep(HANG_TIME).await;
     }
     let slowest = traffic.slowest();
-    for instance in &instances[sick.clone()] {
+    for instance in &instances[faulty.clone()] {
         instance.heal();
     }
     traffic.goes_on(500).await;
     let (calls, failures) = traffic.end().await;
-    println!("{fault:?} of {sick:?}: {calls} calls, the slowest took {slowest:?}");
+    println!("{fault:?} of {faulty:?}: {calls} calls, the slowest took {slowest:?}");
     assert!(
         failures.is_empty(),
         "{fault:?}: {} of {calls} failed, first {:#?}",

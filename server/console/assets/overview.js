@@ -70,20 +70,20 @@ function headline(overview) {
 }
 
 /** @param {DescribeResponse} service */
-const isSick = ({ health }) => health === 'down' || health === 'degraded';
+const isFaulty = ({ health }) => health === 'down' || health === 'degraded';
 
 /** @param {string} service */
 const serviceLink = (service) => h('a.name', { href: servicePath(service) }, service);
 
 /** @param {Overview} overview */
 function sections(overview) {
-  const sick = overview.services.filter(isSick);
-  const others = overview.services.filter((service) => !isSick(service));
+  const faulty = overview.services.filter(isFaulty);
+  const others = overview.services.filter((service) => !isFaulty(service));
   return [
     overview.alarms.length > 0 && card('The registry', null, alarmList(overview.alarms)),
-    sick.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, sick.map(problem)),
+    faulty.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, faulty.map(problem)),
     offset() === 0 && rolloutList(overview.rollouts),
-    others.length > 0 && card(sick.length ? 'Other services' : 'Services', null, serviceTable(others)),
+    others.length > 0 && card(faulty.length ? 'Other services' : 'Services', null, serviceTable(others)),
     overview.services.length === 0 && h('div.card', {}, noServices(overview)),
   ];
 }

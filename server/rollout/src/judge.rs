@@ -233,14 +233,14 @@ impl Judge {
             };
         }
         if !self.is_time_over(step) {
-            // Callers can eject a sick instance before it has enough failures for an alarm. So the
-            // rollout names it at once.
+            // Callers can eject a faulty instance before it has enough failures for an alarm. So
+            // the rollout names it at once.
             let mut findings = services().flat_map(|service| {
                 let waits = service.analysis.waits(step, self.intervals).into_iter();
                 waits.map(move |wait| service.explain(wait, step))
             });
-            let sick = findings.find(|finding| finding.cause == Cause::InstanceFails);
-            return sick.map_or(Progress::Running, Progress::Waits);
+            let faulty = findings.find(|finding| finding.cause == Cause::InstanceFails);
+            return faulty.map_or(Progress::Running, Progress::Waits);
         }
         let needs_calls = self.plan.if_no_data == IfNoData::Hold;
         let is_next_safe = self.plan.share(rollout.next_step()) <= SAFE_SHARE_MAX;

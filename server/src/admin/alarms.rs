@@ -18,6 +18,7 @@ pub(crate) mod callers;
 mod calls;
 pub(crate) mod certificates;
 pub(crate) mod cluster;
+pub(crate) mod faulty_instances;
 mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
@@ -26,7 +27,6 @@ pub(crate) mod replica;
 pub(crate) mod rollout;
 pub(crate) mod route;
 pub(crate) mod service;
-pub(crate) mod sick_instances;
 pub(crate) mod sources;
 
 /// Sorts the most severe alarms first. Alarms of one severity keep their order.

@@ -11,7 +11,7 @@ use trimtab_rollout::{Step, cause_to_wire, interval, stored_checkpoint};
 
 use crate::convert;
 
-/// With fewer instances, the analysis cannot tell a sick machine from a bad release.
+/// With fewer instances, the analysis cannot tell a faulty machine from a bad release.
 const INSTANCES_ADVISED: u32 = 3;
 
 /// Describes a rollout. `current` is the leader's checkpoint, if it is known. With `only`, the
@@ -112,8 +112,8 @@ fn few_instances(registry: &Registry, canary: &Canary) -> Option<String> {
     let instances = registry.service(service)?.group(group)?.instances;
     (instances < INSTANCES_ADVISED).then(|| {
         format!(
-            "{service} {group} has fewer than {INSTANCES_ADVISED} instances, so a sick machine can \
-             look like a bad release"
+            "{service} {group} has fewer than {INSTANCES_ADVISED} instances, so a faulty machine \
+             can look like a bad release"
         )
     })
 }

@@ -9,9 +9,9 @@ use trimtab_registry::view::ServiceView;
 
 use crate::admin::alarms;
 use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
+use crate::load::faulty_instances::Diagnosis;
 use crate::load::group_load::{Called, Load};
 use crate::load::release_comparison::{FAILED_MIN, Fault};
-use crate::load::sick_instances::Diagnosis;
 
 /// Whether any release has enough faults for a refusal or a warning.
 pub(crate) fn has_faults(load: &ClusterLoad) -> bool {
@@ -37,14 +37,14 @@ pub(crate) fn refusal(
     })
 }
 
-/// Names the sick instances of the releases that gain weight.
+/// Names the faulty instances of the releases that gain weight.
 pub(crate) fn warnings(
     change: &RouteChange,
     view: &ServiceView,
     load: &ServiceLoad,
 ) -> Vec<String> {
-    let sick = alarms::sick_instances::alarms(view, load).into_iter();
-    let gaining = sick
+    let faulty = alarms::faulty_instances::alarms(view, load).into_iter();
+    let gaining = faulty
         .filter(|alarm| GroupName::parse(&alarm.group).is_ok_and(|group| gain(change, &group) > 0));
     gaining.map(|alarm| alarm.to_string()).collect()
 }

@@ -1,4 +1,4 @@
-//! The reports of Envoy and grpcio show a sick instance, and a release that hangs. Those of Envoy
+//! The reports of Envoy and grpcio show a faulty instance, and a release that hangs. Those of Envoy
 //! also show client errors.
 
 use std::io::{Read, Write};
@@ -69,7 +69,7 @@ pub(crate) fn client_errors_through_envoy(installs: &Installs, directory: &Path)
     assert!(!response.contains("load-metrics"), "{response}");
 }
 
-/// v1 is healthy, v2 has a sick instance, and v3 hangs. v1 and v2 share the calls.
+/// v1 is healthy, v2 has a faulty instance, and v3 hangs. v1 and v2 share the calls.
 fn with_releases(directory: &Path) -> Stage {
     let mut stage = Stage::new(directory);
     let instances: [(&str, &str, &[&str]); 5] = [

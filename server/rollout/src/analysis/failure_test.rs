@@ -161,7 +161,7 @@ impl FailureTest {
         self.by_count.mean().min(self.conditional.mean())
     }
 
-    /// Whether the last minute had hardly more failures than tolerated. Sick instances count in
+    /// Whether the last minute had hardly more failures than tolerated. Faulty instances count in
     /// full here.
     pub(super) fn is_calm(&self) -> bool {
         let failed: f64 = self.last_minute.iter().map(|(failed, _)| failed).sum();

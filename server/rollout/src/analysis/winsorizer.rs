@@ -1,4 +1,4 @@
-//! Limits the failures of single instances, because one sick machine is not a bad release.
+//! Limits the failures of single instances, because one faulty machine is not a bad release.
 
 use crate::analysis::window::{Counts, Window};
 use crate::sample::Failures;

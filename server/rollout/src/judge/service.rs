@@ -101,12 +101,14 @@ impl ServiceJudge {
 
     /// Explains why a step waits.
     pub(super) fn explain(&self, wait: Wait, step: &Step) -> Finding {
-        let sick = |sources: &Sources| Some(self.sick(sources.sick_instance()?));
+        let faulty = |sources: &Sources| Some(self.faulty(sources.faulty_instance()?));
         match wait {
             Wait::Failures | Wait::AboveMargin => {
-                sick(&self.errors).unwrap_or_else(|| self.failures())
+                faulty(&self.errors).unwrap_or_else(|| self.failures())
             }
-            Wait::ClientErrors => sick(&self.client_errors).unwrap_or_else(|| self.client_errors()),
+            Wait::ClientErrors => {
+                faulty(&self.client_errors).unwrap_or_else(|| self.client_errors())
+            }
             Wait::Slower => {
                 let over = self.analysis.latency(step.latency_limit).over_limit();
                 let figure = over.map(|(name, figure)| self.latency(name, figure));
@@ -181,10 +183,10 @@ impl ServiceJudge {
         }
     }
 
-    fn sick(&self, instance: &str) -> Finding {
+    fn faulty(&self, instance: &str) -> Finding {
         let service = &self.canary.service;
         let message = format!(
-            "nearly all failures of {} come from instance {instance}. That looks like a sick \
+            "nearly all failures of {} come from instance {instance}. That looks like a faulty \
              machine, not a bad release. To go on without it: trimtab instance drain {service} \
              {instance}",
             self.name()

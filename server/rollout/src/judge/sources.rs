@@ -4,11 +4,11 @@ use crate::analysis::window::Window;
 use crate::sample::Failures;
 use crate::step::MINUTE;
 
-/// An instance is sick if it has so many failures. Five failures can be enough for a rollback.
-const SICK_FAILURES_MIN: u64 = 4;
+/// An instance is faulty if it has so many failures. Five failures can be enough for a rollback.
+const FAULTY_FAILURES_MIN: u64 = 4;
 
 /// It must also have more than this many times the failures of any other instance.
-const SICK_FACTOR: u64 = 3;
+const FAULTY_FACTOR: u64 = 3;
 
 /// The failures of one kind in the last five minutes.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl Default for Sources {
 }
 
 impl Sources {
-    /// Adds an interval, and excuses the sick instance in it.
+    /// Adds an interval, and excuses the faulty instance in it.
     ///
     /// The analysis counts three failures a minute of any instance. With few calls, these alone
     /// would roll back a healthy release that has one dead machine. The failures of an excused
@@ -39,16 +39,17 @@ impl Sources {
         self.instances.push(failures.by_instance.clone());
         self.identities.push(failures.by_identity.clone());
         self.ready = ready;
-        failures.excused = self.sick_instance().map(str::to_owned);
+        failures.excused = self.faulty_instance().map(str::to_owned);
     }
 
     /// The instance that has nearly all failures, if the canary has other instances.
-    pub(super) fn sick_instance(&self) -> Option<&str> {
+    pub(super) fn faulty_instance(&self) -> Option<&str> {
         let ranked = self.instances.ranked();
         let (worst, failed) = *ranked.first()?;
         let next = ranked.get(1).map_or(0, |(_, failed)| *failed);
-        let is_sick = failed >= SICK_FAILURES_MIN && failed > next.saturating_mul(SICK_FACTOR);
-        (is_sick && self.ready > 1).then_some(worst)
+        let is_faulty =
+            failed >= FAULTY_FAILURES_MIN && failed > next.saturating_mul(FAULTY_FACTOR);
+        (is_faulty && self.ready > 1).then_some(worst)
     }
 
     /// Sentences about the sources, each after a period. Empty if none is known.

@@ -10,11 +10,11 @@ use trimtab_registry::policy::WarmUp;
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, group_ref, sick_instances};
+use super::{alarm, faulty_instances, group_ref};
 use crate::load::cluster_load::ServiceLoad;
+use crate::load::faulty_instances::Diagnosis;
 use crate::load::group_load::{Called, Load};
 use crate::load::release_comparison::{FAILED_MIN, Fault, Rate, may_be_chance, much_faster};
-use crate::load::sick_instances::Diagnosis;
 
 /// A service that fails at least this part of its calls has an alarm, also without another release
 /// to compare with.
@@ -44,8 +44,8 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Alarms about sick instances, and about releases that are clearly worse than another release
-    /// without them. If no release fails more calls: an alarm if the whole service fails.
+    /// Alarms about faulty instances, and about releases that are clearly worse than another
+    /// release without them. If no release fails more calls: an alarm if the whole service fails.
     pub(super) fn failures(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let findings = |fault, check: &dyn Fn(&Calls<'_>) -> Vec<Alarm>| {
             let check = |loads: &_| check(&Calls::of(view, loads));
@@ -61,7 +61,7 @@ impl<'a> Calls<'a> {
         alarms.extend(findings(Fault::ClientError, &|calls| {
             calls.worse_groups(&client_errors)
         }));
-        alarms.extend(sick_instances::alarms(view, load));
+        alarms.extend(faulty_instances::alarms(view, load));
         alarms
     }
 

@@ -225,7 +225,7 @@ fn with_failing_instances(failing: &[(&str, u64)], forged: &[(&str, u64)]) -> Ve
 }
 
 #[test]
-fn sick_instance_is_named_and_its_release_is_not() {
+fn faulty_instance_is_named_and_its_release_is_not() {
     let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances do \
                  better, so drain it: trimtab instance drain catalog v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
@@ -233,12 +233,12 @@ fn sick_instance_is_named_and_its_release_is_not() {
 }
 
 #[test]
-fn bad_release_is_hidden_neither_by_a_sick_instance_nor_by_a_false_report() {
+fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
     let bad = [("v44-0", 20), ("v44-1", 16), ("v44-2", 24)];
     assert_eq!(with_failing_instances(&bad, &[]).len(), 1);
-    let with_sick_control = [&bad[..], &[("v41-0", 200)]].concat();
+    let with_faulty_control = [&bad[..], &[("v41-0", 200)]].concat();
     for alarms in [
-        with_failing_instances(&with_sick_control, &[]),
+        with_failing_instances(&with_faulty_control, &[]),
         with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
     ] {
         assert!(alarms[0].starts_with("v44 fails 10.0%"), "{alarms:?}");

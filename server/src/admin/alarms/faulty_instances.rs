@@ -9,36 +9,36 @@ use trimtab_registry::view::ServiceView;
 
 use super::alarm;
 use crate::load::cluster_load::ServiceLoad;
+use crate::load::faulty_instances::{Diagnosis, FaultyInstance};
 use crate::load::release_comparison::Fault;
-use crate::load::sick_instances::{Diagnosis, SickInstance};
 
-/// One alarm for each sick instance that is still ready.
+/// One alarm for each faulty instance that is still ready.
 pub(in crate::admin) fn alarms(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
     let (mut alarms, mut named) = (Vec::new(), BTreeSet::new());
     for fault in Fault::ALL {
-        for sick in Diagnosis::of(view, load, fault).sick {
-            let instance = view.instances.get(sick.id);
+        for faulty in Diagnosis::of(view, load, fault).faulty {
+            let instance = view.instances.get(faulty.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
-            if is_ready && named.insert(sick.id) {
-                alarms.push(instance_fails(view, fault, &sick));
+            if is_ready && named.insert(faulty.id) {
+                alarms.push(instance_fails(view, fault, &faulty));
             }
         }
     }
     alarms
 }
 
-fn instance_fails(view: &ServiceView, fault: Fault, sick: &SickInstance<'_>) -> Alarm {
+fn instance_fails(view: &ServiceView, fault: Fault, faulty: &FaultyInstance<'_>) -> Alarm {
     let noun = fault.noun();
     let message = format!(
         "instance {} has {} of the {} {noun} of {}",
-        sick.id, sick.faults, sick.faults_of_group, sick.group
+        faulty.id, faulty.faults, faulty.faults_of_group, faulty.group
     );
     Alarm {
-        group: sick.group.to_string(),
+        group: faulty.group.to_string(),
         advice: "The other instances do better, so drain it".to_owned(),
         action: Some(Action::Drain(InstanceRef {
             service: view.service.to_string(),
-            instance_id: sick.id.to_string(),
+            instance_id: faulty.id.to_string(),
         })),
         ..alarm(AlarmKind::InstanceFails, message)
     }

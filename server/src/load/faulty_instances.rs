@@ -1,8 +1,8 @@
-//! Tells a sick instance from a bad release (pure).
+//! Tells a faulty instance from a bad release (pure).
 //!
-//! An instance is sick if it is among the worst tenth of its group, and its rate of faults is
+//! An instance is faulty if it is among the worst tenth of its group, and its rate of faults is
 //! clearly above that of the next worst instance. Its faults beyond that rate do not count against
-//! its release. A group with one instance has no sick instance.
+//! its release. A group with one instance has no faulty instance.
 
 use std::collections::BTreeMap;
 
@@ -14,17 +14,17 @@ use crate::load::cluster_load::ServiceLoad;
 use crate::load::group_load::{Called, Load};
 use crate::load::release_comparison::{FAILED_MIN, Fault, Rate};
 
-/// The sick instances of a service, for one kind of fault.
+/// The faulty instances of a service, for one kind of fault.
 #[derive(Debug)]
 pub(crate) struct Diagnosis<'a> {
     pub(crate) fault: Fault,
-    pub(crate) sick: Vec<SickInstance<'a>>,
-    /// For each group with a sick instance: the faults that still count against the release.
+    pub(crate) faulty: Vec<FaultyInstance<'a>>,
+    /// For each group with a faulty instance: the faults that still count against the release.
     unexcused: BTreeMap<&'a GroupName, u64>,
 }
 
 #[derive(Debug)]
-pub(crate) struct SickInstance<'a> {
+pub(crate) struct FaultyInstance<'a> {
     pub(crate) group: &'a GroupName,
     pub(crate) id: &'a InstanceId,
     pub(crate) faults: u64,
@@ -34,7 +34,7 @@ pub(crate) struct SickInstance<'a> {
 
 impl<'a> Diagnosis<'a> {
     pub(crate) fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
-        let (mut sick, mut unexcused) = (Vec::new(), BTreeMap::new());
+        let (mut faulty, mut unexcused) = (Vec::new(), BTreeMap::new());
         for (group, reported) in &load.instances {
             let of_group = load.groups.get(&Some(group.clone()));
             let of_group = of_group.map(|load| fault.rate(load)).unwrap_or_default();
@@ -59,7 +59,7 @@ impl<'a> Diagnosis<'a> {
                 let usual = (next.part() * rate.calls as f64) as u64;
                 let left = unexcused.entry(group).or_insert(faults_of_group);
                 *left = left.saturating_sub(rate.faults.saturating_sub(usual));
-                sick.push(SickInstance {
+                faulty.push(FaultyInstance {
                     group,
                     id,
                     faults: rate.faults,
@@ -69,15 +69,15 @@ impl<'a> Diagnosis<'a> {
         }
         Diagnosis {
             fault,
-            sick,
+            faulty,
             unexcused,
         }
     }
 
     /// The rate that counts against a release. `load` is from all callers, or from one identity.
     ///
-    /// This limits the faults instead of subtracting those of the sick instances. So a false report
-    /// about an instance cannot hide the faults that another caller reports.
+    /// This limits the faults instead of subtracting those of the faulty instances. So a false
+    /// report about an instance cannot hide the faults that another caller reports.
     pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
         let limit = self.unexcused.get(group).copied().unwrap_or(u64::MAX);
