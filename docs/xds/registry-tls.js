@@ -11,6 +11,7 @@ const tls = require("node:tls");
 
 // As in gRPC, the file has precedence.
 const { GRPC_XDS_BOOTSTRAP: file, GRPC_XDS_BOOTSTRAP_CONFIG: text } = process.env;
+if (!file && !text) throw new Error("set GRPC_XDS_BOOTSTRAP or GRPC_XDS_BOOTSTRAP_CONFIG");
 const bootstrap = JSON.parse(file ? fs.readFileSync(file) : text);
 const [server] = bootstrap.xds_servers;
 const [{ type, config: files }] = server.channel_creds;
