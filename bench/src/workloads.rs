@@ -155,6 +155,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         description: "40 of 100 instances of each service send no more keepalives, while others go on",
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(expiry::run(trial)),
+        runs_once: false,
         ..DEFAULT
     },
     Workload {
