@@ -19,13 +19,12 @@ use crate::Failure;
 const GROUPS: [&str; 2] = ["v41", "v42"];
 /// The zones of the instances, in round-robin order.
 const ZONES: [&str; 3] = ["eu-west-1a", "eu-west-1b", "eu-west-1c"];
-/// The metadata of each instance. It is the same as in `bench/src/fixtures.rs`.
-const METADATA: [(&str, &str); 5] = [
+/// The metadata that all instances have in common, as in `bench/src/fixtures.rs`.
+const METADATA: [(&str, &str); 4] = [
     ("build", "6f1c2d9e8b7a4f3e5d6c7b8a9f0e1d2c3b4a5968"),
     ("protocol", "grpc"),
     ("team", "shopping-catalog"),
     ("image", "registry.internal/shop/catalog:2026.11.23"),
-    ("started-by", "deploy/rolling"),
 ];
 /// The IP address of the first instance: 127.1.0.0.
 const FIRST_HOST: u32 = 0x7f01_0000;
@@ -89,6 +88,11 @@ pub(crate) fn instance(number: usize) -> Result<InstanceId, Failure> {
 pub(crate) fn register(service: &ServiceName, number: usize) -> Result<Command, Failure> {
     let group = GROUPS[usize::from(number % 10 == 9)];
     let pairs = METADATA.map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let mut pairs = BTreeMap::from(pairs);
+    pairs.insert(
+        "pod".to_owned(),
+        format!("{service}-7d9f8b6c5d-{number:05x}"),
+    );
     let host = FIRST_HOST + u32::try_from(number).unwrap_or(0);
     let address = format!("{}:{PORT}", std::net::Ipv4Addr::from(host));
     let spec = InstanceSpec {
@@ -97,7 +101,7 @@ pub(crate) fn register(service: &ServiceName, number: usize) -> Result<Command, 
         address: Address::parse(&address).map_err(invalid)?,
         zone: Zone::parse(ZONES[number % ZONES.len()]).map_err(invalid)?,
         capacity: Capacity::default(),
-        metadata: Metadata::new(BTreeMap::from(pairs)).map_err(invalid)?,
+        metadata: Metadata::new(pairs).map_err(invalid)?,
         status: DeclaredStatus::Ready,
         process_id: None,
         first_lease: None,
