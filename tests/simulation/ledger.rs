@@ -72,20 +72,20 @@ impl Heard {
         let ttl = service
             .and_then(|service| service.instance(&key.instance))
             .map(|instance| lasts(instance.ttl()));
-        let first = Reached {
-            in_time: now,
-            late: None,
-        };
         let granted = ledger.times.get(&key.lease.0).copied();
         let since_granted = Reached {
             in_time: granted.unwrap_or(now),
             late: None,
         };
         let reached = self.renewals.entry(key.clone()).or_insert(since_granted);
-        let is_over = ttl.is_some_and(|ttl| reached.in_time + ttl < now);
-        let late = *reached.late.get_or_insert(now);
-        if !is_over || late + UNREAD_MAX_MS < now {
-            *reached = first;
+        // The leader has read the late keepalive by now. It counts from its own arrival.
+        if let Some(late) = reached.late.take_if(|late| *late + UNREAD_MAX_MS < now) {
+            reached.in_time = late;
+        }
+        if ttl.is_some_and(|ttl| reached.in_time + ttl < now) {
+            reached.late.get_or_insert(now);
+        } else {
+            (reached.in_time, reached.late) = (now, None);
         }
     }
 
