@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use prost::Message as _;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::command::{Command, MoveRollout, Undo};
+use trimtab_registry::group::GroupState;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::rollout::{Action, Canary, Cause, Move, Rollout, State};
@@ -114,7 +115,7 @@ impl RolloutLedger {
         for new in now.rollouts().open().chain(now.rollouts().closed()) {
             let old = before.rollouts().get(new.id);
             if old != Some(new) {
-                self.check_change(now, (old.map(|old| &**old), new), command, time)?;
+                self.check_change((before, now), (old.map(|old| &**old), new), command, time)?;
             }
         }
         self.check_weights(now)
@@ -199,7 +200,7 @@ impl RolloutLedger {
                     if named.contains(&target.undo) {
                         let has_ended = now.live_canary(&target.service).is_none();
                         ensure(has_ended, "a rollout outlived the rollback of its canary")?;
-                        self.rolled_back.insert(release(canary, &canary.group));
+                        self.note_rollback(before, canary);
                     }
                 }
             }
@@ -208,9 +209,18 @@ impl RolloutLedger {
         Ok(())
     }
 
+    /// A standby group stays available as a release to return to, also if it is a canary.
+    fn note_rollback(&mut self, before: &Registry, canary: &Canary) {
+        let service = before.service(&canary.service);
+        let state = service.and_then(|service| service.group_state(&canary.group));
+        if state != Some(GroupState::Standby) {
+            self.rolled_back.insert(release(canary, &canary.group));
+        }
+    }
+
     fn check_change(
         &mut self,
-        now: &Registry,
+        (before, now): (&Registry, &Registry),
         (old, new): (Option<&Rollout>, &Rollout),
         command: &Command,
         time: u64,
@@ -252,7 +262,7 @@ impl RolloutLedger {
             let live = now.live_canary(&canary.service);
             let is_continued = live.is_some_and(|live| live.group == canary.group);
             if new.state == State::RolledBack && !is_continued {
-                self.rolled_back.insert(release(canary, &canary.group));
+                self.note_rollback(before, canary);
             }
         }
         Ok(())

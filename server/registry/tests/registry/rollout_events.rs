@@ -1,6 +1,7 @@
 //! What other commands do to a rollout, and what a rollout forbids.
 
 use trimtab_registry::command::{Change, Command, StartRollout};
+use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
 
@@ -95,6 +96,20 @@ fn switch_to_another_group_takes_a_live_rollout_over() {
         assert_eq!(world.stage(), "taken over: v1=10000");
         world.refused(&world.move_to(Move::Advance));
     }
+}
+
+#[test]
+fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
+    let mut world = two_services();
+    world.grow("s", "v3", 4);
+    world.shift(switch("v3")).unwrap();
+    let Ok(Outcome::Rollout { routed, .. }) = world.ask(&steer(Action::Abort)) else {
+        panic!("the abort was refused");
+    };
+    let warnings = routed.warnings.join("\n");
+    assert!(warnings.contains("stays a standby group"), "{warnings}");
+    assert_eq!(world.groups("s"), "v1:STANDBY v2:STANDBY v3:ACTIVE");
+    assert_eq!(world.groups("t"), "v1:ACTIVE v2:ROLLED_BACK");
 }
 
 #[test]
