@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest, copy, sink};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -84,6 +84,11 @@ pub async fn accept(
         // Unread bytes would reset the connection, and the client would not see the reason.
         copy(&mut stream.take(REFUSED_READ_MAX), &mut sink()).await?;
         return Err(io::Error::other("the client does not use TLS"));
+    }
+    // In an overloaded server, clients give up while they wait in the accept queue. Handshakes with
+    // them would take all CPU time, and the next clients would give up too.
+    if stream.ready(Interest::READABLE).await?.is_read_closed() {
+        return Err(io::ErrorKind::UnexpectedEof.into());
     }
     let loaded = credentials.current_for_server();
     let refused = Arc::default();

@@ -8,6 +8,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::yield_now;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -93,6 +94,10 @@ impl Acceptor {
 impl Listener {
     async fn accept(self: &Arc<Self>, sockets: &mut TcpListener) {
         loop {
+            // One connection in each round of the runtime, as with nginx's `multi_accept off`.
+            // Thousands of handshakes at once would all end late, and would delay the keepalives
+            // of open connections. The others wait in the accept queue, where they cost nothing.
+            yield_now().await;
             // It waits before it tries again when there are no file descriptors.
             let (socket, from) = axum::serve::Listener::accept(sockets).await;
             let Some(permits) = self.acquire(from).await else {

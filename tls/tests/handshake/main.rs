@@ -8,15 +8,17 @@ mod other_cas;
 use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use rustls::ClientConnection;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 use trimtab_tls::accept::{AcceptOptions, accept};
 use trimtab_tls::connect::connect;
-use trimtab_tls::credentials::GRACE_MAX;
+use trimtab_tls::credentials::{GRACE_MAX, server_name};
 use trimtab_tls::issue::Authority;
 use trimtab_tls::{Certificate, Credentials, Expected, Role, RoleMapping};
 
@@ -120,9 +122,38 @@ async fn large_handshake_is_refused() {
     let mut stream = TcpStream::connect(address).await.expect("connected");
     // The server may have closed the connection already.
     let _ = stream.write_all(&records).await;
-    let _ = stream.shutdown().await;
     let error = served.await.expect("no panic").expect_err("refused");
     assert!(error.contains("more than 40960 bytes"), "{error}");
+}
+
+#[tokio::test]
+async fn client_that_gave_up_in_the_accept_queue_gets_no_handshake() {
+    let certificates = Certificates::new();
+    let client = certificates.load("service/cart");
+    let config = client.current().client_config(replica(&client, None));
+    let config = Arc::new(config.expect("valid"));
+    let mut connection = ClientConnection::new(config, server_name("127.0.0.1")).expect("valid");
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let address = listener.local_addr().expect("an address");
+    let mut stream = TcpStream::connect(address).await.expect("connected");
+    let mut hello = Vec::new();
+    connection.write_tls(&mut hello).expect("written");
+    stream.write_all(&hello).await.expect("sent");
+    stream.shutdown().await.expect("closed");
+
+    let (accepted, _) = listener.accept().await.expect("a connection");
+    // The end of the stream may arrive a moment after the data.
+    for _ in 0..1_000 {
+        let ready = accepted.ready(Interest::READABLE).await.expect("ready");
+        if ready.is_read_closed() {
+            break;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+    let server = certificates.load("replica/1");
+    accept(accepted, &server, STRICT).await.expect_err("closed");
+    // The connection may have been reset.
+    assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0);
 }
 
 #[tokio::test]
