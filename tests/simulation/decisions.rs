@@ -17,6 +17,11 @@ pub(crate) fn check(
     at: Position,
     command: &Command,
 ) -> Result<(), &'static str> {
+    // The abort of a rollout also takes back those of its services that have had a later rollout.
+    let steered = match command {
+        Command::SteerRollout(asked) => Some(&asked.service),
+        _ => None,
+    };
     for new in now.services() {
         let Some(old) = before.service(new.name()) else {
             continue;
@@ -44,9 +49,11 @@ pub(crate) fn check(
             }
             // `rollouts/checks.rs` checks when a canary may get weight.
             let is_canary = |registry: &Registry| {
-                let newest = registry.rollouts().of(new.name()).next();
-                let canary = newest.and_then(|rollout| rollout.canary(new.name()));
-                canary.is_some_and(|canary| canary.group == group.name)
+                let services = steered.into_iter().chain([new.name()]);
+                services
+                    .filter_map(|service| registry.rollouts().of(service).next())
+                    .filter_map(|newest| newest.canary(new.name()))
+                    .any(|canary| canary.group == group.name)
             };
             if is_canary(before) || is_canary(now) {
                 continue;
