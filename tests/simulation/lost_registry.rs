@@ -126,7 +126,8 @@ impl World {
         for service in self.ledger.registry().services() {
             let had = former.view(service.name()).map(|view| &view.route.weights);
             let has = service.route().map(|route| &route.weights);
-            if has != had {
+            // A service had no route if none of its instances was READY.
+            if had.is_some() && has != had {
                 let name = service.name();
                 return Err(format!(
                     "{name} had {had:?} before the loss, and has {has:?}"
