@@ -3,10 +3,11 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 use trimtab_tests::eventually::wait_at_most;
@@ -68,10 +69,7 @@ fn an_interrupted_demo_leaves_nothing_behind() {
     while processes_using(directory.path()).len() < 3 && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
     }
-    let killed = Command::new("kill")
-        .args(["-INT", &demo.id().to_string()])
-        .status();
-    assert!(killed.unwrap().success());
+    kill_process(Pid::from_child(&demo), Signal::INT).unwrap();
     let told = read_all(demo.stderr.take().unwrap());
     assert_eq!(demo.wait().unwrap().code(), Some(1), "{told}");
     assert!(told.contains("stopped on request"), "{told}");
@@ -134,12 +132,17 @@ impl Playground {
     }
 
     fn end(mut self) {
-        let interrupted = Command::new("kill")
-            .args(["-INT", &self.demo.id().to_string()])
-            .status();
-        assert!(interrupted.unwrap().success());
+        kill_process(Pid::from_child(&self.demo), Signal::INT).unwrap();
         assert_eq!(self.demo.wait().unwrap().code(), Some(0));
         nothing_is_left(self.directory.path());
+    }
+}
+
+impl Drop for Playground {
+    /// After a failed test, the demo would run forever. Its programs end with it.
+    fn drop(&mut self) {
+        let _ended_already = self.demo.kill();
+        let _ended_already = self.demo.wait();
     }
 }
 

@@ -16,23 +16,12 @@ use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
 use trimtab_tests::process::Process;
 
 use crate::other_protocols::{ask, ask_over_tcp, ports};
-use crate::process::{Registry, TRIMTAB, bare, read_all};
+use crate::process::{Registry, TRIMTAB, bare, is_available, read_all};
 
 const DNS: &[&str] = &["--dns", "127.0.0.1:0"];
 
 /// The instances of v1 have ports from this one, and those of v2 from twice this one.
 const FIRST_PORT: u16 = 10_000;
-
-#[allow(clippy::print_stderr, reason = "a skipped test says so")]
-fn is_available(program: &str, arguments: &[&str]) -> bool {
-    let ended = bare(program, arguments).output();
-    if ended.is_ok_and(|ended| ended.status.success()) {
-        return true;
-    }
-    assert!(std::env::var_os("CI").is_none(), "{program} does not run");
-    eprintln!("NOTICE: SKIPPED: {program} does not run");
-    false
-}
 
 /// The code block of docs/dns.md that begins with `# FILE`.
 fn documented(file: &str) -> String {
