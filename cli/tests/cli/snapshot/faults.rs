@@ -18,6 +18,7 @@ use trimtab_registry::text::Identity;
 use trimtab_server::backup::format;
 use trimtab_server::raft::entry::encode_state;
 use trimtab_server::raft::membership::Membership;
+use trimtab_tests::eventually::PATIENCE;
 
 use super::{has_registry_data, json, names, registry};
 use crate::process::{run, trimtab};
@@ -218,10 +219,11 @@ fn large_snapshot(path: &str) {
 }
 
 /// The minimum and maximum number of restores to kill, each after another time. After the minimum,
-/// the test ends when one restore was killed while it wrote. The duration of a restore depends on
-/// the load of the machine.
-const KILLS_MIN: u32 = 25;
-const KILLS_MAX: u32 = 250;
+/// the test ends when one restore was killed while it wrote.
+const KILLS_MIN: u32 = 16;
+const KILLS_MAX: u32 = 160;
+/// Much shorter than the time that a restore needs to write its files.
+const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
 /// After SIGKILL at any time, the data directory is complete or missing, or commands report the
 /// interrupted restore.
@@ -231,26 +233,24 @@ fn killed_restore_is_complete_or_reported_as_interrupted() {
     let file = directory.path().join("large.snap");
     let file = file.to_str().unwrap();
     large_snapshot(file);
-    // The first restore is not killed. It shows how long a restore takes.
-    let mut takes = Duration::ZERO;
     let mut unfinished = 0;
     for attempt in 0..KILLS_MAX {
         let data = directory.path().join(format!("restored-{attempt}"));
         let data = data.to_str().unwrap();
-        let began = Instant::now();
         let mut restore = trimtab(&["snapshot", "restore", file, "--data-dir", data])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        if attempt > 0 {
-            thread::sleep(takes * (attempt % KILLS_MIN) / KILLS_MIN);
-            restore.kill().unwrap();
+        // A restore writes only in a short time at its end, so the delay begins with that time.
+        let deadline = Instant::now() + PATIENCE;
+        while !Path::new(data).exists() {
+            assert!(Instant::now() < deadline, "the restore made no directory");
+            thread::sleep(POLL_INTERVAL);
         }
+        thread::sleep(POLL_INTERVAL * (attempt % KILLS_MIN).pow(2));
+        restore.kill().unwrap();
         let ended = restore.wait().unwrap();
-        if attempt == 0 {
-            takes = began.elapsed();
-        }
         let looked = run(&[
             "snapshot",
             "inspect",
