@@ -11,6 +11,8 @@ use crate::world::{Event, GROUPS, SERVICES, World};
 const KINDS: u64 = 15;
 /// A replica crashes. Often this is the leader.
 pub(crate) const CRASHES: u64 = 4;
+/// A replica stands still for up to 15 seconds.
+pub(crate) const PAUSES: u64 = 8;
 /// Instances fail calls, or are slow.
 const ILLNESS: u64 = 15;
 /// A replica crashes right after it entered a new term, and perhaps voted.
@@ -53,7 +55,7 @@ impl World {
             5 => self.doom(replica),
             6 => self.break_disk(replica),
             7 => self.slow_disk(replica),
-            8 => self.stop_for_a_while(replica),
+            PAUSES => self.stop_for_a_while(replica),
             9 => return self.stop_in_order(replica),
             10 => self.end_an_instance(),
             11 => self.crash_all(),

@@ -90,7 +90,7 @@ impl Planted {
         (Planted::ReadWithoutBarrier, 100),
         (Planted::UnknownIsFailed, 500),
         (Planted::NoGrace, 20),
-        (Planted::PausesCount, 2_000),
+        (Planted::PausesCount, 200),
         (Planted::UnfencedExpiry, 50),
         (Planted::ForgottenVote, 500),
         (Planted::OneLeaseACall, 20),

@@ -11,7 +11,7 @@ use trimtab_server::raft::membership::Member;
 use crate::callers::{Caller, CallerAction};
 use crate::chance::Chance;
 use crate::counts::Counts;
-use crate::faults::{CRASHES, LOST_DISKS, MEMBERS, ROLLING};
+use crate::faults::{CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING};
 use crate::fleet::Instance;
 use crate::history::{Model, Routes, Told};
 use crate::host::{Host, Setup};
@@ -143,7 +143,11 @@ pub(crate) struct World {
 impl World {
     pub(crate) fn new(seed: u64, planted: Option<Planted>) -> Self {
         let mut chance = Chance::new(seed);
-        let replicas = [3, 3, 3, 3, 3, 3, 1, 5][chance.index(8)];
+        let replicas = match planted {
+            // In a cluster, another replica leads after a long pause.
+            Some(Planted::PausesCount) => 1,
+            _ => [3, 3, 3, 3, 3, 3, 1, 5][chance.index(8)],
+        };
         let member = |id: u64| Member {
             address: format!("127.0.0.{id}:1"),
             disk_id: 10 + id,
@@ -169,6 +173,7 @@ impl World {
         let always = match planted {
             Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
+            Some(Planted::PausesCount) => 1 << PAUSES,
             _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };

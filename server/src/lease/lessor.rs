@@ -116,12 +116,6 @@ impl Lessor {
         self.leases.reused()
     }
 
-    /// For the simulation, which injects a bug here: time passes as if the process had always run.
-    #[doc(hidden)]
-    pub fn leap(&mut self, elapsed: Duration) {
-        self.clock.advance(elapsed);
-    }
-
     /// For the simulation, which injects bugs here.
     #[doc(hidden)]
     pub fn leases_mut(&mut self) -> &mut Leases {

@@ -62,14 +62,13 @@ impl SimulatedLessor {
 
     /// Looks for expired leases after `elapsed` of real time. `last` is the last index of the log.
     pub(crate) fn check_leases(&mut self, elapsed: Duration, last: u64) -> Option<Command> {
-        let mut elapsed = elapsed;
-        if self.planted == Some(Planted::PausesCount) {
-            // The pause counts as lease time, and the lessor does not notice it.
-            let stood_still = elapsed.saturating_sub(CHECK_INTERVAL);
-            self.inner.leap(stood_still);
-            elapsed -= stood_still;
-        }
-        let mut command = self.inner.propose(elapsed)?;
+        // With this bug, the lessor takes a pause for many checks that came in time.
+        let checks = match self.planted {
+            Some(Planted::PausesCount) => (elapsed.div_duration_f64(CHECK_INTERVAL) as u32).max(1),
+            _ => 1,
+        };
+        let proposals = (0..checks).filter_map(|_| self.inner.propose(elapsed / checks));
+        let mut command = proposals.last()?;
         match (self.planted, &mut command) {
             (Some(Planted::UnfencedExpiry), Command::ExpireLeases(expiries)) => {
                 self.unfence(expiries, last);
