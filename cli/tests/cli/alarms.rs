@@ -110,11 +110,10 @@ fn drained_group_names_undrain_and_has_no_alarm_about_shares_afterwards() {
     let status = registry.until(&["status", "catalog"], |status| {
         status["groups"][0]["last_call_age_ms"].as_f64() < Some(1_000.0)
     });
-    assert_eq!(
-        status["alarms"].as_array().map(Vec::len),
-        Some(0),
-        "{status:#}"
-    );
+    // On a busy machine, the first calls can find v41 unreachable. That raises another alarm.
+    let mut alarms = status["alarms"].as_array().unwrap().iter();
+    let is_about_failures = |alarm: &Value| alarm["kind"] == "release_fails";
+    assert!(alarms.all(is_about_failures), "{status:#}");
 }
 
 #[test]

@@ -247,7 +247,12 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
         let names = names(data).into_iter();
         names.map(|name| format!("{data}/{name}")).collect()
     };
-    let is_closed = |data: &str| files_in(data).iter().all(|file| mode(file) == 0o600);
+    let is_closed = |data: &str| {
+        // A running replica can rename a temporary file after it was listed.
+        let files = files_in(data).into_iter().flat_map(fs::metadata);
+        let modes: Vec<u32> = files.map(|file| file.permissions().mode()).collect();
+        !modes.is_empty() && modes.iter().all(|mode| mode & 0o777 == 0o600)
+    };
     registry.json(&["snapshot", "save", &file]);
     assert_eq!((mode(&data), mode(&file)), (0o700, 0o600));
     assert!(is_closed(&data));
