@@ -9,7 +9,6 @@ use trimtab_server::raft::error::FatalError;
 use crate::chance::Chance;
 use crate::disk::Disk;
 use crate::host::{Host, Kept, StartParams};
-use crate::network::LATE_MAX;
 use crate::packet::{Answer, Flow, Node, Packet, Reply};
 use crate::planted::Planted;
 use crate::world::{DRIFT_MAX, Event, World};
@@ -35,7 +34,6 @@ pub(crate) struct ReplicaMachine {
     pub(crate) inbox: Vec<Event>,
     /// The speed of its clock, in parts per thousand. 1,000 is exact.
     rate: u64,
-    started_at: u64,
     leases_checked_at: u64,
     /// The disk may fail until this time.
     pub(crate) bad_until: u64,
@@ -66,7 +64,6 @@ impl ReplicaMachine {
             paused_until: 0,
             inbox: Vec::new(),
             rate: chance.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX),
-            started_at: 0,
             leases_checked_at: 0,
             bad_until: 0,
             is_halted: false,
@@ -203,8 +200,8 @@ impl World {
                 }
                 machine.host = Some(host);
                 machine.newest_at_start = self.ledger.newest_revisions();
-                machine.started_at = now;
                 machine.leases_checked_at = now;
+                self.drop_packets_to(replica);
                 self.at(now + 1, Event::Tick { replica, life });
                 self.at(
                     now + CHECK_LEASES_EVERY,
@@ -240,7 +237,6 @@ impl World {
             return Ok(());
         };
         let term = host.replica().term();
-        let contradicted_before = host.replica().contradicted_by();
         host.now = self.now;
         let worked = work(&mut host);
         let took_term = host.replica().term() > term;
@@ -250,13 +246,8 @@ impl World {
         let leads = host.leads().then(|| host.replica().term());
         let contradicted_by = host.replica().contradicted_by();
         self.machines[at].host = Some(host);
-        // Unlike a connection, this network delivers late packets to the next process. They make
-        // the leader's log look short until a new message arrives. A lasting difference stops the
-        // replica.
-        let may_be_late = self.now <= self.machines[at].started_at + LATE_MAX;
-        let is_new = contradicted_by != contradicted_before && !may_be_late;
         // A planted bug must be found by its effects, and not by this alarm.
-        if let (Some(leader), None, true) = (contradicted_by, self.setup.planted, is_new) {
+        if let (Some(leader), None) = (contradicted_by, self.setup.planted) {
             return Err(format!(
                 "replica {replica} reports that replica {leader} contradicts its log"
             ));

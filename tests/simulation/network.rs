@@ -8,7 +8,7 @@ use crate::packet::{Node, Packet};
 /// The longest delay of a normal packet, in milliseconds.
 const DELAY_MAX: u64 = 8;
 /// The longest delay of a late packet, in milliseconds.
-pub(crate) const LATE_MAX: u64 = 900;
+const LATE_MAX: u64 = 900;
 
 /// The current faults of the network.
 #[derive(Debug, Default)]

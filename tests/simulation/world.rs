@@ -330,6 +330,14 @@ impl World {
         Ok(())
     }
 
+    /// Drops the packets that are on their way to a replica. A connection ends with its process, so
+    /// a new process gets nothing that was sent before its start.
+    pub(crate) fn drop_packets_to(&mut self, replica: u64) {
+        let node = Node::Replica(replica);
+        self.agenda
+            .retain(|_, event| !matches!(event, Event::Arrive { to, .. } if *to == node));
+    }
+
     /// The checksum of all events.
     pub(crate) fn traced(&self) -> u64 {
         self.trace.sum()
