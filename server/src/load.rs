@@ -3,6 +3,7 @@
 pub mod cluster_load;
 pub(crate) mod convert;
 pub mod disruptions;
+mod drained_groups;
 pub(crate) mod faulty_instances;
 pub mod group_load;
 pub(crate) mod history;

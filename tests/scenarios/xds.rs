@@ -11,7 +11,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
-use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::change::{Adjustment, ChangeOptions, ServiceShift, ShiftTarget, Teardown};
 use trimtab_proto::v1::{DeregisterRequest, LeaseRef};
 use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse, Node};
@@ -389,13 +389,9 @@ async fn requests_in_progress_of_xds_client_refuse_teardown() {
     torn_down.expect("no calls in flight");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
-    let cluster = Cluster::start(1).await;
-    cluster.register(1, "catalog", "v1", "a").await;
-    cluster.register(1, "catalog", "v2", "b").await;
-    let reports = LoadReports::open(cluster.xds_address(1)).await;
-    let answered = |cluster: &str, group: &str, calls| ClusterStats {
+/// The report of calls to a cluster that this group answered.
+fn answered(cluster: &str, group: &str, calls: u64) -> ClusterStats {
+    ClusterStats {
         cluster_name: cluster.to_owned(),
         upstream_locality_stats: vec![UpstreamLocalityStats {
             locality: Some(Locality {
@@ -406,7 +402,43 @@ async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
             ..UpstreamLocalityStats::default()
         }],
         ..ClusterStats::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fallbacks_do_not_count_as_unreachable_until_a_drain_has_ended() {
+    let cluster = Cluster::start(1).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    cluster.register(1, "catalog", "v2", "b").await;
+    let reports = LoadReports::open(cluster.xds_address(1)).await;
+    let operator = cluster.operator();
+    let report_fallback = async || {
+        reports.send(vec![answered("catalog/v1", "v2", 7)]).await;
+        let status = operator.describe("catalog").await.expect("described");
+        (status.groups[0].unreachable, status.groups[1].calls)
     };
+    cluster
+        .adjust("catalog", "a", Adjustment::Drain(None))
+        .await;
+    let (unreachable, _) = eventually("a report", &report_fallback, |(_, calls)| *calls > 0).await;
+    assert_eq!(unreachable, 0);
+
+    let undrained = Instant::now();
+    cluster.adjust("catalog", "a", Adjustment::Undrain).await;
+    eventually("a count", &report_fallback, |(unreachable, _)| {
+        *unreachable > 0
+    })
+    .await;
+    // The first reports after a drain still have calls from it.
+    assert!(undrained.elapsed() >= Duration::from_secs(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fallbacks_count_as_unreachable_and_calls_by_name_have_no_share() {
+    let cluster = Cluster::start(1).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    cluster.register(1, "catalog", "v2", "b").await;
+    let reports = LoadReports::open(cluster.xds_address(1)).await;
     let fallback = answered("catalog/v2", "v1", 7);
     let by_name = answered("v2.catalog/v2", "v2", 50);
     reports.send(vec![fallback, by_name]).await;

@@ -89,7 +89,7 @@ fn release_that_fails_after_a_switch_has_an_alarm() {
 }
 
 #[test]
-fn drained_group_names_undrain_and_has_no_alarm_about_shares_afterwards() {
+fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     let registry = Registry::start();
     let _servers = [("v41", "a"), ("v42", "b")]
         .map(|(group, id)| start(&registry, &["demo", "server", "catalog", group, id]));
@@ -97,9 +97,14 @@ fn drained_group_names_undrain_and_has_no_alarm_about_shares_afterwards() {
         "demo", "caller", "catalog", "--name", "web", "--rate", "600",
     ];
     let _caller = start(&registry, &caller);
+    registry.until(&["status", "catalog"], |status| {
+        status["groups"][0]["calls"].as_u64() > Some(0)
+    });
     registry.json(&["instance", "drain", "catalog", "a"]);
     let status = registry.until(&["status", "catalog"], |status| {
-        status["groups"][1]["calls"].as_u64() > Some(600)
+        // Longer than the 2 s after which a caller counts calls as unreachable.
+        status["groups"][0]["last_call_age_ms"].as_f64() > Some(5_000.0)
+            && status["groups"][1]["calls"].as_u64() > Some(600)
     });
     assert!(
         status["alarms"][0]["action"]
@@ -110,10 +115,7 @@ fn drained_group_names_undrain_and_has_no_alarm_about_shares_afterwards() {
     let status = registry.until(&["status", "catalog"], |status| {
         status["groups"][0]["last_call_age_ms"].as_f64() < Some(1_000.0)
     });
-    // On a busy machine, the first calls can find v41 unreachable. That raises another alarm.
-    let mut alarms = status["alarms"].as_array().unwrap().iter();
-    let is_about_failures = |alarm: &Value| alarm["kind"] == "release_fails";
-    assert!(alarms.all(is_about_failures), "{status:#}");
+    assert_eq!(status["alarms"], json!([]), "{status:#}");
 }
 
 #[test]

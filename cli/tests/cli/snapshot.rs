@@ -5,6 +5,7 @@ mod faults;
 mod unix_habits;
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 use serde_json::{Value, json};
@@ -249,7 +250,11 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     };
     let is_closed = |data: &str| {
         // A running replica can rename a temporary file after it was listed.
-        let files = files_in(data).into_iter().flat_map(fs::metadata);
+        let files = files_in(data).into_iter().map(fs::metadata);
+        let files = files.filter_map(|file| match file {
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            file => Some(file.unwrap()),
+        });
         let modes: Vec<u32> = files.map(|file| file.permissions().mode()).collect();
         !modes.is_empty() && modes.iter().all(|mode| mode & 0o777 == 0o600)
     };

@@ -84,6 +84,15 @@ impl View {
     pub(crate) fn instances(&self) -> impl Iterator<Item = &Instance> {
         self.groups.iter().flat_map(|group| &group.instances)
     }
+
+    /// Whether the group has instances, and all of them are draining.
+    pub(crate) fn is_drained(&self, name: &str) -> bool {
+        let is_draining = |instance: &Instance| instance.status == InstanceStatus::Draining;
+        let group = self.groups.iter().find(|group| &*group.name == name);
+        group.is_some_and(|group| {
+            !group.instances.is_empty() && group.instances.iter().all(is_draining)
+        })
+    }
 }
 
 impl InstanceStatus {

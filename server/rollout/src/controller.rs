@@ -214,10 +214,6 @@ fn with_instances(service: &Service, canary: &Canary, samples: [Sample; 2]) -> [
     let tallies = service.tally();
     let tally = tallies.get(&canary.group).copied().unwrap_or_default();
     of_canary.instances = tally.ready;
-    // A drain is no fault of the release. The step waits, because the canary misses its share.
-    if tally.draining == tally.instances {
-        of_canary.forget_unreachable();
-    }
     // With uneven load, the usual failures of a control can all come from one instance. To limit
     // them would make a healthy canary look bad. So the control then counts as one instance.
     of_control.instances = if has_even_load(service, &canary.controls) {

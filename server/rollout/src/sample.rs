@@ -23,15 +23,6 @@ pub struct Sample {
     pub in_flight_seconds: f64,
 }
 
-impl Sample {
-    /// Removes the calls that found the group unreachable.
-    pub(crate) fn forget_unreachable(&mut self) {
-        let calls = std::mem::take(&mut self.unreachable);
-        self.calls = self.calls.saturating_sub(calls);
-        self.errors.count = self.errors.count.saturating_sub(calls);
-    }
-}
-
 /// The calls of one kind that count against a release.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Failures {

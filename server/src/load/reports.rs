@@ -8,8 +8,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::service::Service;
 use trimtab_registry::view::ServiceView;
 
+use crate::load::drained_groups::DrainedGroups;
 use crate::load::group_load::{Called, Load};
 use crate::load::totals::Series;
 
@@ -22,6 +24,7 @@ pub struct Reports {
     /// Tells these totals from those of an earlier run of the replica.
     process_id: u64,
     services: Mutex<HashMap<ServiceName, ServiceTotals>>,
+    drained: Mutex<HashMap<ServiceName, DrainedGroups>>,
 }
 
 /// What a load in a report is about.
@@ -78,6 +81,7 @@ impl Default for Reports {
         Reports {
             process_id: rand::random(),
             services: Mutex::default(),
+            drained: Mutex::default(),
         }
     }
 }
@@ -92,6 +96,11 @@ impl Reports {
         loads: impl IntoIterator<Item = (Subject, Load)>,
     ) {
         let mut loads: Vec<_> = loads.into_iter().collect();
+        for (subject, load) in &mut loads {
+            if load.unreachable > 0 && self.is_drained(now, subject) {
+                load.unreachable = 0;
+            }
+        }
         // Faults come first, so that the other calls of the report count for the identity too.
         loads.sort_by_key(|(_, load)| Reverse(load.faults()));
         let mut services = self.services.lock();
@@ -116,6 +125,30 @@ impl Reports {
                 .or_default()
                 .add(now, &load);
         }
+    }
+
+    fn is_drained(&self, now: Duration, subject: &Subject) -> bool {
+        let drained = self.drained.lock();
+        let found = drained.get(&subject.service).zip(subject.called.as_ref());
+        found.is_some_and(|(groups, group)| groups.contains(now, group))
+    }
+
+    /// Records which groups of a service are drained. `is_served`: each group with weight has a
+    /// ready instance. Then no drain begins, which saves counting the instances.
+    pub fn update_drains(&self, now: Duration, service: &Service, is_served: bool) {
+        let mut drained = self.drained.lock();
+        let known = drained.remove(service.name());
+        if let Some(mut groups) = known.or_else(|| (!is_served).then(DrainedGroups::default)) {
+            groups.update(now, service);
+            if !groups.is_empty() {
+                drained.insert(service.name().clone(), groups);
+            }
+        }
+    }
+
+    /// Forgets the drains of a service that has ended.
+    pub fn forget_drains(&self, service: &ServiceName) {
+        self.drained.lock().remove(service);
     }
 
     /// Removes the totals of groups that ended.

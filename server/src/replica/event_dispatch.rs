@@ -55,7 +55,7 @@ impl EventDispatcher {
             .close(|client| client.is_revoked(&tls.credentials));
     }
 
-    /// Removes load reports of groups that ended, and notes a change of the route.
+    /// Removes load reports of groups that ended, and notes drains and a change of the route.
     fn update_reports(&self, registry: &Registry, name: &ServiceName, before: Revision) {
         let service = registry.service(name);
         self.reports.retain_groups(name, |called| {
@@ -70,8 +70,12 @@ impl EventDispatcher {
         if service.is_some_and(is_rerouted) {
             self.disruptions.rerouted(now, name);
         }
-        self.disruptions
-            .served(now, name, service.is_none_or(is_served));
+        let is_served = service.is_none_or(is_served);
+        self.disruptions.served(now, name, is_served);
+        match service {
+            Some(service) => self.reports.update_drains(now, service, is_served),
+            None => self.reports.forget_drains(name),
+        }
     }
 
     /// Remembers the capacity of a service whose only group with weight has new SUSPECT
@@ -156,6 +160,10 @@ impl ApplyListener for EventDispatcher {
         self.lessor.lock().restored(registry);
         self.keepalives.restored(registry);
         self.views.replace(registry);
+        let now = self.started.elapsed();
+        for service in registry.services() {
+            self.reports.update_drains(now, service, is_served(service));
+        }
     }
 
     fn role_changed(&mut self, status: &ConsensusStatus) {

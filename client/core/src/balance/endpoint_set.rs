@@ -186,11 +186,14 @@ impl<C: Connection> EndpointSet<C> {
         };
         let picker = Picker::new(groups, &config, &mut self.picker_state, rng);
         let picker = picker.with_rule_groups(self.rule_pickers(&config, rng));
-        let (groups, mut weights) = (&picker.fallback().unreachable, self.weights.clone());
+        let (mut groups, mut weights) =
+            (picker.fallback().unreachable.clone(), self.weights.clone());
+        // The registry excuses a drain too, but not in a report that arrives long after it.
+        groups.retain(|group| !view.is_drained(group));
         weights.sort_by_cached_key(|(group, _)| rank(&view.bucket_order, group));
         let counter = self
             .unreachable
-            .update(groups, &weights, &self.loads, now, rng);
+            .update(&groups, &weights, &self.loads, now, rng);
         let picker = picker.with_unreachable(counter).with_source(PickerSource {
             view: Arc::clone(&self.view),
             endpoints: self.endpoints.values().map(Arc::clone).collect(),

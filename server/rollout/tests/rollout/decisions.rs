@@ -373,21 +373,26 @@ fn canary_that_returns_before_the_control_is_not_rolled_back() {
 }
 
 #[test]
-fn unreachable_canary_is_rolled_back_unless_it_is_drained() {
-    let unreachable = || World {
-        reports_unreachable: true,
-        ..with(
-            Release {
-                is_reached: false,
-                ..HEALTHY
-            },
-            Plan::default(),
-        )
+fn unreachable_canary_is_rolled_back() {
+    let canary = Release {
+        is_reached: false,
+        ..HEALTHY
     };
-    let mut world = unreachable();
+    let mut world = World {
+        reports_unreachable: true,
+        ..with(canary, Plan::default())
+    };
     assert_eq!(world.answer(), "rolled back at 100");
     assert_says(&world, "could use none of its instances");
-    let mut world = unreachable();
+}
+
+#[test]
+fn drained_canary_is_held() {
+    let canary = Release {
+        is_reached: false,
+        ..HEALTHY
+    };
+    let mut world = with(canary, Plan::default());
     world.log.drain("v2");
     assert_eq!(world.answer(), "held at 100");
 }
