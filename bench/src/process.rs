@@ -2,12 +2,13 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use tokio::net::TcpSocket;
 
 use crate::error::{Error, Result};
 
@@ -137,15 +138,24 @@ impl Drop for Process {
     }
 }
 
-/// Returns free loopback addresses. If another program takes an address before the server starts,
-/// the server fails with an error.
-pub(crate) fn free_addresses(count: usize) -> Result<Vec<SocketAddr>> {
-    let listeners: io::Result<Vec<TcpListener>> = (0..count)
-        .map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
-        .collect();
-    let listeners = listeners.map_err(Error::io("looking for free ports"))?;
-    let addresses: io::Result<Vec<_>> = listeners.iter().map(TcpListener::local_addr).collect();
-    addresses.map_err(Error::io("looking for free ports"))
+/// Free ports on loopback. While this value lives, Linux assigns them to no other socket. A server
+/// that sets `SO_REUSEADDR` can listen on them.
+#[derive(Debug, Default)]
+pub(crate) struct ReservedPorts(Vec<TcpSocket>);
+
+impl ReservedPorts {
+    pub(crate) fn reserve(&mut self, count: usize) -> Result<Vec<SocketAddr>> {
+        let reserve = |_| {
+            let socket = TcpSocket::new_v4()?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+            let address = socket.local_addr();
+            self.0.push(socket);
+            address
+        };
+        let addresses: io::Result<Vec<_>> = (0..count).map(reserve).collect();
+        addresses.map_err(Error::io("looking for free ports"))
+    }
 }
 
 /// Raises the limit of open files to the hard limit. Processes that this process starts inherit the

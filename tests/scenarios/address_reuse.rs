@@ -9,6 +9,7 @@ use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::{self, DescribeResponse, InstanceDetail, InstanceStatus, RegisterRequest};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -103,8 +104,8 @@ async fn replace(
 async fn address_reused_by_another_service_gets_no_calls_to_the_dead_instance() {
     let cluster = Cluster::start(1).await;
     let service = ("catalog", "v1");
-    let dead = Process::start(&cluster, service, 1, "127.0.0.1:0").await;
-    let alive = Process::start(&cluster, service, 2, "127.0.0.1:0").await;
+    let dead = Process::start(&cluster, service, 1, &unused_address().to_string()).await;
+    let alive = Process::start(&cluster, service, 2, &unused_address().to_string()).await;
     let client = Client::new(&cluster.endpoints()).expect("a client");
     let balancer = client.service("catalog").idempotent(true);
     let balancer = balancer.await.expect("known");
@@ -130,7 +131,8 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
     let cluster = Cluster::start(1).await;
     let mut v1 = Vec::new();
     for number in 1..=4 {
-        let process = Process::start(&cluster, ("catalog", "v1"), number, "127.0.0.1:0");
+        let address = unused_address().to_string();
+        let process = Process::start(&cluster, ("catalog", "v1"), number, &address);
         v1.push(process.await);
     }
     let client = Client::new(&cluster.endpoints()).expect("a client");
@@ -164,8 +166,20 @@ async fn addresses_reused_by_release_without_weight_get_no_calls_when_three_die_
 #[tokio::test(flavor = "multi_thread")]
 async fn reused_address_is_taken_at_once_from_process_that_died_while_the_registry_was_down() {
     let mut cluster = Cluster::start(1).await;
-    let dead = Process::start(&cluster, ("catalog", "v1"), 1, "127.0.0.1:0").await;
-    let _alive = Process::start(&cluster, ("catalog", "v1"), 2, "127.0.0.1:0").await;
+    let dead = Process::start(
+        &cluster,
+        ("catalog", "v1"),
+        1,
+        &unused_address().to_string(),
+    )
+    .await;
+    let _alive = Process::start(
+        &cluster,
+        ("catalog", "v1"),
+        2,
+        &unused_address().to_string(),
+    )
+    .await;
     cluster.stop(1).await;
     let (id, address) = (dead.id.clone(), dead.server.address());
     drop(dead);

@@ -10,6 +10,7 @@ use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::server::Server;
@@ -49,7 +50,7 @@ async fn start_link(
     group: &'static str,
     next: Balancer,
 ) -> Server {
-    let server = Server::start("127.0.0.1:0", |incoming| {
+    let server = Server::start(&unused_address().to_string(), |incoming| {
         transport::Server::builder()
             .layer(PropagateLayer::new([HeaderName::from_static("x-tester")]))
             .add_service(CatalogServer::new(Link { group, next }))

@@ -9,6 +9,7 @@ use trimtab_proto::v1::{
 };
 use trimtab_server::config::Config;
 use trimtab_server::node::Node;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 
@@ -207,7 +208,9 @@ async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
 async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_are() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let start = async |members: &[u64]| {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let listener = TcpListener::bind(unused_address())
+            .await
+            .expect("a free port");
         let address = listener.local_addr().expect("bound");
         let mut config = Config::single(address, directory.path().to_owned());
         for id in members {

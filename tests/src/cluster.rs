@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use futures_util::future::join_all;
 use tempfile::TempDir;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tonic::transport::{Channel, Endpoint};
 use trimtab_admin::AdminClient;
 use trimtab_client::registry::Replicas;
@@ -136,7 +136,7 @@ impl Cluster {
             .as_ref()
             .map(|certificates| certificates.replica(id));
         config.audit = config.tls.is_some().then(|| self.audit_file(id));
-        config.listeners.xds = Some(SocketAddr::from(([127, 0, 0, 1], 0)));
+        config.listeners.xds = Some(unused_address());
         config
     }
 
@@ -238,6 +238,12 @@ impl Cluster {
     /// # Panics
     /// When the replica cannot start.
     pub async fn start_again(&mut self, id: u64) {
+        // A process that another test is starting has a copy of the old listener until its `exec`.
+        let is_closed = async || TcpStream::connect(self.addresses[&id]).await.is_err();
+        eventually("the old listener to close", is_closed, |is_closed| {
+            *is_closed
+        })
+        .await;
         let node = Node::start(self.config(id)).await;
         self.running.insert(id, node.expect("the replica starts"));
     }
@@ -300,7 +306,7 @@ impl Cluster {
         AdminClient::new(self.replicas(&self.address(id).to_string()))
     }
 
-    /// The address for xDS clients of a running replica. Its port changes with each start.
+    /// The address for xDS clients of a running replica. It changes with each start.
     ///
     /// # Panics
     /// When the replica does not run.

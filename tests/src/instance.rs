@@ -11,6 +11,7 @@ use tonic::{Code, Request, Response, Status, transport};
 use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 
+use crate::address::unused_address;
 use crate::server::Server;
 
 /// A running instance. A test can kill it like a process: its connections and their calls break.
@@ -61,7 +62,7 @@ impl Instance {
     /// # Panics
     /// When no port is free.
     pub fn start(group: &str, id: &str) -> Instance {
-        Instance::start_at("127.0.0.1:0", group, id)
+        Instance::start_at(&unused_address().to_string(), group, id)
     }
 
     /// Starts an instance at an address. The address may belong to an instance that was just

@@ -19,7 +19,7 @@ pub struct Server {
 
 impl Server {
     /// Starts a server at an address, and passes its connections to `serve`. The address may belong
-    /// to a server that was just killed. Port 0 selects a free port.
+    /// to a server that was just killed.
     ///
     /// # Panics
     /// When the address does not become free.

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{Backend, Client, Status};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
-use crate::process::{Memory, Process, free_addresses};
+use crate::process::{Memory, Process, ReservedPorts};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -22,6 +22,7 @@ pub(crate) struct Cluster<'a> {
     directory: PathBuf,
     /// The addresses of each server, by the index of the server.
     addresses: Vec<Vec<SocketAddr>>,
+    ports: ReservedPorts,
     pub(crate) servers: Vec<Process>,
 }
 
@@ -34,7 +35,8 @@ impl<'a> Cluster<'a> {
         directory: &Path,
     ) -> Result<Self> {
         let per_server = backend.addresses_per_server();
-        let addresses = free_addresses(count * per_server)?;
+        let mut ports = ReservedPorts::default();
+        let addresses = ports.reserve(count * per_server)?;
         let mut cluster = Self {
             backend,
             directory: directory.to_owned(),
@@ -42,6 +44,7 @@ impl<'a> Cluster<'a> {
                 .chunks(per_server)
                 .map(<[SocketAddr]>::to_vec)
                 .collect(),
+            ports,
             servers: Vec::with_capacity(count),
         };
         for index in 0..count {
@@ -78,7 +81,7 @@ impl<'a> Cluster<'a> {
     /// Starts a server without a vote, adds it to the cluster, and waits until it is ready.
     pub(crate) async fn start_learner(&mut self) -> Result<()> {
         let (backend, index) = (self.backend, self.servers.len());
-        let own = free_addresses(backend.addresses_per_server())?;
+        let own = self.ports.reserve(backend.addresses_per_server())?;
         let (first, learner) = (self.addresses[0][0], own[0]);
         self.addresses.push(own);
         let server = self.spawn_with(index, |data| backend.learner_command(&self.addresses, data));

@@ -33,12 +33,17 @@ def until(what, seconds, probe, interval=1.0):
     return result
 
 
+# Sockets that do not listen. Linux assigns their ports to no other socket, and a server can still listen on them.
+RESERVATIONS = []
+
+
 def free_addresses(count):
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    addresses = [f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return addresses
+    sockets = [socket.socket() for _ in range(count)]
+    for reserved in sockets:
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+    RESERVATIONS.extend(sockets)
+    return [f"127.0.0.1:{reserved.getsockname()[1]}" for reserved in sockets]
 
 
 def listens(address):

@@ -1,7 +1,7 @@
 //! Clients that open more connections than a replica accepts.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -171,8 +171,16 @@ fn callers_leave_connections_for_the_other_replicas() {
     let directory = tempfile::tempdir().unwrap();
     // A replica reserves connections for the hosts of the other members. Here all members use
     // 127.0.0.1.
-    let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-    let addresses = free.map(|listener| listener.local_addr().unwrap().to_string());
+    // A socket that does not listen keeps other tests from getting the port.
+    let reserved = [(); 2].map(|()| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+        socket
+    });
+    let addresses = reserved
+        .each_ref()
+        .map(|socket| socket.local_addr().unwrap().to_string());
     let peers = format!("1={},2={}", addresses[0], addresses[1]);
     let start = |id: &str| {
         let data = directory.path().join(id);

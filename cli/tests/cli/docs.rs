@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_at_most;
 
 use crate::process::{TRIMTAB, bare, is_available, run};
@@ -79,6 +80,8 @@ fn variables_in_deployment_files_exist() {
 /// script started.
 fn run_script(page: &str, script: &str) {
     let directory = tempfile::tempdir().unwrap();
+    // The pages have fixed ports.
+    let script = &script.replace("127.0.0.1", &unused_address().ip().to_string());
     let output = tempfile::NamedTempFile::new().unwrap();
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
     let mut shell = bare("sh", &["-euc", script])

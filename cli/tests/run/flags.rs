@@ -71,7 +71,9 @@ async fn missing_program_has_the_exit_code_of_a_shell() {
 
 #[tokio::test]
 async fn program_does_not_start_while_another_process_has_its_address() {
-    let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let other = tokio::net::TcpListener::bind(unused_address())
+        .await
+        .unwrap();
     let address = other.local_addr().unwrap().to_string();
     let program = ["--address", &address, "--", "sh", "-c", "echo started >&2"];
     let (code, stderr) = run(&[&NAMED[..], &program].concat()).await;

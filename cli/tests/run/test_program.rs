@@ -19,6 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::PATIENCE;
 use trimtab_tls::Credentials;
 use trimtab_tls::accept::{AcceptOptions, accept};
@@ -54,7 +55,7 @@ pub(crate) struct TestProgram {
 
 impl Control {
     pub(crate) async fn open() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(unused_address()).await.unwrap();
         Self { listener }
     }
 

@@ -2,10 +2,10 @@
 //! The headers of each response name the release and the instance.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use trimtab_proto::v1::{InstanceDetail, InstanceStatus};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
 
@@ -19,34 +19,24 @@ pub(crate) const SERVICE: &str = "catalog";
 /// instance has its own loopback address.
 #[derive(Debug)]
 pub(crate) struct Instances {
-    port: u16,
     endpoints: String,
     directory: PathBuf,
     running: BTreeMap<String, Process>,
-    started: u8,
 }
 
 impl Instances {
     pub(crate) fn new(registry: &Registry, directory: &Path) -> Self {
-        let free = TcpListener::bind((Ipv4Addr::new(127, 0, 1, 1), 0)).expect("a free port");
         Instances {
-            port: free.local_addr().expect("bound").port(),
             endpoints: registry.endpoints(),
             directory: directory.to_owned(),
             running: BTreeMap::new(),
-            started: 0,
         }
-    }
-
-    pub(crate) fn port(&self) -> u16 {
-        self.port
     }
 
     /// Starts an instance, and waits until it is READY. `arguments` are further flags of
     /// `trimtab demo server`.
     pub(crate) fn start(&mut self, console: &Console, group: &str, id: &str, arguments: &[&str]) {
-        self.started += 1;
-        let listen = format!("127.0.1.{}:{}", self.started, self.port);
+        let listen = unused_address().to_string();
         let mut instance = command(TRIMTAB);
         instance.args(["demo", "server", SERVICE, group, id, "--listen", &listen]);
         instance.args(arguments);

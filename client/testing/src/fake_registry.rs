@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,6 +43,8 @@ pub struct FakeRegistry {
     address: SocketAddr,
     shared: Arc<Shared>,
     running: Option<Running>,
+    /// Keeps other tests from getting the port while the registry is stopped.
+    _reservation: Option<TcpSocket>,
 }
 
 #[derive(Debug)]
@@ -60,9 +62,16 @@ impl FakeRegistry {
     pub async fn start() -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         shared.state().cluster = CLUSTER;
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
+        let address = socket.local_addr()?;
+        // Only Linux lets a listener share its address with a socket that does not listen.
+        let reservation = cfg!(target_os = "linux").then_some(socket);
+        let listener = TcpListener::bind(address).await?;
         Ok(Self {
-            address: listener.local_addr()?,
+            address,
+            _reservation: reservation,
             running: Some(Running::start(listener, &shared)),
             shared,
         })

@@ -19,6 +19,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Client;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::PATIENCE;
 use trimtab_tests::process::{Process, Signal, command};
@@ -144,7 +145,7 @@ async fn an_http_caller_finds_instances_that_speak_no_grpc() {
 
 /// Starts an HTTP server that responds to each request with `says`. Returns its address.
 async fn serve_http(says: &'static str) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let listener = TcpListener::bind(unused_address()).await.expect("a port");
     let address = listener.local_addr().expect("bound").to_string();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {

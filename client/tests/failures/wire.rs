@@ -10,6 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Duration, sleep};
+use trimtab_tests::address::unused_address;
 
 /// How the proxy forwards bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +44,7 @@ struct Counts {
 
 impl Wire {
     pub async fn to(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(unused_address()).await.unwrap();
         let address = listener.local_addr().unwrap();
         let passage = watch::Sender::new(Passage::Clear);
         let counts = Arc::new(Counts::default());

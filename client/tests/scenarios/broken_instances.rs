@@ -20,6 +20,7 @@ use tower::ServiceExt;
 use trimtab_client::{Balancer, Client, Deadline};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 use trimtab_tests::traffic::get;
 
@@ -127,7 +128,7 @@ async fn listen<F>(serve: impl Fn(usize, TcpStream) -> F + Send + 'static) -> St
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         for number in 0.. {
@@ -386,7 +387,7 @@ async fn call_to_instance_that_hangs_ends_after_the_instance_was_removed() {
 /// A server that shuts down gracefully refuses new connections and finishes its calls.
 #[tokio::test]
 async fn slow_call_to_server_that_no_longer_listens_is_answered() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();

@@ -81,7 +81,7 @@ async fn dropped_client_leaves_no_task_when_the_registry_is_away() {
 /// The connection to an instance closes when the last balancer is dropped.
 #[tokio::test]
 async fn dropped_client_closes_its_connections() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let registry = FakeRegistry::start().await.unwrap();
     let catalog = FakeService::new("catalog").weight("v1", 10_000);

@@ -18,6 +18,7 @@ use tower::{Layer, ServiceExt};
 use trimtab_admin::change::Adjustment;
 use trimtab_client::Client;
 use trimtab_client::layer::ResolveLayer;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
 use trimtab_tests::instance::Instance;
@@ -32,7 +33,7 @@ struct Download {
 
 impl Download {
     async fn start(status: StatusCode) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(unused_address()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let finish = Arc::new(Notify::new());
         let finished = Arc::clone(&finish);

@@ -20,6 +20,7 @@ use trimtab_client::layer::{Resolve, ResolveLayer, ResponseBody};
 use trimtab_client::sticky::StickyKey;
 use trimtab_client::{Client, Error, PickInfo};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+use trimtab_tests::address::unused_address;
 
 /// An HTTP/1 server that responds with its name and the path of the request.
 struct Server {
@@ -31,7 +32,7 @@ struct Server {
 
 impl Server {
     async fn start(name: &'static str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = TcpListener::bind(unused_address()).await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let calls = Arc::new(AtomicU32::new(0));
         let status = Arc::new(AtomicU16::new(200));

@@ -12,6 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_client::{Client, Error, Registration as Registered, RegistrationBuilder};
 use trimtab_proto::v1 as wire;
+use trimtab_tests::address::unused_address;
 use wire::registration_server::{Registration, RegistrationServer};
 
 use trimtab_tests::eventually::until;
@@ -54,7 +55,7 @@ impl Liar {
             deregisters: Semaphore::new(Semaphore::MAX_PERMITS),
         });
         let service = Service(Arc::clone(&liar));
-        let server = Server::start("127.0.0.1:0", |incoming| {
+        let server = Server::start(&unused_address().to_string(), |incoming| {
             tonic::transport::Server::builder()
                 .add_service(RegistrationServer::new(service))
                 .serve_with_incoming(incoming)

@@ -12,6 +12,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 use trimtab_proto::v1 as wire;
+use trimtab_tests::address::unused_address;
 use wire::discovery_server::{Discovery, DiscoveryServer};
 use wire::watch_request::Kind as Ask;
 use wire::watch_response::Kind as Answer;
@@ -45,7 +46,7 @@ pub struct State {
 
 impl Registry {
     pub fn start() -> Self {
-        Self::replica("127.0.0.1:0", Arc::default())
+        Self::replica(&unused_address().to_string(), Arc::default())
     }
 
     pub fn replica(address: &str, state: Arc<State>) -> Self {

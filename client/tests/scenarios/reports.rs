@@ -72,7 +72,7 @@ async fn reported(
 /// Starts a server that answers each request with these bytes and closes the connection. `None`: it
 /// never answers.
 async fn raw_server(response: Option<&'static str>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {

@@ -16,6 +16,7 @@ use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 use trimtab_proto::v1 as wire;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually, until};
@@ -80,7 +81,7 @@ async fn only_the_identity_that_registered_gets_calls() {
     let cluster = Cluster::start_secure(1).await;
     let [catalog, thief, cart] =
         ["service/catalog", "service/thief", "service/cart"].map(|role| client(&cluster, role));
-    let mut instance = SecureInstance::start(&catalog, "127.0.0.1:0");
+    let mut instance = SecureInstance::start(&catalog, &unused_address().to_string());
     let address = instance.server.address();
     let _registration = catalog.register("catalog", "v1", &address).start().await;
     let calls = CatalogClient::new(cart.service("catalog").await.unwrap());
@@ -115,7 +116,10 @@ async fn operator_cannot_register_an_instance_that_serves_tls() {
 async fn caller_without_certificate_is_told_what_to_set() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
-    let instance = SecureInstance::start(&owner.build("127.0.0.1:1").unwrap(), "127.0.0.1:0");
+    let instance = SecureInstance::start(
+        &owner.build("127.0.0.1:1").unwrap(),
+        &unused_address().to_string(),
+    );
     let listed = wire::Instance {
         id: "a".to_owned(),
         group: "v1".to_owned(),
@@ -151,7 +155,7 @@ async fn certificates_and_their_ca_change_without_a_failed_call() {
     let roles = ["replica/1", "service/catalog", "service/cart"];
     let [_, catalog, cart] = roles.map(|role| client(&cluster, role));
     let start = async || {
-        let instance = SecureInstance::start(&catalog, "127.0.0.1:0");
+        let instance = SecureInstance::start(&catalog, &unused_address().to_string());
         let registration = catalog.register("catalog", "v1", instance.server.address());
         (instance, registration.start().await.unwrap())
     };
@@ -206,7 +210,7 @@ async fn service_with_its_own_ca_proves_its_host_name() {
     let instances = Instance::start_group("v1", 1);
     let own = Certificates::default();
     let credentials = own.credentials("service/catalog");
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(unused_address()).await.unwrap();
     let mut listed = ready(&instances);
     let plain = std::mem::replace(
         &mut listed[0].address,
@@ -267,7 +271,7 @@ async fn instance_without_tls_gets_no_calls_if_it_must_prove_an_identity() {
 async fn instance_refuses_a_revoked_caller_and_ends_its_connection() {
     let cluster = Cluster::start_secure(1).await;
     let catalog = client(&cluster, "service/catalog");
-    let instance = SecureInstance::start(&catalog, "127.0.0.1:0");
+    let instance = SecureInstance::start(&catalog, &unused_address().to_string());
     let registration = catalog.register("catalog", "v1", instance.server.address());
     let registration = registration.ttl(Duration::from_secs(3)).start();
     let _registration = registration.await.unwrap();
@@ -300,7 +304,7 @@ async fn instance_accepts_only_the_callers_that_it_allows() {
     let owner = owner.build("127.0.0.1:1").unwrap();
     let calls = Arc::new(AtomicU64::new(0));
     let service = CatalogServer::new(Service(Arc::clone(&calls)));
-    let server = Server::start("127.0.0.1:0", |incoming| {
+    let server = Server::start(&unused_address().to_string(), |incoming| {
         let incoming = owner.incoming(incoming);
         let incoming = incoming.allow(|caller| caller == "spiffe://trimtab/service/cart");
         let server = transport::Server::builder().add_service(service);
@@ -315,7 +319,10 @@ async fn instance_accepts_only_the_callers_that_it_allows() {
 async fn idle_connections_end_when_there_are_many() {
     let certificates = Certificates::default();
     let owner = Client::builder().tls_dir(certificates.of("service/catalog"));
-    let instance = SecureInstance::start(&owner.build("127.0.0.1:1").unwrap(), "127.0.0.1:0");
+    let instance = SecureInstance::start(
+        &owner.build("127.0.0.1:1").unwrap(),
+        &unused_address().to_string(),
+    );
     let mut idle = Vec::new();
     for _ in 0..=256 {
         let connected = TcpStream::connect(instance.server.address()).await;

@@ -8,6 +8,7 @@ use trimtab_client::{Balancer, Client, Error};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::v1 as wire;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::until;
 use trimtab_tests::instance::Instance;
 use wire::GroupState::Active;
@@ -62,7 +63,7 @@ async fn each_view_is_acknowledged_once_it_is_used() {
 #[tokio::test]
 async fn watch_resumes_at_another_replica_with_its_revision() {
     let mut first = Registry::start();
-    let second = Registry::replica("127.0.0.1:0", Arc::clone(&first.state));
+    let second = Registry::replica(&unused_address().to_string(), Arc::clone(&first.state));
     let v1 = Instance::start_group("v1", 1);
     first.state.publish(plain(10, &v1));
     let endpoints = format!("{},{}", first.endpoint(), second.endpoint());

@@ -1,6 +1,7 @@
 //! Commands and members for the tests of this folder.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use trimtab_registry::command::{Command, Register};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Ttl};
@@ -44,4 +45,15 @@ pub(super) fn founders(size: u64) -> BTreeMap<u64, Member> {
 
 pub(super) fn founded(size: u64) -> Membership {
     Membership::founded_by(&founders(size), 0)
+}
+
+/// A loopback address with port 0. On Linux its host is random, so no other test gets the same
+/// address after its listener is closed.
+pub(crate) fn own_host() -> SocketAddr {
+    let [a, b, c]: [u8; 3] = rand::random();
+    if cfg!(target_os = "linux") {
+        SocketAddr::from(([127, 128 | a, b, c.clamp(1, 254)], 0))
+    } else {
+        SocketAddr::from(([127, 0, 0, 1], 0))
+    }
 }

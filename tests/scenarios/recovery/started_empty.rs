@@ -9,6 +9,7 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::{Client, Registration};
 use trimtab_proto::v1::{ChangeKind, GroupWeight, Instance, KnownRoute, RegisterRequest, Route};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{PATIENCE, eventually};
 
@@ -66,7 +67,7 @@ async fn dark_group_gets_no_weight_after_the_registry_lost_its_data() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dark_group_gets_no_weight_though_most_endpoints_accept_connections_and_never_answer() {
     let cluster = Cluster::start(1).await;
-    let silent = [(); 4].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
+    let silent = [(); 4].map(|()| TcpListener::bind(unused_address()).expect("a free port"));
     let silent = silent
         .each_ref()
         .map(|listener| listener.local_addr().expect("bound"));

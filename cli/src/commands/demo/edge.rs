@@ -10,7 +10,7 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{CanaryShare, ShiftTarget};
 
-use super::processes::{Process, free_addresses, this_program};
+use super::processes::{Process, this_program};
 use super::report::Report;
 use super::scenario::{LOOK_INTERVAL, STEP_TIMEOUT, Scenario};
 use super::{NEW, OLD, SERVICE};
@@ -87,7 +87,7 @@ async fn start_stock_clients(scenario: &mut Scenario<'_>) -> Result<Process, Cli
     let script = directory.join("caller.py");
     fs::write(&script, CALLER)?;
 
-    let address = free_addresses(1)?.remove(0);
+    let address = scenario.processes.reserve_address()?;
     let edge = ["--for", "envoy", "--listen", &address];
     let config = bootstrap(&directory.join("envoy.json"), &endpoints, &edge).await?;
     let mut command = Command::new("envoy");

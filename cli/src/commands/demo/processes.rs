@@ -1,13 +1,14 @@
 //! The processes of a demo: replicas, servers and callers. All of them end with the demo.
 
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::net::TcpSocket;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -35,10 +36,6 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Longer than a demo.
 const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
-
-/// The maximum number of attempts to start the replicas. Another program may take a port before a
-/// replica does.
-const PORT_ATTEMPTS: usize = 5;
 
 /// The number of log lines that are quoted if a process fails.
 const QUOTED_LINES: usize = 3;
@@ -75,6 +72,7 @@ pub(super) struct Processes {
     /// The servers, each with its release.
     servers: Vec<(String, Process)>,
     callers: Vec<Caller>,
+    reservations: Vec<TcpSocket>,
     /// Whether the replicas serve xDS.
     has_xds: bool,
     /// Signs the certificates of all processes. `None`: without TLS.
@@ -86,16 +84,6 @@ pub(super) fn this_program<S: AsRef<str>>(arguments: &[S]) -> Result<Command, Cl
     let mut command = Command::new(std::env::current_exe()?);
     command.args(arguments.iter().map(AsRef::as_ref));
     Ok(command)
-}
-
-/// Returns addresses on loopback that are free now.
-pub(super) fn free_addresses(count: usize) -> Result<Vec<String>, CliError> {
-    let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-    // All ports stay bound until all are known, so that they differ.
-    let listeners = (0..count).map(bind).collect::<Result<Vec<_>, _>>()?;
-    let addresses = listeners.iter().map(TcpListener::local_addr);
-    let addresses = addresses.map(|address| Ok(address?.to_string()));
-    addresses.collect()
 }
 
 impl Process {
@@ -181,6 +169,7 @@ impl Processes {
             replicas: Vec::new(),
             servers: Vec::new(),
             callers: Vec::new(),
+            reservations: Vec::new(),
             has_xds,
         })
     }
@@ -235,13 +224,7 @@ impl Processes {
     /// Starts three replicas, and waits until all of them serve. Returns the address of the
     /// console.
     pub(super) async fn start_replicas(&mut self) -> Result<String, CliError> {
-        for attempt in 1..=PORT_ATTEMPTS {
-            match self.try_replicas(attempt).await {
-                Ok(()) => break,
-                Err(error) if attempt == PORT_ATTEMPTS => return Err(error),
-                Err(_) => self.replicas.clear(),
-            }
-        }
+        self.spawn_replicas().await?;
         let (url, serving) =
             console::start(self.registry()?, (Ipv4Addr::LOCALHOST, 0).into()).await?;
         // It ends with this process.
@@ -249,15 +232,30 @@ impl Processes {
         Ok(url.replacen("/?", &format!("/services/{SERVICE}?"), 1))
     }
 
-    async fn try_replicas(&mut self, attempt: usize) -> Result<(), CliError> {
-        let mut addresses = free_addresses(REPLICAS * 2)?;
+    /// Returns a free address on loopback. On Linux, the kernel assigns its port to no other socket
+    /// until the demo ends. So a killed replica can listen there again.
+    pub(super) fn reserve_address(&mut self) -> Result<String, CliError> {
+        let socket = TcpSocket::new_v4()?;
+        socket.set_reuseaddr(true)?;
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
+        let address = socket.local_addr()?.to_string();
+        // Only Linux lets a listener share its address with a socket that does not listen.
+        if cfg!(target_os = "linux") {
+            self.reservations.push(socket);
+        }
+        Ok(address)
+    }
+
+    async fn spawn_replicas(&mut self) -> Result<(), CliError> {
+        let addresses = (0..REPLICAS * 2).map(|_| self.reserve_address());
+        let mut addresses = addresses.collect::<Result<Vec<_>, _>>()?;
         let xds = addresses.split_off(REPLICAS);
         let peers = addresses.iter().zip(1..);
         let peers: Vec<String> = peers
             .map(|(address, id)| format!("{id}={address}"))
             .collect();
         for ((address, xds), id) in addresses.iter().zip(&xds).zip(1_u64..) {
-            let data = self.directory().join(format!("replica-{id}-{attempt}"));
+            let data = self.directory().join(format!("replica-{id}"));
             let mut arguments = vec![
                 "serve".to_owned(),
                 "--until-stdin-closes".to_owned(),

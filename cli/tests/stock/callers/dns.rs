@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use trimtab_tests::address::PORT;
 use trimtab_tests::process::command;
 
 use crate::callers::{Ground, RATE};
@@ -51,12 +52,12 @@ pub(crate) fn start(ground: &Ground<'_>, calls: &Calls) -> ByName {
         last: Vec::new(),
     };
     let over = Arc::new(AtomicBool::new(false));
-    let (calls, port, is_over) = (calls.clone(), ground.instances.port(), Arc::clone(&over));
+    let (calls, is_over) = (calls.clone(), Arc::clone(&over));
     let thread = std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
             let next = Instant::now() + Duration::from_secs(1) * BATCH / RATE;
             for address in resolver.ask() {
-                calls.note(call(&address, port));
+                calls.note(call(&address, PORT));
             }
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }

@@ -31,6 +31,7 @@ use crate::raft::config::ReplicaConfig;
 use crate::raft::snapshot_receiver::SnapshotReceiver;
 use crate::raft::storage::records::Identity;
 use crate::raft::storage::store::Storage;
+use crate::raft::testing::own_host;
 use crate::raft::transport::{LocalReplica, MESSAGE_BYTES_MAX, Peers};
 
 /// The `Peer` service of a replica, with Raft messages and snapshots only.
@@ -167,7 +168,7 @@ impl Cluster {
         let mut listeners = BTreeMap::new();
         let mut members = BTreeMap::new();
         for id in 1..=3 {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+            let listener = TcpListener::bind(own_host()).await.expect("binds");
             let address = listener.local_addr().expect("is bound");
             members.insert(id, address.to_string());
             listeners.insert(id, listener);

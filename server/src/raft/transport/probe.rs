@@ -33,10 +33,11 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::raft::testing::own_host;
 
     #[tokio::test]
     async fn process_has_ended_only_if_its_port_refuses_connections() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+        let listener = TcpListener::bind(own_host()).await.expect("binds");
         let address = listener.local_addr().expect("is bound").to_string();
         assert!(!has_process_ended(&address).await);
         drop(listener);

@@ -3,6 +3,7 @@
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::raft::testing::own_host;
 
 fn contact(address: &str, disk_id: u64) -> Member {
     let address = address.to_owned();
@@ -27,7 +28,7 @@ fn peers(address: &str) -> Peers {
 
 #[tokio::test]
 async fn refused_connection_is_reported_as_not_sent() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let listener = TcpListener::bind(own_host()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     drop(listener);
     let peers = peers(&address);
@@ -39,7 +40,7 @@ async fn refused_connection_is_reported_as_not_sent() {
 #[tokio::test]
 async fn missing_answer_is_reported_as_lost() {
     // This peer accepts connections and never answers.
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("binds");
+    let listener = TcpListener::bind(own_host()).await.expect("binds");
     let address = listener.local_addr().expect("is bound").to_string();
     let peers = peers(&address);
     let error = peers.replica_status(2).await.expect_err("no one answers");
