@@ -22,10 +22,22 @@ jobs:
           persist-credentials: false
           # With the tags, because .ci/protos compares with the latest release.
           fetch-depth: 0
-      # For the programs of the Kubernetes tests.
+      # For the programs that .ci/install takes from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
       # As root, because the script installs packages, and tests create network namespaces.
-      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
+      - run: sudo env CI=true "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
+
+  # The image has only Rust and a C compiler. So this job fails if `cargo test` needs another program.
+  readme:
+    runs-on: ubuntu-24.04
+    container: rust:slim
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: cargo run --locked -- demo
+      - run: cargo test --locked
 
   oldest-rust:
     runs-on: ubuntu-24.04
@@ -38,7 +50,7 @@ jobs:
         run: |
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal
-          cargo "+$version" build --workspace --all-targets --locked
+          cargo "+$version" build --workspace --features full --all-targets --locked
 
   fuzz-programs:
     runs-on: ubuntu-24.04

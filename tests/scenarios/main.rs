@@ -5,10 +5,19 @@
     clippy::panic,
     reason = "a test fails by panicking, and so does what sets it up"
 )]
+#![cfg_attr(
+    not(feature = "full"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "some helpers serve only the full tier"
+    )
+)]
 
 mod address_reuse;
 mod audit;
 mod balancing;
+#[cfg(feature = "full")]
 mod busy_clients;
 mod certificates;
 mod chain;
@@ -26,6 +35,7 @@ mod liveness;
 mod mass_expiry;
 mod members;
 mod policy;
+#[cfg(feature = "full")]
 mod read_load;
 mod recovery;
 mod register_batch;

@@ -153,6 +153,7 @@ async fn takes_messages(address: &str, to_replica: u64, cluster_id: u64) -> Resu
     answer.map(|_| ()).map_err(|status| status.code())
 }
 
+#[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
 async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     let files = TempDir::new().expect("a temporary directory");
@@ -282,6 +283,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
     node.shutdown().await;
 }
 
+#[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
 async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     let files = TempDir::new().expect("a temporary directory");
@@ -332,6 +334,7 @@ async fn restored_backup_lacks_later_changes_and_instances_register_again() {
     node.shutdown().await;
 }
 
+#[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
 async fn calls_reach_the_running_release_after_an_older_backup_is_restored() {
     let files = TempDir::new().expect("a temporary directory");
@@ -425,6 +428,7 @@ async fn a_snapshot_is_saved_at_any_replica_while_writes_go_on() {
     assert!(written.expect("ends").expect("no write failed") > 0);
 }
 
+#[cfg(feature = "full")]
 #[tokio::test(flavor = "multi_thread")]
 async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_with_it() {
     let files = TempDir::new().expect("a temporary directory");

@@ -59,7 +59,7 @@ fn generated_code_is_that_of_the_proto_files() {
     assert!(
         wrong.is_empty(),
         "these files differ from the .proto files: {wrong:#?}\nto update them: \
-         TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code"
+         TRIMTAB_BLESS=1 cargo test --test tidy -- generated_code"
     );
 }
 
@@ -77,7 +77,7 @@ fn generated_code_has_the_descriptors_of_the_public_api() {
     assert!(
         fs::read(&path).expect("readable") == encoded,
         "{} differs from the .proto files. To update it: \
-         TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code",
+         TRIMTAB_BLESS=1 cargo test --test tidy -- generated_code",
         path.display()
     );
 }

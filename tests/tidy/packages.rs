@@ -1,5 +1,6 @@
-//! Checks that the oldest Rust that README.md names is enough for all dependencies.
+//! Checks of the dependencies: the Rust that they need, and their features.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::process::Command;
 
@@ -35,6 +36,31 @@ fn no_dependency_needs_a_newer_rust_than_the_workspace() {
     let readme = fs::read_to_string(root().join("README.md")).expect("readable");
     let named = format!("Rust {ours}");
     assert!(readme.contains(&named), "README.md must name {named}");
+}
+
+/// With another feature, `cargo test` would compile a package again, and all that depend on it.
+#[test]
+fn tests_reuse_the_build_of_cargo_run() {
+    let packages = |edges: &str| -> BTreeSet<String> {
+        let tree = cargo(&[
+            "tree",
+            "--frozen",
+            "--prefix=none",
+            "--format={p} {f}",
+            edges,
+        ]);
+        tree.lines().map(|line| line.replace(" (*)", "")).collect()
+    };
+    let (of_run, of_test) = (
+        packages("--edges=no-dev"),
+        packages("--edges=normal,build,dev"),
+    );
+    assert!(of_run.len() > 100, "{of_run:?}");
+    let twice: Vec<_> = of_run.difference(&of_test).collect();
+    assert!(
+        twice.is_empty(),
+        "add their other features to tests/Cargo.toml: {twice:#?}"
+    );
 }
 
 fn cargo(arguments: &[&str]) -> String {

@@ -13,7 +13,7 @@ use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Process;
 use trimtab_tests::replica_processes::ReplicaProcesses;
 
-use crate::process::{Done, is_available, run, trimtab};
+use crate::process::{Done, run, trimtab};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -217,11 +217,9 @@ fn presented(address: &str, directory: &Path) -> String {
     shown[begin..end].to_owned()
 }
 
+#[cfg(feature = "full")]
 #[test]
 fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
-    if !is_available("openssl", &["version"]) {
-        return;
-    }
     let stage = Stage::start(&["TLS"]);
     let _instances = ["a", "b"].map(|id| stage.start_instance(id, Some("service/catalog")));
     let caller = stage.start_caller("shop", Some("service/shop"));

@@ -1,6 +1,4 @@
 //! HAProxy, unbound and dig as clients of the DNS port, with the configurations of docs/dns.md.
-//!
-//! A test is skipped if its program is missing, except in CI.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +14,7 @@ use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
 use trimtab_tests::process::Process;
 
 use crate::other_protocols::{ask, ask_over_tcp, ports};
-use crate::process::{Registry, TRIMTAB, bare, is_available, read_all};
+use crate::process::{Registry, TRIMTAB, bare, read_all};
 
 const DNS: &[&str] = &["--dns", "127.0.0.1:0"];
 
@@ -130,9 +128,6 @@ fn percent_of_v2(weights: &BTreeMap<u16, u32>) -> f64 {
 
 #[test]
 fn haproxy_gets_the_shares_of_the_groups_and_keeps_its_servers() {
-    if !is_available("haproxy", &["-v"]) {
-        return;
-    }
     for (v1, v2, percent) in [(40, 2, 50), (100, 100, 1), (2, 20, 5)] {
         let catalog = Catalog::start(v1, v2, percent);
         for payload in [512, 1_232] {
@@ -172,9 +167,6 @@ fn client_gets_the_same_srv_records_each_time_and_more_over_tcp() {
 
 #[test]
 fn unbound_resolves_a_service_with_a_replica_on_loopback() {
-    if !is_available("unbound", &["-V"]) {
-        return;
-    }
     let catalog = Catalog::start(40, 2, 50);
     let (file, address) = (catalog.registry.beside("unbound.conf"), unused_address());
     let replica = catalog.dns().replace(':', "@");
@@ -209,11 +201,6 @@ fn replica_on_all_addresses_responds_from_the_address_of_the_query() {
         "--fork",
         "--kill-child",
     ];
-    if !is_available("dig", &["-v"])
-        || !is_available("unshare", &[&namespace[..], &["ip", "link"]].concat())
-    {
-        return;
-    }
     let script = r#"
         ip link set lo up
         "$0" serve --data-dir "$1" --dns "$2:53" --insecure | {

@@ -11,13 +11,10 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_at_most;
 
-use crate::process::{TRIMTAB, bare, is_available, run};
+use crate::process::{TRIMTAB, bare, run};
 
 /// The time limit for all runnable blocks of a page together.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Programs in runnable blocks that a machine may not have, each with a flag that does nothing.
-const OPTIONAL_PROGRAMS: [(&str, &str); 2] = [("dig", "-v"), ("python3", "--version")];
 
 #[test]
 fn commands_in_pages_exist() {
@@ -39,16 +36,13 @@ fn commands_in_pages_exist() {
     assert!(checked.len() > 50, "{checked:#?}");
 }
 
+#[cfg(feature = "full")]
 #[test]
 fn runnable_blocks_of_pages_succeed() {
     for (page, text) in pages() {
         let blocks = blocks(&text).filter(|(language, _)| *language == "sh run");
         let script: String = blocks.map(|(_, block)| block).collect();
-        let can_run = OPTIONAL_PROGRAMS.iter().all(|(program, flag)| {
-            let is_used = script.split_whitespace().any(|word| word == *program);
-            !is_used || is_available(program, &[flag])
-        });
-        if !script.is_empty() && can_run {
+        if !script.is_empty() {
             run_script(&page, &script);
         }
     }

@@ -1,6 +1,6 @@
 //! Tests of the `trimtab` program: processes, exit codes and golden output.
 //!
-//! `TRIMTAB_BLESS=1 cargo test -p trimtab` updates the golden files.
+//! `TRIMTAB_BLESS=1 cargo test --test cli` updates the golden files.
 
 #![allow(
     clippy::unwrap_used,
@@ -8,32 +8,49 @@
     clippy::panic,
     reason = "what a test sets up must succeed; clippy knows test functions only"
 )]
+#![cfg_attr(
+    not(feature = "full"),
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "some helpers serve only the full tier"
+    )
+)]
 
 mod alarms;
+#[cfg(feature = "full")]
 mod certificates;
 mod changes;
-// Only Linux accepts all addresses of 127.0.0.0/8 without configuration.
-#[cfg(target_os = "linux")]
+#[cfg(feature = "full")]
 mod connection_limit;
+#[cfg(feature = "full")]
 mod demo;
+#[cfg(feature = "full")]
 mod dns_clients;
 mod docs;
 mod drains;
 mod environment;
 mod errors;
+#[cfg(feature = "full")]
 mod failing_replica;
+#[cfg(feature = "full")]
 mod frozen_replica;
 mod golden;
 mod help;
+#[cfg(feature = "full")]
 mod hung_caller;
+#[cfg(feature = "full")]
 mod hung_replica;
+#[cfg(feature = "full")]
 mod lost_callers;
 mod members;
 mod names;
+#[cfg(feature = "full")]
 mod one_endpoint;
+#[cfg(feature = "full")]
 mod one_truth;
 mod other_protocols;
-#[cfg(target_os = "linux")]
+#[cfg(feature = "full")]
 mod overload;
 mod process;
 mod read_commands;

@@ -1,6 +1,6 @@
 //! Runs `trimtab`: replicas, registrations and other commands.
 
-use std::io::{Read, Write, stderr};
+use std::io::Read;
 use std::process::{Command, Output, Stdio};
 use std::thread;
 use std::time::Duration;
@@ -31,23 +31,6 @@ pub(crate) fn bare(program: &str, arguments: &[&str]) -> Command {
         .env("TRIMTAB_LOG", "warn")
         .stdin(Stdio::null());
     command
-}
-
-/// Whether a program succeeds with these arguments. If not, the caller skips its test, because the
-/// tests must pass with only Rust and a C compiler. In CI, a missing program is a failure.
-pub(crate) fn is_available(program: &str, arguments: &[&str]) -> bool {
-    let ended = bare(program, arguments).output();
-    if ended.is_ok_and(|ended| ended.status.success()) {
-        return true;
-    }
-    assert!(std::env::var_os("CI").is_none(), "{program} does not run");
-    let test = thread::current().name().unwrap_or("a test").to_owned();
-    // Do not use `eprintln`, because libtest captures it.
-    let _closed = writeln!(
-        stderr(),
-        "NOTICE: SKIPPED in {test}: {program} does not run"
-    );
-    false
 }
 
 /// Starts `trimtab`. It is killed when the result is dropped.

@@ -12,6 +12,7 @@ use crate::process::{Done, Registry, trimtab};
 mod answers;
 mod caller;
 mod checks;
+#[cfg(feature = "full")]
 mod outages;
 mod steering;
 

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::replica_processes::ReplicaProcesses;
 
-use crate::process::{Done, is_available, run, trimtab};
+use crate::process::{Done, run, trimtab};
 
 mod kubernetes_secrets;
 mod small_roles;
@@ -196,11 +196,9 @@ pub(crate) fn openssl(address: &str, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&printed).into_owned()
 }
 
+#[cfg(feature = "full")]
 #[test]
 fn every_port_refuses_clients_without_a_valid_certificate() {
-    if !is_available("openssl", &["version"]) {
-        return;
-    }
     let cluster = SecureCluster::start_with(&["--revoked", "service/cart"]);
     cluster.issue("service/cart", "cart");
     let others = Certificates::default();

@@ -1,6 +1,7 @@
 //! `trimtab snapshot`: saves, inspects and restores the state of a registry.
 
 mod damaged_log;
+#[cfg(feature = "full")]
 mod faults;
 mod unix_habits;
 

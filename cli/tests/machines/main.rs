@@ -3,7 +3,7 @@
 //! docs/internals/machines.md describes the scenarios and the checks. The replicas run
 //! `trimtab serve`. All other processes of a scenario run this test program: see `parts`.
 //!
-//! `cargo test -p trimtab --test machines [NAME]` runs the scenarios whose name contains NAME.
+//! `cargo full --test machines [NAME]` runs the scenarios whose name contains NAME.
 
 #![allow(
     clippy::expect_used,
@@ -32,6 +32,6 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.as_slice() {
         [play, part] if play == parts::PLAY => parts::play(part),
-        _ => runner::run(&arguments),
+        _ => runner::run(),
     }
 }

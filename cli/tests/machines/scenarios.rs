@@ -18,17 +18,8 @@ use std::path::Path;
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
     /// Runs the scenario, with its logs and records in this directory. Panics when the scenario
-    /// fails.
-    pub(crate) play: fn(&Path) -> Ended,
-}
-
-/// The result of a scenario that did not fail.
-#[derive(Debug)]
-pub(crate) enum Ended {
-    /// The scenario passed. The text summarizes the measurements and the checked events.
-    Well(String),
-    /// This machine cannot run the scenario. The text is the reason.
-    Skipped(String),
+    /// fails. Returns a summary of the measurements and the checked events.
+    pub(crate) play: fn(&Path) -> String,
 }
 
 /// All scenarios, the longest first.

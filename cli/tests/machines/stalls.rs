@@ -1,7 +1,7 @@
 //! Detects stalls of this machine: the virtual machine is paused, or the machine is too busy to run
 //! this process.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -38,15 +38,4 @@ pub(crate) fn within(from: u64, to: u64) -> u64 {
         .iter()
         .map(|(begun, ended)| (*ended).min(to).saturating_sub((*begun).max(from)));
     overlaps.sum()
-}
-
-/// The total duration of the stalls since `begun`.
-pub(crate) fn since(begun: Instant) -> Duration {
-    let now = clock::now();
-    Duration::from_micros(within(now.saturating_sub(micros(begun.elapsed())), now))
-}
-
-/// The total duration of all stalls, in microseconds.
-pub(crate) fn total() -> u64 {
-    within(0, u64::MAX)
 }

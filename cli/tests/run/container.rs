@@ -1,23 +1,16 @@
 //! `trimtab run` as process 1 of a container. The test creates only the PID namespace of a
 //! container.
 
-use std::process::Command as Try;
-
 use rustix::process::Signal;
 use tokio::process::Command;
 
 use crate::fixture::Fixture;
 use crate::supervisor::Supervisor;
-use crate::test_program::{skip, works};
 
 const UNSHARE: [&str; 4] = ["--pid", "--fork", "--mount-proc", "--kill-child"];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn process_1_reaps_orphans_and_is_the_last_to_end() {
-    if !works(Try::new("unshare").args(UNSHARE).arg("true")) {
-        skip("process namespaces need unshare and the right to use it");
-        return;
-    }
     let fixture = Fixture::open().await;
     let mut command = Command::new("unshare");
     command

@@ -4,9 +4,8 @@
 //! The program is this test binary, so that no other binary must be built.
 
 use std::env;
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -309,15 +308,4 @@ fn zombies_of_process_1() -> usize {
             rest.starts_with("Z 1 ")
         })
         .count()
-}
-
-/// Prints to stderr that a test is skipped, and what it needs.
-pub(crate) fn skip(what: &str) {
-    let _ = writeln!(std::io::stderr(), "skipped: {what}");
-}
-
-/// Whether the command succeeds on this machine.
-pub(crate) fn works(command: &mut Command) -> bool {
-    let quiet = command.stdout(Stdio::null()).stderr(Stdio::null());
-    quiet.status().is_ok_and(|status| status.success())
 }

@@ -15,7 +15,6 @@ use std::path::Path;
 pub(crate) use crate::callers::edge::Edge;
 use crate::calls::Calls;
 use crate::installs::Installs;
-use crate::instances::Instances;
 use crate::registry::Registry;
 use crate::table::Column;
 
@@ -56,7 +55,6 @@ pub(crate) struct Caller {
 pub(crate) struct Ground<'a> {
     pub(crate) installs: &'a Installs,
     pub(crate) registry: &'a Registry,
-    pub(crate) instances: &'a Instances,
     pub(crate) directory: &'a Path,
 }
 

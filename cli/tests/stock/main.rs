@@ -1,11 +1,10 @@
 //! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, Envoy and `dig`. The
 //! client crate of Trimtab runs beside them.
 //!
-//! `cli/tests/stock/install` installs the clients. If one is missing, this program reports it and
-//! skips all scenarios. Scenarios add rows to the table in docs/xds.md. `TRIMTAB_BLESS=1` writes
-//! it.
+//! `cli/tests/stock/install` installs the clients. Scenarios add rows to the table in docs/xds.md.
+//! `TRIMTAB_BLESS=1` writes it.
 //!
-//! `cargo test --workspace --test stock [NAME]` runs the scenarios whose names contain NAME.
+//! `cargo full --test stock [NAME]` runs the scenarios whose names contain NAME.
 
 #![allow(
     clippy::expect_used,
@@ -33,6 +32,5 @@ mod table;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let arguments: Vec<String> = std::env::args().skip(1).collect();
-    runner::run(&arguments)
+    runner::run()
 }

@@ -55,7 +55,6 @@ impl Stage {
         Ground {
             installs,
             registry: &self.registry,
-            instances: &self.instances,
             directory: &self.directory,
         }
     }

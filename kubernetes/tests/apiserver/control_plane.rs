@@ -31,12 +31,9 @@ pub(crate) struct ControlPlane {
 }
 
 fn program(name: &str) -> PathBuf {
-    Path::new(ROOT).join("target/kubernetes/bin").join(name)
-}
-
-pub(crate) fn missing_program() -> Option<PathBuf> {
-    let programs = ["etcd", "kube-apiserver", "kubectl", "helm"].map(program);
-    programs.into_iter().find(|path| !path.exists())
+    let path = Path::new(ROOT).join("target/kubernetes/bin").join(name);
+    assert!(path.exists(), "there is no {path:?}. Run .ci/install");
+    path
 }
 
 impl ControlPlane {

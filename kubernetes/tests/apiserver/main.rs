@@ -1,16 +1,14 @@
 //! Tests of `trimtab-kubernetes` against a real kube-apiserver and a real registry.
 //!
 //! There is no kubelet: the scenarios write the status of each Pod. The sync has the rights that
-//! the chart gives it. `deploy/kubernetes/tests/install` installs the programs. Without them, this
-//! program says that it skips all scenarios. In CI, it fails.
+//! the chart gives it. `deploy/kubernetes/tests/install` installs the programs.
 //!
-//! `cargo test --workspace --test apiserver [NAME]` runs the scenarios whose names contain NAME.
+//! `cargo full --test apiserver [NAME]` runs the scenarios whose names contain NAME.
 
 #![allow(
     clippy::expect_used,
     clippy::panic,
     clippy::print_stdout,
-    clippy::print_stderr,
     reason = "a test fails by panicking, and tells how it went"
 )]
 
@@ -23,10 +21,12 @@ mod stage;
 
 use std::path::Path;
 use std::process::ExitCode;
-use std::thread;
-use std::time::Instant;
+use std::sync::{Arc, LazyLock};
 
 use futures_util::future::LocalBoxFuture;
+use libtest_mimic::{Arguments, Trial};
+use tokio::runtime::Runtime;
+use trimtab_tests::time_limit;
 
 use crate::control_plane::ControlPlane;
 
@@ -52,49 +52,21 @@ const SCENARIOS: &[(&str, Scenario)] = scenarios![
 ];
 
 fn main() -> ExitCode {
-    let (flags, names): (Vec<String>, Vec<String>) = std::env::args()
-        .skip(1)
-        .partition(|argument| argument.starts_with('-'));
-    let has = |flag: &str| flags.iter().any(|given| given == flag);
-    let is_meant = |name: &str| names.is_empty() || names.iter().any(|part| name.contains(part));
-    let chosen = Vec::from_iter(SCENARIOS.iter().filter(|(name, _)| is_meant(name)));
-    if chosen.is_empty() || has("--ignored") {
-        return ExitCode::SUCCESS;
-    }
-    if has("--list") {
-        chosen.iter().for_each(|(name, _)| println!("{name}: test"));
-        return ExitCode::SUCCESS;
-    }
-    if let Some(missing) = control_plane::missing_program() {
-        eprintln!(
-            "NOTICE: {} scenarios with an apiserver SKIPPED: there is no {}; \
-             deploy/kubernetes/tests/install installs it",
-            chosen.len(),
-            missing.display()
-        );
-        return ExitCode::from(u8::from(std::env::var_os("CI").is_some()));
-    }
-
-    let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("apiserver");
-    let plane = &ControlPlane::start(&directory);
-    let failed = thread::scope(|scope| {
-        let start = |&&(name, scenario): &&(&'static str, Scenario)| {
-            let thread = thread::Builder::new().name(name.to_owned());
-            let thread = thread.spawn_scoped(scope, move || run(name, scenario, plane));
-            thread.expect("a thread")
-        };
-        let threads = Vec::from_iter(chosen.iter().map(start));
-        let results = threads.into_iter().map(|thread| thread.join());
-        results.filter(Result::is_err).count()
+    let mut arguments = Arguments::from_args();
+    arguments.test_threads.get_or_insert(SCENARIOS.len());
+    // The first scenario starts it, so `--list` needs no programs.
+    let plane = Arc::new(LazyLock::new(|| {
+        let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("apiserver");
+        println!("logs are in {}", directory.display());
+        ControlPlane::start(&directory)
+    }));
+    let trials = SCENARIOS.iter().map(|&(name, scenario)| {
+        let plane = Arc::clone(&plane);
+        Trial::test(name, move || {
+            time_limit::restart(name);
+            Runtime::new()?.block_on(scenario(&plane));
+            Ok(())
+        })
     });
-    let (passed, logs) = (chosen.len() - failed, directory.display());
-    println!("\napiserver: {passed} passed, {failed} failed; logs: {logs}");
-    ExitCode::from(u8::from(failed > 0))
-}
-
-fn run(name: &str, scenario: Scenario, plane: &ControlPlane) {
-    let started = Instant::now();
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(scenario(plane));
-    println!("{name} ... ok, {:.1?}", started.elapsed());
+    libtest_mimic::run(&arguments, trials.collect()).exit_code()
 }

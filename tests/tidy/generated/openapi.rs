@@ -47,7 +47,7 @@ fn generated_code_has_the_description_of_the_http_api() {
     assert!(
         fs::read_to_string(&path).expect("readable") == text,
         "{} is outdated. To update it: \
-         TRIMTAB_BLESS=1 cargo test --workspace --test tidy -- generated_code",
+         TRIMTAB_BLESS=1 cargo test --test tidy -- generated_code",
         path.display()
     );
 }

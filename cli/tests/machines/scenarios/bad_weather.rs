@@ -6,16 +6,13 @@ use std::time::Duration;
 
 use crate::network::{self, Weather};
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage, ZONES};
 
 const LOST_PERCENT: u32 = 20;
 const DELAY_MS: u32 = 10;
 
-pub(super) fn play(directory: &Path) -> Ended {
-    let Some(weather) = network::weather() else {
-        return Ended::Skipped("neither tc netem nor iptables can lose packets here".to_owned());
-    };
+pub(super) fn play(directory: &Path) -> String {
+    let weather = network::weather().expect("tc netem or iptables, to lose packets");
     let setting = Setting {
         // After packet loss, TCP retransmits keepalives with growing delays.
         ttl: Duration::from_secs(12),
@@ -39,5 +36,5 @@ pub(super) fn play(directory: &Path) -> Ended {
             format!("{LOST_PERCENT} % lost (iptables; no netem here, so none was late)")
         }
     };
-    Ended::Well(format!("{how}; {counts}"))
+    format!("{how}; {counts}")
 }

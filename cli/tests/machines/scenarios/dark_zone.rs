@@ -6,12 +6,11 @@ use std::path::Path;
 use trimtab_tests::eventually::wait_until;
 
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage, ZONES};
 
 const DARK: &str = ZONES[1];
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let setting = Setting {
         // Mass-expiry protection of a zone needs at least 3 silent instances. With this setting, a
         // zone has 4.
@@ -31,7 +30,7 @@ pub(super) fn play(directory: &Path) -> Ended {
         stage.network.mend(&host(id), DARK);
     }
     wait_until("all instances to be ready", || of_zone(&stage, "ready"));
-    Ended::Well(stage.finish().to_string())
+    stage.finish().to_string()
 }
 
 /// Returns `Some` if all instances of the zone have this status and all other instances are ready.

@@ -5,10 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let stage = Stage::new(directory, Setting::default());
     let leader = stage.leader();
     let others = stage.replicas.others(&[leader]);
@@ -33,7 +32,5 @@ pub(super) fn play(directory: &Path) -> Ended {
         stage.network.unsilence(&host(leader), &host(*other));
     }
     let counts = stage.finish();
-    Ended::Well(format!(
-        "changes went on after {deaf:.1?} deaf, {mute:.1?} mute; {counts}"
-    ))
+    format!("changes went on after {deaf:.1?} deaf, {mute:.1?} mute; {counts}")
 }

@@ -9,13 +9,12 @@ use std::time::Duration;
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
 
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
 /// The size of the disk of each replica. The data of this scenario needs only a small part of it.
 const DISK: &str = "32m";
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::empty(directory, Setting::default());
     stage.replicas.on_small_disks(DISK);
     stage.start_replicas();
@@ -52,9 +51,7 @@ pub(super) fn play(directory: &Path) -> Ended {
         .said(leader, "the disk works again; this replica continues");
     assert_eq!(returns, 1, "replica {leader} must continue exactly once");
     let counts = stage.finish();
-    Ended::Well(format!(
-        "{why:?}, changes went on after {outage:.1?}; {counts}"
-    ))
+    format!("{why:?}, changes went on after {outage:.1?}; {counts}")
 }
 
 /// Writes a file until the disk is full.

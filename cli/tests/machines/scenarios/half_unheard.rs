@@ -4,13 +4,12 @@
 use std::path::Path;
 
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage, ZONES};
 
 /// The zones without a connection to the leader. They have two thirds of the instances.
 const UNHEARD: [&str; 2] = [ZONES[0], ZONES[1]];
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::new(directory, Setting::default());
     stage.steady = stage.replicas.ids();
     let leader = stage.leader();
@@ -22,5 +21,5 @@ pub(super) fn play(directory: &Path) -> Ended {
     for zone in UNHEARD {
         stage.network.mend(&host(leader), zone);
     }
-    Ended::Well(stage.finish().to_string())
+    stage.finish().to_string()
 }

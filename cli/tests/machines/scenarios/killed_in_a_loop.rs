@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use trimtab_tests::eventually::wait_until;
 
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
 /// The duration of the loop.
 const TIME: Duration = Duration::from_secs(15);
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::new(directory, Setting::default());
     let until_then = Instant::now() + TIME;
     let mut kills = 0;
@@ -33,7 +32,7 @@ pub(super) fn play(directory: &Path) -> Ended {
         stage.replicas.start(&stage.network, id);
     }
     let counts = stage.finish();
-    Ended::Well(format!("{kills} kills; {counts}"))
+    format!("{kills} kills; {counts}")
 }
 
 /// Waits until a restarted replica answers. It answers only when it has caught up.

@@ -5,10 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::new(directory, Setting::default());
     let leader = stage.leader();
     let others = stage.replicas.others(&[leader]);
@@ -21,5 +20,5 @@ pub(super) fn play(directory: &Path) -> Ended {
     stage.let_run(Duration::from_secs(5));
     stage.network.plug(&host(leader));
     let counts = stage.finish();
-    Ended::Well(format!("changes went on after {outage:.1?}; {counts}"))
+    format!("changes went on after {outage:.1?}; {counts}")
 }

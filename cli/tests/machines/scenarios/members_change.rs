@@ -7,7 +7,6 @@ use std::time::Duration;
 use trimtab_tests::eventually::wait_until;
 
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
 /// The id of the new replica. The first replicas have the ids 1 to 3.
@@ -17,7 +16,7 @@ const NEW: u64 = 4;
 /// hundred calls.
 const BETWEEN: Duration = Duration::from_secs(2);
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::new(directory, Setting::default());
     stage.network.add(&host(NEW)).expect("the host is created");
     stage.replicas.join(&stage.network, NEW);
@@ -35,9 +34,7 @@ pub(super) fn play(directory: &Path) -> Ended {
     stage.let_run(BETWEEN);
     assert_ne!(stage.leader(), removed);
     let counts = stage.finish();
-    Ended::Well(format!(
-        "replica {NEW} for {removed}, changes went on after {outage:.1?}; {counts}"
-    ))
+    format!("replica {NEW} for {removed}, changes went on after {outage:.1?}; {counts}")
 }
 
 /// Repeats a `trimtab cluster` command until it succeeds.

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let setting = Setting {
         ttl: Duration::from_secs(3),
         // A short hold: mass-expiry protection alone would not keep the instances registered.
@@ -32,5 +31,5 @@ pub(super) fn play(directory: &Path) -> Ended {
     stage.let_run(setting.ttl.mul_f64(2.0));
     stage.replicas.signal(follower, Signal::CONT);
     let counts = stage.finish();
-    Ended::Well(format!("changes went on after {outage:.1?}; {counts}"))
+    format!("changes went on after {outage:.1?}; {counts}")
 }

@@ -8,10 +8,9 @@ use trimtab_tests::eventually::wait_until;
 
 use crate::clock;
 use crate::replicas::host;
-use crate::scenarios::Ended;
 use crate::stage::{Setting, Stage};
 
-pub(super) fn play(directory: &Path) -> Ended {
+pub(super) fn play(directory: &Path) -> String {
     let mut stage = Stage::new(directory, Setting::default());
     let kept = stage.leader();
     let others = stage.replicas.others(&[kept]);
@@ -47,7 +46,5 @@ pub(super) fn play(directory: &Path) -> Ended {
     let outage = stage.changes_go_on();
     let counts = stage.finish();
     let without = Duration::from_micros(back - lost);
-    Ended::Well(format!(
-        "{without:.1?} without quorum, changes went on {outage:.1?} after; {counts}"
-    ))
+    format!("{without:.1?} without quorum, changes went on {outage:.1?} after; {counts}")
 }

@@ -26,7 +26,6 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let ground = Ground {
         installs,
         registry: &stage.registry,
-        instances: &stage.instances,
         directory,
     };
     for client in [GRPC_JS_XDS_1_14_0, GRPC_JS_XDS] {

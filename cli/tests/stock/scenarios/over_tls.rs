@@ -11,7 +11,7 @@ use crate::callers::probe::{Probe, Request, Setup};
 use crate::callers::{Ground, Kind};
 use crate::calls::{Call, now};
 use crate::installs::Installs;
-use crate::instances::{Instances, SERVICE};
+use crate::instances::SERVICE;
 use crate::registry::{Registry, TRIMTAB};
 use crate::table::{self, Cell};
 
@@ -30,7 +30,6 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let registry = Registry::start_secure(directory);
     let ground = Ground {
         installs,
-        instances: &Instances::new(&registry, directory),
         registry: &registry,
         directory,
     };
@@ -88,10 +87,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 /// A certificate expires. All calls are made in its grace period.
 pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let mut registry = Registry::start_secure(directory);
-    let instances = Instances::new(&registry, directory);
     let ground = Ground {
         installs,
-        instances: &instances,
         registry: &registry,
         directory,
     };
@@ -131,7 +128,6 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     registry.tls = cart;
     let ground = Ground {
         installs,
-        instances: &instances,
         registry: &registry,
         directory,
     };

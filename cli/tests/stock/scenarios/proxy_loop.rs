@@ -18,7 +18,6 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let ground = Ground {
         installs,
         registry: &stage.registry,
-        instances: &stage.instances,
         directory,
     };
     let edge = Edge::start(&ground, "edge");

@@ -19,7 +19,6 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let ground = Ground {
         installs,
         registry: &stage.registry,
-        instances: &stage.instances,
         directory,
     };
     let _envoy = edge::run(&ground, "edge", &address, &[SERVICE]);

@@ -148,16 +148,16 @@ fn explained() -> Explanation {
     picker.explain("catalog", now)
 }
 
-/// Compares `text` with a file. Writes the file if `UPDATE_GOLDEN` is set.
+/// Compares `text` with a file. Writes the file if `TRIMTAB_BLESS` is set.
 fn is_golden(name: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("src/explain")
         .join(name);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
         std::fs::write(&path, text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
-    assert_eq!(text, golden, "UPDATE_GOLDEN=1 writes {}", path.display());
+    assert_eq!(text, golden, "TRIMTAB_BLESS=1 writes {}", path.display());
 }
 
 #[test]

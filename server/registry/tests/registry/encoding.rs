@@ -1,7 +1,7 @@
 //! The encoding of commands and snapshots. Replicas of other releases read these bytes from their
 //! logs.
 //!
-//! If a test fails because a field or a command is new, run it with `UPDATE_GOLDEN=1`. After a
+//! If a test fails because a field or a command is new, run it with `TRIMTAB_BLESS=1`. After a
 //! release, no other change of the bytes is allowed.
 
 use std::path::PathBuf;
@@ -147,12 +147,12 @@ fn pinned(name: &str, values: &[Vec<u8>]) {
     pinned_text(&format!("{name}.hex"), &hex.join("\n"));
 }
 
-/// Compares a text with a golden file. Writes the file first if `UPDATE_GOLDEN` is set.
+/// Compares a text with a golden file. Writes the file first if `TRIMTAB_BLESS` is set.
 fn pinned_text(file: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("tests/golden")
         .join(file);
-    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
         std::fs::write(&path, text).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
