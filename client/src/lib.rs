@@ -192,6 +192,7 @@ mod balancer;
 mod call;
 mod client;
 mod client_inner;
+mod connect_timeout;
 mod endpoint;
 mod endpoint_picker;
 mod error;
@@ -209,7 +210,7 @@ pub use balancer::{Balancer, BalancerBuilder, ViewSource};
 pub use call::{Deadline, Idempotent, PickInfo, RetryPolicy};
 pub use client::{Client, ClientBuilder};
 pub use endpoint_picker::{EndpointPicker, PickedEndpoint};
-pub use error::{AttemptError, AttemptErrors, Error};
+pub use error::{AttemptError, AttemptErrors, Error, ErrorDetails, Reason, Refusal};
 pub use registration::{
     DRAIN_TIMEOUT, Drained, Protocol, Readiness, Registration, RegistrationBuilder,
 };

@@ -1,45 +1,52 @@
-//! A TCP load balancer.
+//! A TCP load balancer, which can be slow.
 
-use std::net::SocketAddr;
+use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::copy_bidirectional;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, Runtime};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::time::sleep;
+use tokio_stream::StreamExt;
+use tonic::transport::server::TcpIncoming;
 
 use crate::address::unused_address;
+use crate::server::Server;
 
 /// Passes each new connection to the next target. Dropping it closes its port and all its
 /// connections.
-///
-/// It has its own runtime, so use it in tests that are not async.
 #[derive(Debug)]
 pub struct Proxy {
-    address: SocketAddr,
+    server: Server,
     /// The first target gets the next connection.
     targets: Arc<Mutex<Vec<String>>>,
-    _runtime: Runtime,
+}
+
+/// How slow each connection of a proxy is.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Slowness {
+    /// The time until the first bytes pass.
+    pub handshake: Duration,
+    /// The speed in each direction. `None`: no limit.
+    pub bytes_per_second: Option<u32>,
 }
 
 impl Proxy {
     /// Starts a proxy at an unused address.
-    ///
-    /// # Panics
-    /// When it cannot listen.
     pub fn start(targets: &[&str]) -> Proxy {
-        let mut runtime = Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(1).enable_all().build();
-        let runtime = runtime.expect("a runtime");
-        let address = unused_address();
-        let listener = runtime.block_on(TcpListener::bind(address));
+        Proxy::start_slow(targets, Slowness::default())
+    }
+
+    /// As [`Proxy::start`], with slow connections.
+    pub fn start_slow(targets: &[&str], slowness: Slowness) -> Proxy {
         let shared = Arc::default();
-        let listener = listener.expect("a free address");
-        runtime.spawn(accept(listener, Arc::clone(&shared)));
+        let serve = |incoming| accept(incoming, Arc::clone(&shared), slowness);
         let proxy = Proxy {
-            address,
+            server: Server::start(&unused_address().to_string(), serve),
             targets: shared,
-            _runtime: runtime,
         };
         proxy.set_targets(targets);
         proxy
@@ -47,7 +54,7 @@ impl Proxy {
 
     /// The address that the proxy listens on.
     pub fn address(&self) -> String {
-        self.address.to_string()
+        self.server.address()
     }
 
     /// Replaces the targets of new connections. The next connection goes to the first of them.
@@ -57,18 +64,39 @@ impl Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, targets: Arc<Mutex<Vec<String>>>) {
-    while let Ok((mut client, _)) = listener.accept().await {
+async fn accept(
+    mut incoming: TcpIncoming,
+    targets: Arc<Mutex<Vec<String>>>,
+    slowness: Slowness,
+) -> Result<(), Infallible> {
+    while let Some(Ok(mut client)) = incoming.next().await {
         let mut targets = targets.lock();
         let Some(target) = targets.first().cloned() else {
             continue;
         };
         targets.rotate_left(1);
         tokio::spawn(async move {
+            sleep(slowness.handshake).await;
             let mut server = TcpStream::connect(target).await?;
-            client.set_nodelay(true)?;
             server.set_nodelay(true)?;
-            copy_bidirectional(&mut client, &mut server).await
+            let (from_client, to_client) = client.split();
+            let (from_server, to_server) = server.split();
+            tokio::try_join!(
+                copy(from_client, to_server, slowness),
+                copy(from_server, to_client, slowness)
+            )
         });
     }
+    Ok(())
+}
+
+async fn copy(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, slowness: Slowness) -> io::Result<()> {
+    let mut buffer = vec![0; 8 << 10];
+    while let length @ 1.. = from.read(&mut buffer).await? {
+        to.write_all(&buffer[..length]).await?;
+        if let Some(speed) = slowness.bytes_per_second {
+            sleep(Duration::from_secs(length as u64) / speed).await;
+        }
+    }
+    to.shutdown().await
 }

@@ -18,14 +18,15 @@ use tokio_util::sync::CancellationToken;
 use trimtab_client_core::backoff::Backoff;
 use trimtab_client_core::balance::endpoint_stats::{ConnectionState, EndpointStats};
 
+use crate::connect_timeout::ConnectTimeout;
 use crate::endpoint::Connection;
 use crate::endpoint::connection_set::{ConnectionSet, StreamPermit};
 use crate::endpoint::http2::{Http2, open};
 use crate::endpoint::open_connections::ClosedEndpoints;
 use crate::endpoint::tls::InstanceTls;
 
-/// The time limit of an attempt to connect. Calls may wait for it.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest time limit of an attempt to connect.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 
 /// Bounds of the delay between attempts.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
@@ -48,7 +49,8 @@ const QUIET_SECONDS: u32 = 5;
 /// While the server sends nothing, the time between such tests doubles, up to this maximum.
 const QUIET_SECONDS_MAX: u32 = 60;
 
-/// A server hangs if it sends nothing on a new connection within this time.
+/// A server hangs if it sends nothing on a new connection within this time, or within the time
+/// limit to connect if that is longer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The protocol of calls.
@@ -78,6 +80,7 @@ pub(crate) struct Subchannel {
     heard: Arc<AtomicBool>,
     /// One permit, for a lookup of the host name.
     lookup: Arc<Semaphore>,
+    connect_timeout: ConnectTimeout,
     retry_now: Notify,
     unreachable: Notify,
     closing: CancellationToken,
@@ -147,6 +150,7 @@ impl Subchannel {
             connections: Arc::new(connections),
             heard: Arc::default(),
             lookup: Arc::new(Semaphore::new(1)),
+            connect_timeout: ConnectTimeout::new(CONNECT_TIMEOUT_MAX),
             retry_now: Notify::new(),
             unreachable: Notify::new(),
             closing: CancellationToken::new(),
@@ -183,17 +187,21 @@ impl Subchannel {
 
     /// Opens the first connection or an additional connection.
     async fn connect(&self, context: &ConnectionContext) -> Result<(), String> {
-        let _permit = context
-            .attempts
-            .acquire()
-            .await
-            .map_err(|e| e.to_string())?;
-        tokio::select! {
+        let permit = context.attempts.acquire().await;
+        let permit = permit.map_err(|error| error.to_string())?;
+        let (began, limit) = (Instant::now(), self.connect_timeout.get());
+        let timed_out = async {
+            sleep_in_steps(ConnectTimeout::FIRST).await;
+            // Long attempts to dead endpoints must not delay those to live ones.
+            drop(permit);
+            sleep(limit - ConnectTimeout::FIRST).await;
+        };
+        let connected = tokio::select! {
             connected = self.attempt(context) => connected,
-            () = sleep_in_steps(CONNECT_TIMEOUT) => {
-                Err(format!("no connection within {CONNECT_TIMEOUT:.1?}"))
-            }
-        }
+            () = timed_out => Err(format!("no connection within {limit:.1?}")),
+        };
+        self.connect_timeout.record(began.elapsed().min(limit));
+        connected
     }
 
     async fn attempt(&self, context: &ConnectionContext) -> Result<(), String> {
@@ -264,7 +272,7 @@ impl Subchannel {
         tokio::select! {
             // An error is an answer too.
             _ = self.connect_http2(context, None, &heard) => false,
-            () = sleep_in_steps(PROBE_TIMEOUT) => true,
+            () = sleep_in_steps(PROBE_TIMEOUT.max(self.connect_timeout.get())) => true,
         }
     }
 

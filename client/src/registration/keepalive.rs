@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -185,9 +185,13 @@ impl<'a> KeepaliveStream<'a> {
         self.send_due(&sender)?;
         let mut client = RegistrationClient::new(channel);
         let opened = client.keepalive(ReceiverStream::new(receiver));
-        let opened = timeout(OPEN_TIMEOUT, opened).await;
-        let opened = opened.map_err(|_| no_response(OPEN_TIMEOUT))?;
+        let opened = self
+            .replicas
+            .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
+            .await;
         let responses = opened.map_err(|status| Ended::Broken(describe(&status)))?;
+        // The time for a response does not include the handshake.
+        self.unanswered_since = self.unanswered_since.map(|_| Instant::now());
         self.exchange(responses.into_inner(), sender).await
     }
 

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use http::uri::Authority;
@@ -12,8 +13,7 @@ use tokio_util::either::Either;
 use trimtab_tls::connect::{ClientStream, ConnectError, connect};
 use trimtab_tls::{Credentials, Expected, RoleMapping};
 
-/// The maximum time to open a connection to one address, including the TLS handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::connect_timeout::ConnectTimeout;
 
 /// After this time without an answer from DNS, the addresses of the last lookup are used.
 const LOOKUP_PATIENCE: Duration = Duration::from_millis(300);
@@ -24,15 +24,22 @@ pub(super) struct Connector {
     pub(super) authority: Authority,
     /// `None`: connections have no TLS.
     credentials: Option<Credentials>,
+    /// For the connection to one address, including the TLS handshake.
+    timeout: Arc<ConnectTimeout>,
     /// The result of the last lookup that succeeded. A failover must also work while DNS is down.
     known: Mutex<Vec<SocketAddr>>,
 }
 
 impl Connector {
-    pub(super) fn new(authority: Authority, credentials: Option<Credentials>) -> Self {
+    pub(super) fn new(
+        authority: Authority,
+        credentials: Option<Credentials>,
+        timeout: Arc<ConnectTimeout>,
+    ) -> Self {
         Self {
             authority,
             credentials,
+            timeout,
             known: Mutex::default(),
         }
     }
@@ -41,12 +48,13 @@ impl Connector {
     /// start at consecutive addresses.
     pub(super) async fn connect(&self, generation: usize) -> Result<ClientStream, ConnectError> {
         let mut failure = ConnectError::Io(io::Error::other("the name has no address"));
+        let limit = self.timeout.get();
         for address in rotated(self.addresses().await?, generation) {
-            let error = match timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
+            let error = match timeout(limit, self.connect_to(address)).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(error)) => error,
                 Err(_) => {
-                    let reason = format!("no connection within {CONNECT_TIMEOUT:.1?}");
+                    let reason = format!("no connection within {limit:.1?}");
                     ConnectError::Io(io::Error::new(io::ErrorKind::TimedOut, reason))
                 }
             };

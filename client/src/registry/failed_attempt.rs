@@ -75,6 +75,11 @@ pub(crate) fn was_not_processed(status: &Status) -> bool {
         || has_cause(status, is_connect_timeout)
 }
 
+/// Whether there was no connection or no response in time.
+pub(crate) fn has_timed_out(status: &Status) -> bool {
+    status.code() == Code::DeadlineExceeded || has_cause(status, is_connect_timeout)
+}
+
 fn is_connect_timeout(error: &(dyn StdError + 'static)) -> bool {
     matches!(
         error.downcast_ref(),

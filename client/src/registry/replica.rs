@@ -10,6 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Endpoint;
 use trimtab_tls::Credentials;
 
+use crate::connect_timeout::ConnectTimeout;
 use crate::registry::connector::Connector;
 use crate::registry::replica_channel::{ReplicaChannel, replica_channel};
 
@@ -36,7 +37,10 @@ pub(super) struct Replica {
 
 impl Replica {
     /// Reads `host:port` or `http://host:port`. The error is the rule that the endpoint breaks.
-    pub(super) fn parse(endpoint: &str) -> Result<Self, &'static str> {
+    pub(super) fn parse(
+        endpoint: &str,
+        timeout: &Arc<ConnectTimeout>,
+    ) -> Result<Self, &'static str> {
         let authority = endpoint.strip_prefix("http://").unwrap_or(endpoint);
         let authority = authority.strip_suffix('/').unwrap_or(authority);
         if authority.contains("://") {
@@ -52,13 +56,18 @@ impl Replica {
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        Ok(Self::new(settings, Connector::new(authority, None)))
+        let connector = Connector::new(authority, None, Arc::clone(timeout));
+        Ok(Self::new(settings, connector))
     }
 
     /// The same endpoint, without a connection. `None`: without TLS.
-    pub(super) fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
+    pub(super) fn with_credentials(
+        &self,
+        credentials: Option<&Credentials>,
+        timeout: &Arc<ConnectTimeout>,
+    ) -> Self {
         let authority = self.connector.authority.clone();
-        let connector = Connector::new(authority, credentials.cloned());
+        let connector = Connector::new(authority, credentials.cloned(), Arc::clone(timeout));
         Self::new(self.settings.clone(), connector)
     }
 

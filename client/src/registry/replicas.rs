@@ -12,9 +12,10 @@ use trimtab_client_core::backoff::Backoff;
 use trimtab_proto::v1 as wire;
 use trimtab_tls::Credentials;
 
+use crate::connect_timeout::ConnectTimeout;
 use crate::error::{AttemptError, AttemptErrors, Error};
 use crate::registry::failed_attempt::{
-    Disposition, Retry, classify, describe, is_unauthenticated, was_not_processed,
+    Disposition, Retry, classify, describe, has_timed_out, is_unauthenticated, was_not_processed,
 };
 use crate::registry::replica::Replica;
 use crate::registry::replica_channel::ReplicaChannel;
@@ -40,6 +41,9 @@ const ROUND_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// How long to try while all endpoints refuse connections. It is long enough for a restart, and
 /// short enough to report a wrong address soon.
 const REFUSED_PATIENCE: Duration = Duration::from_millis(1_000);
+
+/// The longest time limit of an attempt to connect. A replica allows no longer handshake.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The minimum time for an attempt of a request that only reads.
 const ATTEMPT_MIN: Duration = Duration::from_millis(250);
@@ -69,6 +73,7 @@ pub struct Replicas {
 struct Inner {
     replicas: Box<[Replica]>,
     current: AtomicUsize,
+    connect_timeout: Arc<ConnectTimeout>,
     /// Whether all endpoints refused connections for the last request. The next request then gives
     /// up after one round, because instances and callers repeat their requests with a backoff.
     is_away: AtomicBool,
@@ -125,10 +130,11 @@ impl Replicas {
         I: IntoIterator,
         I::Item: AsRef<str>,
     {
+        let connect_timeout = Arc::new(ConnectTimeout::new(CONNECT_TIMEOUT_MAX));
         let mut replicas = Vec::new();
         for endpoint in endpoints {
             let endpoint = endpoint.as_ref();
-            replicas.push(Replica::parse(endpoint).map_err(|rule| {
+            replicas.push(Replica::parse(endpoint, &connect_timeout).map_err(|rule| {
                 Error::Invalid(format!(
                     "endpoint {endpoint:?} {rule}; write host:port, for example {DEFAULT_ENDPOINT}"
                 ))
@@ -145,6 +151,7 @@ impl Replicas {
             inner: Arc::new(Inner {
                 replicas: replicas.into(),
                 current: AtomicUsize::new(0),
+                connect_timeout,
                 is_away: AtomicBool::new(false),
                 credentials: None,
                 away_since: Mutex::default(),
@@ -193,12 +200,15 @@ impl Replicas {
     }
 
     fn with_credentials(&self, credentials: Option<&Credentials>) -> Self {
+        let connect_timeout = Arc::clone(&self.inner.connect_timeout);
         let replicas = self.inner.replicas.iter();
-        let replicas = replicas.map(|replica| replica.with_credentials(credentials));
+        let replicas =
+            replicas.map(|replica| replica.with_credentials(credentials, &connect_timeout));
         Self {
             inner: Arc::new(Inner {
                 replicas: replicas.collect(),
                 current: AtomicUsize::new(self.current()),
+                connect_timeout,
                 is_away: AtomicBool::new(false),
                 credentials: credentials.cloned(),
                 away_since: Mutex::default(),
@@ -288,17 +298,14 @@ impl Replicas {
                     timeout = timeout.min(CHANGE_ATTEMPT_MIN);
                 }
                 let endpoint = self.endpoint_at(position);
-                let response = tokio::time::timeout(timeout, attempt(channel)).await;
+                let response = self.attempt(timeout, remaining, attempt(channel)).await;
                 let status = match response {
-                    Ok(Ok(response)) => {
+                    Ok(response) => {
                         self.inner.is_away.store(false, Ordering::Relaxed);
                         *self.away_since() = None;
                         return Ok((response.into_inner(), connection));
                     }
-                    Ok(Err(status)) => status,
-                    Err(_) => {
-                        Status::deadline_exceeded(format!("no response within {timeout:.1?}"))
-                    }
+                    Err(status) => status,
                 };
                 let error = describe(&status);
                 tracing::debug!(%endpoint, request = request.name, error, "request failed");
@@ -357,6 +364,38 @@ impl Replicas {
                 return Err(self.unavailable(&request));
             }
         }
+    }
+
+    /// Waits for the response to a request that may have to connect first. The time limit is
+    /// `usual`. After attempts that timed out it is longer, but at most `max`.
+    pub(crate) async fn attempt<T>(
+        &self,
+        usual: Duration,
+        max: Duration,
+        response: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let connect_timeout = &self.inner.connect_timeout;
+        let to_connect = connect_timeout.get();
+        let has_grown = to_connect > ConnectTimeout::FIRST;
+        let limit = if has_grown {
+            usual.max(to_connect)
+        } else {
+            usual
+        };
+        let limit = limit.min(max);
+        let late = |_| {
+            Err(Status::deadline_exceeded(format!(
+                "no response within {limit:.1?}"
+            )))
+        };
+        let response = tokio::time::timeout(limit, response).await;
+        let response = response.unwrap_or_else(late);
+        match &response {
+            Ok(_) => connect_timeout.record(Duration::ZERO),
+            Err(status) if has_timed_out(status) => connect_timeout.record(to_connect),
+            Err(_) => {}
+        }
+        response
     }
 
     /// The connection for new requests, and its channel.

@@ -60,20 +60,15 @@ pub(crate) async fn run(
     // Sends the first messages with the request that opens the stream.
     send_queued(protocol, subscriptions, &sender);
     let mut client = DiscoveryClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let opened = timeout(OPEN_TIMEOUT, client.watch(ReceiverStream::new(receiver))).await;
-    match opened {
-        Ok(Ok(responses)) => {
-            subscriptions.set_untrusted(None);
-            let mut graceful = GracefulClose(None);
-            let responses = graceful.0.insert(responses.into_inner());
-            let ended = exchange(protocol, subscriptions, replicas, responses, sender);
-            Ok(ended.await.unwrap_or_else(|reason| reason))
-        }
-        Ok(Err(status)) => Err(status),
-        Err(_) => Err(Status::deadline_exceeded(format!(
-            "no answer within {OPEN_TIMEOUT:.1?}"
-        ))),
-    }
+    let opened = client.watch(ReceiverStream::new(receiver));
+    let responses = replicas
+        .attempt(OPEN_TIMEOUT, Duration::MAX, opened)
+        .await?;
+    subscriptions.set_untrusted(None);
+    let mut graceful = GracefulClose(None);
+    let responses = graceful.0.insert(responses.into_inner());
+    let ended = exchange(protocol, subscriptions, replicas, responses, sender);
+    Ok(ended.await.unwrap_or_else(|reason| reason))
 }
 
 /// Passes requests to the transport while it has room for them.

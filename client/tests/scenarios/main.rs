@@ -16,6 +16,7 @@ mod lying_registry;
 mod registration;
 mod registry;
 mod reports;
+mod slow_handshake;
 mod sticky;
 mod tls;
 mod untrusted;

@@ -1,0 +1,49 @@
+//! Connections whose handshake takes longer than the first time limit.
+
+use std::time::Duration;
+
+use trimtab_client::Client;
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::eventually;
+use trimtab_tests::instance::Instance;
+use trimtab_tests::proxy::{Proxy, Slowness};
+use trimtab_tests::traffic::get;
+
+fn slow(target: &str, milliseconds: u64) -> Proxy {
+    let slowness = Slowness {
+        handshake: Duration::from_millis(milliseconds),
+        ..Slowness::default()
+    };
+    Proxy::start_slow(&[target], slowness)
+}
+
+#[tokio::test]
+async fn instance_with_a_slow_handshake_gets_calls() {
+    let instance = Instance::start("v1", "a");
+    let proxy = slow(&instance.address(), 1_500);
+    let registry = FakeRegistry::start().await.unwrap();
+    let catalog = FakeService::new("catalog")
+        .weight("v1", 10_000)
+        .instance(FakeInstance::new("a", "v1", proxy.address()));
+    registry.publish(catalog).unwrap();
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
+    let answer = eventually("a call", async || get(&catalog, 1).await, Result::is_ok).await;
+    assert_eq!(answer.unwrap().group, "v1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_with_a_slow_handshake_gets_watches_and_keepalives() {
+    let cluster = Cluster::start(1).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    let proxy = slow(&cluster.endpoints(), 2_200);
+    let [caller, instance] = [(); 2].map(|()| Client::new(&proxy.address()).unwrap());
+    let watch = async || caller.service("catalog").await.map(drop);
+    let registration = instance.register("cart", "v1", "127.0.0.1:1").start();
+    let (_, registered) = tokio::join!(eventually("a view", watch, Result::is_ok), registration);
+    let _registration = registered.unwrap();
+    let streams = async || cluster.status(1).await[0].keepalive_streams;
+    eventually("keepalives", streams, |streams| *streams > 0).await;
+}
