@@ -41,6 +41,8 @@ mod recovery;
 mod register_batch;
 mod roles;
 mod rules;
+#[cfg(feature = "full")]
+mod slow_link;
 mod sources;
 mod standard_services;
 mod status;

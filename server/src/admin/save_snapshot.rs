@@ -31,6 +31,9 @@ const QUORUM_PATIENCE: Duration = Duration::from_secs(1);
 /// A client that reads nothing for this time loses its snapshot, so that others can save one.
 const STALLED_AFTER: Duration = Duration::from_secs(30);
 
+/// Both sides limit the time for each message. Small messages meet these limits on a slow link.
+const MESSAGE_BYTES: usize = 32 << 10;
+
 pub(crate) type SnapshotStream =
     Pin<Box<dyn Stream<Item = Result<SaveSnapshotResponse, Status>> + Send>>;
 
@@ -97,7 +100,13 @@ fn stream_parts(
         checksum.update(part);
     }
     end.checksum = checksum.finish();
-    let chunks = parts.into_iter().map(Part::Chunk);
+    let split = |part: Bytes| {
+        Vec::from_iter(
+            part.chunks(MESSAGE_BYTES)
+                .map(|chunk| part.slice_ref(chunk)),
+        )
+    };
+    let chunks = parts.into_iter().flat_map(split).map(Part::Chunk);
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let _permit = permit;

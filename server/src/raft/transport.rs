@@ -1,7 +1,7 @@
 //! The connections to the other replicas: streams of Raft messages, and single requests.
 //!
 //! Each peer has one long stream for Raft messages. When it is full or broken, messages are dropped
-//! and reported. Raft sends important messages again. Snapshots and requests use another connection
+//! and reported. Raft sends important messages again. Snapshots and requests use other connections
 //! and another runtime, so that they do not delay heartbeats.
 
 use std::collections::BTreeMap;
@@ -119,7 +119,7 @@ struct Peer {
     contact: Member,
     /// For the stream of Raft messages only.
     raft: PeerClient<Channel>,
-    /// For snapshots and requests.
+    /// For requests.
     calls: PeerClient<Channel>,
     channel: Channel,
     /// Whether it failed to answer the last [`Peers::ask`].
@@ -395,6 +395,13 @@ impl Inner {
 }
 
 fn endpoint(id: u64, address: &str) -> Result<Endpoint, PeerError> {
+    Ok(endpoint_without_pings(id, address)?
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true))
+}
+
+fn endpoint_without_pings(id: u64, address: &str) -> Result<Endpoint, PeerError> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| PeerError::Address {
             id,
@@ -403,9 +410,6 @@ fn endpoint(id: u64, address: &str) -> Result<Endpoint, PeerError> {
         })?;
     Ok(endpoint
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .tcp_nodelay(true))

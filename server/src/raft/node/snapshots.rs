@@ -1,5 +1,7 @@
 //! Decides when to take a snapshot, and installs snapshots of the leader.
 
+use raft::ProgressState;
+
 use super::*;
 
 /// A snapshot below this size costs little.
@@ -17,7 +19,7 @@ impl Replica {
         let last = self.snapshot_bytes();
         let is_worth_it =
             last < SMALL_BYTES_MAX || self.log_bytes_since_snapshot >= last / LOG_PARTS;
-        let is_due = since >= self.snapshot_every && is_worth_it
+        let is_due = since >= self.snapshot_every && is_worth_it && !self.sends_snapshot()
             || self.log_bytes_since_snapshot >= LOG_BYTES_MAX
             || self.node.store().is_newer_wanted();
         // The log of a removed replica must stay complete until it stops.
@@ -29,6 +31,14 @@ impl Replica {
             registry: self.registry.clone(),
             log_hash: self.log_hashes.latest(),
         })
+    }
+
+    /// Whether a follower is receiving a snapshot. It needs the entries after it. If the log were
+    /// cut meanwhile, the follower would need the next snapshot, and might never catch up.
+    fn sends_snapshot(&self) -> bool {
+        let mut followers = self.node.raft.prs().iter();
+        self.role() == Role::Leader
+            && followers.any(|(_, progress)| progress.state == ProgressState::Snapshot)
     }
 
     /// The position up to which the log can be cut when this snapshot is durable. `None` if there

@@ -1,20 +1,24 @@
 //! Sends a snapshot to a peer in chunks.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 use raft::eraftpb::Message;
+use tokio::sync::watch;
+use tokio::time::sleep;
 use trimtab_proto::internal::v1::install_snapshot_request::Part;
 use trimtab_proto::internal::v1::{InstallSnapshotRequest, SnapshotHead};
 
-use super::error::{PeerError, within};
-use super::{LocalReplica, Peer};
+use super::error::{PeerError, classify};
+use super::{LocalReplica, Peer, client, endpoint_without_pings};
 
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// How long a snapshot may take, whatever its size. Until then Raft sends nothing else to the peer.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit for the peer to take the next chunk, or to install the snapshot after the last
+/// one. The whole transfer has no limit: on a slow link it would begin again for ever.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn send(
     own: &LocalReplica,
@@ -32,11 +36,30 @@ pub(super) async fn send(
         from_disk: own.contact.disk_id,
     };
     let parts = std::iter::once(Part::Head(head)).chain(chunks(data).map(Part::Chunk));
-    let requests = parts.map(|part| InstallSnapshotRequest { part: Some(part) });
-    let mut client = peer.calls.clone();
-    let call = client.install_snapshot(tokio_stream::iter(requests));
-    within(SNAPSHOT_TIMEOUT, peer.id, &peer.contact.address, call).await?;
-    Ok(())
+    let (progress, mut progressed) = watch::channel(());
+    let requests = parts.map(move |part| {
+        progress.send_replace(());
+        InstallSnapshotRequest { part: Some(part) }
+    });
+    // It has its own connection, because pings and other requests would wait behind the chunks.
+    let (id, address) = (peer.id, &peer.contact.address);
+    let endpoint = endpoint_without_pings(id, address)?;
+    let mut client = client(own.dialer.channel(&endpoint, id));
+    let mut call = pin!(client.install_snapshot(tokio_stream::iter(requests)));
+    loop {
+        tokio::select! {
+            ended = &mut call => {
+                return ended.map(drop).map_err(|status| classify(id, address, status));
+            }
+            Ok(()) = progressed.changed() => {}
+            () = sleep(PROGRESS_TIMEOUT) => break,
+        }
+    }
+    Err(PeerError::Lost {
+        id,
+        address: address.clone(),
+        reason: format!("the snapshot made no progress for {PROGRESS_TIMEOUT:?}"),
+    })
 }
 
 /// Splits the data without copying it.

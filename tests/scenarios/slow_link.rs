@@ -1,0 +1,92 @@
+//! Transfers over a slow link. They take longer than any time limit, but make progress.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+use trimtab_admin::AdminClient;
+use trimtab_client::Client;
+use trimtab_client::registry::Replicas;
+use trimtab_proto::v1::{Instance, RegisterBatchRequest, RegisterRequest};
+use trimtab_server::node::Node;
+use trimtab_tests::cluster::{Cluster, address_of};
+use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::proxy::{Proxy, Slowness};
+
+/// Starts a registry whose service `catalog` has this many megabytes.
+async fn registry(megabytes: u32) -> Cluster {
+    let cluster = Cluster::start_with(1, 1).await;
+    for batch in 0..megabytes {
+        let instances = (0..250).map(|number| {
+            let id = format!("{batch}-{number}");
+            let metadata = (0..8).map(|key| (key.to_string(), format!("{key}{id:>499}")));
+            RegisterRequest {
+                service: "catalog".to_owned(),
+                instance: Some(Instance {
+                    group: "v1".to_owned(),
+                    address: address_of(&id),
+                    metadata: metadata.collect(),
+                    id,
+                    ..Instance::default()
+                }),
+                ttl: Duration::from_secs(600).try_into().ok(),
+                ..RegisterRequest::default()
+            }
+        });
+        let request = RegisterBatchRequest {
+            requests: instances.collect(),
+        };
+        let registered = cluster.registration(1).register_batch(request).await;
+        registered.expect("registered");
+    }
+    cluster
+}
+
+/// A megabyte takes 25 seconds.
+fn slow_link(target: &str) -> Proxy {
+    let slowness = Slowness {
+        bytes_per_second: Some(40_000),
+        ..Slowness::default()
+    };
+    Proxy::start_slow(&[target], slowness)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn snapshot_that_takes_more_than_a_minute_reaches_a_new_replica() {
+    let mut cluster = registry(3).await;
+    let link = slow_link(&cluster.reserve(2).to_string());
+    let mut config = cluster.joining(2);
+    config.members.insert(2, link.address());
+    let starting = tokio::spawn(Node::start(config));
+    let operator = cluster.operator();
+    let add = async || operator.add_replica(&link.address()).await;
+    eventually("a new member", add, Result::is_ok)
+        .await
+        .expect("added");
+    let node = starting.await.expect("no panic").expect("it starts");
+    let ready = timeout(2 * PATIENCE, node.ready()).await;
+    assert_eq!(ready, Ok(Ok(())));
+    assert_eq!(cluster.status(2).await[1].instances, 750);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_takes_longer_than_its_deadline() {
+    let cluster = registry(1).await;
+    let link = slow_link(&cluster.endpoints());
+    let operator = AdminClient::new(Replicas::parse(&link.address()).expect("valid"));
+    let operator = operator.with_deadline(Duration::from_secs(10));
+    let mut download = operator.save_snapshot(false).await.expect("begun");
+    let mut bytes = 0;
+    while let Some(chunk) = download.next().await.expect("a chunk") {
+        bytes += chunk.len();
+    }
+    assert!(bytes > 1_000_000, "{bytes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_view_reaches_a_caller() {
+    let cluster = registry(1).await;
+    let link = slow_link(&cluster.endpoints());
+    let client = Client::new(&link.address()).expect("valid");
+    let balancer = client.service("catalog").startup_timeout(PATIENCE).await;
+    balancer.expect("the first view");
+}
