@@ -323,7 +323,7 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 18] = [
+        let background: [BoxFuture<'static, ()>; 19] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
@@ -342,7 +342,8 @@ impl Node {
             Box::pin(memory_overload::watch_memory(memory_limit, pressure)),
             Box::pin(log_certificate_alarms(context.clone())),
             Box::pin(removed_member::find_out(context.clone())),
-            Box::pin(detect_no_leader(handle.status(), no_leader_sender)),
+            Box::pin(handle.clone().check_serving()),
+            Box::pin(detect_no_leader(handle.clone(), no_leader_sender)),
             Box::pin(stepping_back),
             Box::pin(stop_when_removed(context.clone())),
         ];

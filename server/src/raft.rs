@@ -33,6 +33,7 @@ pub mod ready;
 pub mod ready_handler;
 pub mod removal;
 pub mod request;
+pub mod serving;
 pub mod snapshot;
 pub mod snapshot_receiver;
 mod snapshot_thread;

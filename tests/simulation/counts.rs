@@ -14,6 +14,7 @@ pub(crate) struct Counts {
     /// Replicas that lost synced data because of a flipped bit, and did not notice.
     pub(crate) shortened: u64,
     pub(crate) pauses: u64,
+    pub(crate) blocked_disks: u64,
     pub(crate) cuts: u64,
     pub(crate) transfers: u64,
     pub(crate) snapshots_sent: u64,
@@ -88,6 +89,7 @@ impl Counts {
         self.refusals += other.refusals;
         self.shortened += other.shortened;
         self.pauses += other.pauses;
+        self.blocked_disks += other.blocked_disks;
         self.cuts += other.cuts;
         self.transfers += other.transfers;
         self.snapshots_sent += other.snapshots_sent;

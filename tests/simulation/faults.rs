@@ -11,6 +11,8 @@ use crate::world::{Event, GROUPS, SERVICES, World};
 const KINDS: u64 = 15;
 /// A replica crashes. Often this is the leader.
 pub(crate) const CRASHES: u64 = 4;
+/// The disk of a replica is slow.
+pub(crate) const SLOW_DISKS: u64 = 7;
 /// A replica stands still for up to 15 seconds.
 pub(crate) const PAUSES: u64 = 8;
 /// Instances fail calls, or are slow.
@@ -27,6 +29,8 @@ pub(crate) const MEMBERS: u64 = 19;
 pub(crate) const LOST_DISKS: u64 = 20;
 /// The instances of one service are replaced by rolling updates (`rolling.rs`).
 pub(crate) const ROLLING: u64 = 21;
+/// Disks block for up to 15 seconds, instead of being slow (`blocked_disks.rs`).
+pub(crate) const BLOCKED_DISKS: u64 = 22;
 
 impl World {
     /// Causes a failure, and schedules the next one.
@@ -54,7 +58,8 @@ impl World {
             CRASHES => self.crash_if_up(replica),
             5 => self.doom(replica),
             6 => self.break_disk(replica),
-            7 => self.slow_disk(replica),
+            SLOW_DISKS if self.kinds & (1 << BLOCKED_DISKS) != 0 => self.block_disk(replica),
+            SLOW_DISKS => self.slow_disk(replica),
             PAUSES => self.stop_for_a_while(replica),
             9 => return self.stop_in_order(replica),
             10 => self.end_an_instance(),
@@ -374,6 +379,7 @@ impl World {
             let machine = &mut self.machines[replica as usize - 1];
             machine.paused_until = machine.paused_until.min(now);
             machine.slow_until = 0;
+            machine.blocked_until = 0;
             machine.bad_until = 0;
             machine.doomed = false;
             machine.disk.repair();

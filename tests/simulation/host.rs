@@ -29,6 +29,7 @@ use trimtab_server::raft::node::Replica;
 use trimtab_server::raft::ready_handler::{Parts, ReadyHandler};
 use trimtab_server::raft::removal::RemovalConfirmations;
 use trimtab_server::raft::request::Input;
+use trimtab_server::raft::serving::{Serving, ServingCheck};
 use trimtab_server::raft::snapshot::SnapshotTaskDone;
 use trimtab_server::raft::start::{found, join};
 use trimtab_server::raft::status::Role;
@@ -48,6 +49,7 @@ use crate::disk::Disk;
 use crate::packet::{Answer, Node, Outbox, Packet, Reply};
 use crate::planted::Planted;
 
+mod blocked_disk;
 mod controller;
 mod observer;
 mod others;
@@ -163,6 +165,9 @@ pub(crate) struct Host {
     gathering: BTreeMap<u64, Gathering>,
     last_id: u64,
     leaderless_since: Option<u64>,
+    /// The inputs of Raft that wait, while the disk blocks.
+    blocked_inputs: Option<Vec<Input>>,
+    serving_check: ServingCheck,
     /// When it next asks whether it was removed. `removal` has the answers.
     asks_at: u64,
     removal: RemovalConfirmations,
@@ -248,6 +253,8 @@ impl Host {
             // Ids are unique to this process, so that it ignores answers to an earlier one.
             last_id: incarnation * 1_000_000,
             leaderless_since: Some(now),
+            blocked_inputs: None,
+            serving_check: ServingCheck::default(),
             asks_at: 0,
             removal: RemovalConfirmations::default(),
             unknown_senders: UnknownSenders::default(),
@@ -356,6 +363,10 @@ impl Host {
 
     /// Runs one round of the engine, and collects the results.
     fn round(&mut self, inputs: Vec<Input>, ticks: u32) -> Result<(), FatalError> {
+        if let Some(waiting) = &mut self.blocked_inputs {
+            waiting.extend(inputs);
+            return self.answer_asked();
+        }
         let before = self.replica().applied();
         let worked = self.engine.round(inputs, ticks);
         if let Some(task) = self.engine.due_snapshot_task() {
@@ -433,7 +444,7 @@ impl Host {
         }
         if self.leader_id != 0 && !self.is_halted {
             self.leaderless_since = None;
-            return self.say_cut_off(false);
+            return self.say_cut_off(self.serving() != Serving::Yes);
         }
         let since = *self.leaderless_since.get_or_insert(self.now);
         if self.now >= since + CUT_OFF_AFTER {

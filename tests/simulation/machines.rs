@@ -41,6 +41,9 @@ pub(crate) struct ReplicaMachine {
     /// Whether one of the next writes will fail, as if the process was killed in it.
     pub(crate) doomed: bool,
     pub(crate) slow_until: u64,
+    pub(crate) blocked_until: u64,
+    /// The consecutive ticks in which its callers should have used another replica.
+    pub(crate) ticks_with_callers: u64,
     syncs: u64,
     /// The state after the last successful round. It was synced, and the messages of that round
     /// relied on it.
@@ -69,6 +72,8 @@ impl ReplicaMachine {
             is_halted: false,
             doomed: false,
             slow_until: 0,
+            blocked_until: 0,
+            ticks_with_callers: 0,
             syncs: 0,
             synced: Kept::default(),
             newest_at_start: BTreeMap::new(),
@@ -96,6 +101,7 @@ impl World {
         }
         let next = self.now + TICK * 1_000 / machine.rate;
         self.at(next, Event::Tick { replica, life });
+        self.check_serving(replica)?;
         self.with_host(replica, Host::tick)?;
         self.end_if_stopped(replica);
         Ok(())

@@ -16,6 +16,7 @@
     allow(dead_code, reason = "only the full tier plants bugs")
 )]
 
+mod blocked_disks;
 mod callers;
 mod calls;
 mod chance;

@@ -68,6 +68,8 @@ pub(crate) enum Planted {
     /// A move of a rollout does not keep the term of its decision. It gets the term in which it is
     /// proposed.
     MoveWithoutTerm,
+    /// A replica whose disk blocks takes itself for current.
+    BlockedDiskUnnoticed,
 }
 
 impl Planted {
@@ -83,7 +85,7 @@ impl Planted {
 
     /// All planted bugs, each with the number of seeds within which it must be found. This is
     /// several times the average.
-    pub(crate) const ALL: [(Planted, u64); 29] = [
+    pub(crate) const ALL: [(Planted, u64); 30] = [
         (Planted::AcknowledgeBeforeSync, 300),
         (Planted::LostTruncation, 300),
         (Planted::PublishBeforeCommit, 20),
@@ -113,5 +115,6 @@ impl Planted {
         (Planted::RouteNotReported, 20),
         (Planted::IntervalCountsTwice, 50),
         (Planted::MoveWithoutTerm, 150),
+        (Planted::BlockedDiskUnnoticed, 300),
     ];
 }

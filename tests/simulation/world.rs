@@ -11,7 +11,7 @@ use trimtab_server::raft::membership::Member;
 use crate::callers::{Caller, CallerAction};
 use crate::chance::Chance;
 use crate::counts::Counts;
-use crate::faults::{CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING};
+use crate::faults::{BLOCKED_DISKS, CRASHES, LOST_DISKS, MEMBERS, PAUSES, ROLLING, SLOW_DISKS};
 use crate::fleet::Instance;
 use crate::history::{Model, Routes, Told};
 use crate::host::{Host, Setup};
@@ -174,6 +174,7 @@ impl World {
             Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
             Some(Planted::PausesCount) => 1 << PAUSES,
+            Some(Planted::BlockedDiskUnnoticed) => 1 << SLOW_DISKS | 1 << BLOCKED_DISKS,
             _ if has_rollouts => 1 << CRASHES,
             _ => 0,
         };

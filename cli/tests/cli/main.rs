@@ -19,6 +19,8 @@
 
 mod alarms;
 #[cfg(feature = "full")]
+mod blocked_disk;
+#[cfg(feature = "full")]
 mod certificates;
 mod changes;
 #[cfg(feature = "full")]

@@ -13,7 +13,7 @@ use trimtab_tests::proxy::Proxy;
 use crate::process::{Done, Trio, run, start, trimtab};
 
 /// The status code of a probe. `None`: no answer.
-fn probe(http: SocketAddr, path: &str) -> Option<u16> {
+pub(crate) fn probe(http: SocketAddr, path: &str) -> Option<u16> {
     let mut stream = TcpStream::connect(http).ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).ok()?;

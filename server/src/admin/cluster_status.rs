@@ -51,9 +51,10 @@ impl Admin {
         alarms.extend(of_others.into_iter().flatten());
         alarms::sort(&mut alarms);
         let other_leader = self_declared_leader(&replicas);
+        let known_leader = consensus.leader().filter(|_| context.handle.can_serve());
         let registry = context.handle.registry();
         StatusResponse {
-            leader_id: consensus.leader().or(other_leader).unwrap_or_default(),
+            leader_id: known_leader.or(other_leader).unwrap_or_default(),
             has_quorum: consensus.has_leader() || other_leader.is_some(),
             alarms,
             replicas,
@@ -108,7 +109,7 @@ pub(crate) async fn own_status(context: &Context) -> ReplicaStatus {
         id: status.id,
         address,
         reachable: true,
-        role: role(&status).into(),
+        role: role(&status, context.handle.can_serve()).into(),
         sources: sources::statuses(context, |_| true),
         stuck_followers: status.stuck_followers,
         term: status.term,
@@ -153,11 +154,13 @@ fn advertised_address(listener: SocketAddr, advertised: &str) -> String {
     }
 }
 
-fn role(status: &ConsensusStatus) -> ReplicaRole {
+fn role(status: &ConsensusStatus, can_serve: bool) -> ReplicaRole {
     match status.role {
         Role::Follower => ReplicaRole::Follower,
         Role::Candidate => ReplicaRole::Candidate,
-        Role::Leader => ReplicaRole::Leader,
+        Role::Leader if can_serve => ReplicaRole::Leader,
+        // Its Raft thread has not noticed the next leader.
+        Role::Leader => ReplicaRole::Follower,
     }
 }
 

@@ -12,6 +12,7 @@ use trimtab_registry::instance::LeaseKey;
 use crate::convert;
 use crate::lease::lessor_task::LessorTask;
 use crate::raft::handle::Handle;
+use crate::raft::serving::Serving;
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 
@@ -131,7 +132,11 @@ async fn deliver(
     let delivered = async {
         loop {
             let known = leadership(&status.borrow_and_update());
-            let leader = known.0.filter(|leader| *leader != handle.id());
+            // An instance may reach only this replica, so its keepalives pass in either case.
+            let leader = match *handle.serving().borrow() {
+                Serving::Yes => known.0.filter(|leader| *leader != handle.id()),
+                Serving::No { leader } => Some(leader),
+            };
             tokio::select! {
                 lost = ask(leader, &request, batch, lessor, handle, peers) => {
                     if let Some(lost) = lost {

@@ -76,6 +76,10 @@ impl LessorTask {
         via: u64,
         leases: &[LeaseKey],
     ) -> Option<Vec<LeaseKey>> {
+        // A leader whose disk blocks does not notice its successor.
+        if !handle.can_serve() {
+            return None;
+        }
         let missing = self.lock().renew(via, leases)?;
         if missing.is_empty() {
             return Some(missing);

@@ -22,7 +22,9 @@ use super::status::ConsensusStatus;
 use crate::raft::quorum_status::QuorumStatus;
 use crate::raft::raft_loop::Shared;
 use crate::raft::request::{Answer, Input, Priority};
+use crate::raft::serving::Serving;
 use crate::raft::storage::records::Identity;
+use crate::raft::storage::sync_times::SyncTimes;
 use crate::raft::transport::Peers;
 
 /// How long a request waits for a leader: one and a half elections. Clients wait longer, so that
@@ -52,6 +54,7 @@ pub(super) const READS_MAX: usize = 2;
 
 mod members;
 pub mod sender;
+mod serving;
 mod step;
 
 /// A handle of the Raft thread. Cheap to clone. The thread ends when the last handle is dropped.
@@ -71,7 +74,8 @@ pub(super) struct Inner {
     pub(super) shared: Arc<Shared>,
     pub(super) stopped: CancellationToken,
     pub(super) quorum_status: QuorumStatus,
-    pub(super) sync_seconds: Histogram,
+    pub(super) serving: watch::Sender<Serving>,
+    pub(super) sync_times: Arc<SyncTimes>,
     pub(super) commit_seconds: Histogram,
 }
 
@@ -109,8 +113,8 @@ impl Handle {
     }
 
     /// The time to write and sync each record of the log.
-    pub(crate) fn sync_seconds(&self) -> Histogram {
-        self.inner.sync_seconds.clone()
+    pub(crate) fn sync_times(&self) -> &SyncTimes {
+        &self.inner.sync_times
     }
 
     /// The time from each proposal of this replica until it is applied here.
@@ -123,6 +127,12 @@ impl Handle {
     pub fn may_be_stale(&self) -> bool {
         let detector = &self.inner.shared.stall_detector;
         detector.is_stalled(std::time::Instant::now()) || !self.inner.status.borrow().has_leader()
+    }
+
+    /// The time since the Raft thread ended its last round. It is short unless the disk blocks.
+    pub(crate) fn since_last_round(&self) -> Duration {
+        let detector = &self.inner.shared.stall_detector;
+        detector.since_last_round(std::time::Instant::now())
     }
 
     /// Proposes a command, whichever replica leads, and waits until it is applied here. So the

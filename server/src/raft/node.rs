@@ -16,6 +16,7 @@ use raft::{RawNode, Ready, SnapshotStatus, StateRole};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
+use self::own_progress::OwnProgress;
 use super::config::{ReplicaConfig, raft_config};
 use super::entry::{EntryError, ProposalId, State, command_of, decode_state, malformed};
 use super::error::FatalError;
@@ -48,6 +49,7 @@ mod conf_change;
 mod divergence;
 mod fast_election;
 mod follower_progress;
+mod own_progress;
 mod snapshots;
 
 use conf_change::UnconfirmedChange;
@@ -71,6 +73,7 @@ pub struct Replica {
     peer_activity: PeerActivity,
     snapshot_every: u64,
     trailing_entries: u64,
+    own_progress: OwnProgress,
     /// The newest hard state. It is written with every entry, so on disk its commit index may lag.
     /// A replica that restarts with a change of members in its log must know that the change before
     /// it was committed. Otherwise it would count votes by outdated members.
@@ -137,6 +140,7 @@ impl Replica {
             peer_activity: PeerActivity::new(config.election_ticks),
             snapshot_every: config.snapshot_every.max(1),
             trailing_entries: config.trailing_entries,
+            own_progress: OwnProgress::default(),
             saved_commit: hard_state.commit,
             hard_state,
             messages_awaiting_commit: Vec::new(),
@@ -159,6 +163,7 @@ impl Replica {
         self.node.tick();
         self.tick_fast_election();
         self.divergence.tick();
+        self.tick_own_progress();
         self.tick_follower_progress();
     }
 

@@ -70,8 +70,12 @@ impl StallDetector {
 
     /// Whether the last round ended too long before `now`.
     pub(super) fn is_stalled(&self, now: Instant) -> bool {
+        self.since_last_round(now) >= self.stall_limit
+    }
+
+    pub(super) fn since_last_round(&self, now: Instant) -> Duration {
         let last = self.began + Duration::from_millis(self.last_ms.load(Ordering::Acquire));
-        now.saturating_duration_since(last) >= self.stall_limit
+        now.saturating_duration_since(last)
     }
 }
 

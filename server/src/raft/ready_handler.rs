@@ -192,6 +192,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             members: Arc::clone(replica.members()),
             dropped_messages: 0,
             halted: None,
+            is_stuck: replica.is_stuck(),
             was_stalled: self.was_stalled,
             removed: replica.is_removed(),
             fatal: None,

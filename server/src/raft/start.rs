@@ -83,7 +83,7 @@ pub fn start<O: ApplyListener + Send + 'static>(
         let queued = reports.try_send(Input::Report(report));
         !matches!(queued, Err(TrySendError::Full(_)))
     });
-    let sync_seconds = storage.sync_seconds();
+    let sync_times = storage.sync_times();
     let parts = Parts {
         store: storage,
         listener,
@@ -122,7 +122,8 @@ pub fn start<O: ApplyListener + Send + 'static>(
         peers,
         shared,
         stopped,
-        sync_seconds,
+        serving: watch::Sender::default(),
+        sync_times,
         commit_seconds: latency_histogram::new(),
         quorum_status: QuorumStatus::default(),
     }))

@@ -27,6 +27,8 @@ pub struct ConsensusStatus {
     /// Members that lack committed entries, and have stored none for 10 seconds. Empty on other
     /// replicas.
     pub stuck_followers: Vec<u64>,
+    /// The leader has more entries, and this replica has stored none for an election timeout.
+    pub is_stuck: bool,
     /// The leader whose log contradicted the committed entries of this replica within the last
     /// minute.
     pub contradicted_by: Option<u64>,

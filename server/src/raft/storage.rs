@@ -27,6 +27,7 @@ pub mod recovery;
 pub mod salvage;
 pub mod snapshot_files;
 pub mod store;
+pub(crate) mod sync_times;
 mod torn_records;
 
 #[cfg(test)]

@@ -80,7 +80,8 @@ pub struct Context {
     pub poller: Arc<Poller>,
     /// Collects acks from all replicas.
     pub ack_collector: Arc<AckCollector>,
-    /// True while there has been no leader for longer than an election takes.
+    /// True while there has been no leader for longer than an election takes, and while this
+    /// replica cannot serve. Callers then look for another replica.
     pub no_leader: watch::Receiver<bool>,
     /// The values of `no_leader` and `stop` for watch streams.
     pub server_state: Arc<ServerState>,
@@ -163,7 +164,7 @@ impl Context {
 
     /// Whether data read from now on may be stale. Call it before the read.
     pub(crate) fn possibly_stale(&self) -> bool {
-        self.handle.may_be_stale()
+        self.handle.may_be_stale() || !self.handle.can_serve()
     }
 
     /// The view that this replica has applied.
@@ -204,6 +205,23 @@ impl Context {
             "replica {} was restored from a snapshot. It answers callers in {} s, when instances have registered again",
             self.id,
             left.as_secs() + 1
+        )))
+    }
+
+    /// # Errors
+    /// UNAVAILABLE if clients must use another replica. See [`crate::raft::serving`].
+    pub(crate) fn require_serving(&self) -> Result<(), Status> {
+        if let Some(reason) = &self.handle.status().borrow().fatal {
+            return Err(Status::unavailable(reason));
+        }
+        self.require_caught_up()?;
+        if self.handle.can_serve() {
+            return Ok(());
+        }
+        Err(Status::unavailable(format!(
+            "replica {} does not get or cannot store the newest changes; use another replica. \
+             `trimtab cluster status` shows why",
+            self.id
         )))
     }
 

@@ -22,6 +22,7 @@ use trimtab_server::raft::conf_change::Change;
 use trimtab_server::raft::error::{FatalError, ProposeError};
 use trimtab_server::raft::membership::{Record, cluster_id};
 use trimtab_server::raft::request::{Answer, Input};
+use trimtab_server::raft::serving::Serving;
 use trimtab_server::replica::context::NEW_FOR;
 
 use super::Host;
@@ -68,9 +69,11 @@ impl Host {
     /// Handles a request. Returns the input for the engine, if there is any.
     pub(super) fn serve(&mut self, call: Call) -> Option<Input> {
         let Call { id, path, request } = call;
-        let here = self.leads();
         let relayed = path.len() > 1;
-        let leader = self.leader_id;
+        let (here, leader) = match self.serving() {
+            Serving::Yes => (self.leads(), self.leader_id),
+            Serving::No { leader } => (false, leader),
+        };
         match request {
             Request::Propose(bytes) => return Some(self.proposal(id, path, bytes)),
             Request::Read(services) => return self.read(id, path, services),

@@ -31,7 +31,10 @@ pub(super) fn play(directory: &Path) -> String {
     let why = halted(&stage, leader).unwrap_or_default();
     let why = why.split(';').next().unwrap_or_default();
     let probe = |stage: &Stage, path| stage.replicas.probe(&stage.network, leader, path);
-    assert_eq!(probe(&stage, "/readyz"), "503");
+    let until_readiness = |stage: &Stage, code| {
+        wait_until(code, || (probe(stage, "/readyz") == code).then_some(()));
+    };
+    until_readiness(&stage, "503");
     assert_eq!(probe(&stage, "/livez"), "200");
     let outage = stage.changes_go_on();
     stage.replicas.leader(&stage.network, &others);
@@ -44,7 +47,7 @@ pub(super) fn play(directory: &Path) -> String {
     wait_until("the replica to continue", || {
         halted(&stage, leader).filter(String::is_empty)
     });
-    assert_eq!(probe(&stage, "/readyz"), "200");
+    until_readiness(&stage, "200");
     // The replica must not continue while the disk is full.
     let returns = stage
         .replicas

@@ -208,6 +208,7 @@ mod tests {
             members: Default::default(),
             dropped_messages: 0,
             halted: None,
+            is_stuck: false,
             was_stalled: false,
             removed: false,
             fatal: None,

@@ -1,5 +1,7 @@
 //! Alarms that a replica raises about itself.
 
+use std::time::{Duration, Instant};
+
 use trimtab_proto::v1::{Alarm, AlarmKind};
 
 use super::{alarm, certificates, command, of_replica, other_clusters};
@@ -11,11 +13,14 @@ use crate::replica::size_quota::QUOTA_BYTES;
 /// Part of the size quota, in percent, from which there is an alarm.
 const QUOTA_ALARM_PERCENT: u64 = 80;
 
+/// A round of Raft that takes this long raises an alarm.
+const BLOCKED_ALARM: Duration = Duration::from_secs(2);
+
 /// The alarms that do not follow from the `ReplicaStatus`. Other replicas receive them with it.
 pub(crate) fn local(context: &Context) -> Vec<Alarm> {
     let diverged = diverged(&context.handle.status().borrow());
     let alarms = diverged.into_iter().chain(other_clusters::alarm(context));
-    let alarms = alarms.chain(overloaded(context));
+    let alarms = alarms.chain(overloaded(context)).chain(disk_slow(context));
     alarms.chain(certificates::of_own_files(context)).collect()
 }
 
@@ -27,6 +32,7 @@ pub(in crate::admin) fn for_services(context: &Context, possibly_stale: bool) ->
         diverged(&consensus),
         other_clusters::alarm(context),
         overloaded(context),
+        disk_slow(context),
         near_quota(consensus.snapshot_bytes),
     ];
     alarms.into_iter().flatten().collect()
@@ -54,6 +60,27 @@ fn diverged(consensus: &ConsensusStatus) -> Option<Alarm> {
     Some(Alarm {
         advice: advice.to_owned(),
         ..alarm(AlarmKind::LogsDiverged, message)
+    })
+}
+
+fn disk_slow(context: &Context) -> Option<Alarm> {
+    let (id, handle) = (context.id, &context.handle);
+    let blocked = handle.since_last_round();
+    // The Raft thread also makes no rounds after an error, and while the whole process is paused.
+    let has_other_cause =
+        || handle.status().borrow().fatal.is_some() || context.lessor.was_paused();
+    let mut message = if blocked >= BLOCKED_ALARM && !has_other_cause() {
+        format!("replica {id} has waited for its disk for {blocked:.0?}")
+    } else {
+        let took = handle.sync_times().slowness(Instant::now())?;
+        format!("the disk of replica {id} is slow: syncs took up to {took:.1?} in the last minute")
+    };
+    if !handle.can_serve() {
+        message += ". It sends its clients to the other replicas";
+    }
+    Some(Alarm {
+        advice: "Look at the volume with its data directory".to_owned(),
+        ..of_replica(id, AlarmKind::DiskSlow, message)
     })
 }
 

@@ -215,7 +215,7 @@ impl Handler {
             return refused(ResponseCode::Refused);
         }
         // After SERVFAIL, resolvers ask another replica.
-        if (self.context.require_caught_up())
+        if (self.context.require_serving())
             .and_then(|()| self.context.require_settled())
             .is_err()
         {

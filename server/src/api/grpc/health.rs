@@ -74,9 +74,8 @@ impl HealthService {
 
 /// Whether the replica serves views to callers.
 fn is_ready(context: &Context) -> bool {
-    context.require_caught_up().is_ok()
+    context.require_serving().is_ok()
         && context.require_settled().is_ok()
-        && context.handle.status().borrow().fatal.is_none()
         && !context.stop.is_cancelled()
 }
 

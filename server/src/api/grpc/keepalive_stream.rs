@@ -18,6 +18,7 @@ use crate::api::grpc::lease_cache::LeaseCache;
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::lease::keepalive::StreamId;
+use crate::raft::serving::Serving;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
 
@@ -51,6 +52,7 @@ pub(super) struct Session {
     /// Whether the drained leases may have changed.
     has_new_drains: bool,
     revoked: RevokedUpdates,
+    serving: watch::Receiver<Serving>,
     ended: bool,
 }
 
@@ -86,6 +88,7 @@ impl Session {
             sent_drained: None,
             has_new_drains: true,
             revoked: RevokedUpdates::new(&context),
+            serving: context.handle.serving(),
             context,
             client,
             permit,
@@ -110,8 +113,16 @@ impl Session {
                 return None;
             }
             let has_leases = self.leases.len() > 0;
+            let must_leave = async {
+                tokio::select! {
+                    () = stop.cancelled() => {}
+                    () = leaving.cancelled() => {}
+                    // The first keepalives pass, because the instance may reach no other replica.
+                    _ = self.serving.wait_for(|serving| *serving != Serving::Yes), if has_leases => {}
+                }
+            };
             tokio::select! {
-                () = async { tokio::select! { () = stop.cancelled() => {}, () = leaving.cancelled() => {} } } => {
+                () = must_leave => {
                     self.ended = true;
                     // The last answer also has routes that changed just now.
                     self.has_new_routes = true;

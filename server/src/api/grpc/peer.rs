@@ -286,6 +286,7 @@ impl Peer for PeerService {
         Ok(Response::new(ReplicaStatusResponse {
             status: Some(own_status(&self.context).await),
             alarms: replica::local(&self.context),
+            leader_if_current: self.context.handle.leader_if_current(),
         }))
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn get(
 ) -> Result<Response, HttpError> {
     let only = query.service.as_deref().map(ServiceName::parse);
     let only = only.transpose().map_err(from_invalid)?;
-    context.require_caught_up()?;
+    context.require_serving()?;
     context.require_settled()?;
     if context.possibly_stale() {
         let message = "this replica has no leader, so its list may be old; use another replica";

@@ -88,10 +88,6 @@ async fn forward(
 
 /// `/readyz`. It does not need a quorum, because reads continue without one.
 pub(super) async fn readiness(State(context): State<Context>) -> Result<&'static str, HttpError> {
-    let status = context.handle.status().borrow().clone();
-    if let Some(reason) = status.fatal.or(status.halted) {
-        return Err(Status::unavailable(reason).into());
-    }
-    context.require_caught_up()?;
+    context.require_serving()?;
     Ok("ok\n")
 }

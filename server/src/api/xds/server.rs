@@ -7,7 +7,7 @@
 //! xDS clients also stay connected as long as they can. A replica without a leader may have old
 //! weights. It closes all connections and the port for 10 s, so that clients connect to another
 //! replica. Then it serves for 50 s, for clients that reach no other replica, and repeats this
-//! until there is a leader.
+//! until there is a leader. While only other replicas can serve, the port stays closed.
 
 use std::future::ready;
 use std::io;
@@ -38,6 +38,7 @@ use crate::auth::client_connection::ClientConnection;
 use crate::net::bind::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
+use crate::raft::serving::Serving;
 use crate::replica::context::Context;
 
 const CLOSES_WITHIN: Duration = Duration::from_secs(2);
@@ -97,6 +98,8 @@ impl XdsServer {
                 stop.run_until_cancelled(timeout(CLOSED_FOR, has_leader))
                     .await;
             }
+            stop.run_until_cancelled(until_serving(&context, true))
+                .await;
         }
     }
 }
@@ -111,6 +114,15 @@ async fn caught_up(context: &Context) {
         // Raft has stopped, and the replica is stopping.
         context.stop.cancelled().await;
     }
+}
+
+/// Waits until this replica can serve, or until it cannot.
+async fn until_serving(context: &Context, can_serve: bool) {
+    let mut serving = context.handle.serving();
+    // It cannot fail, because `context` has the sender.
+    let _ = serving
+        .wait_for(|serving| (*serving == Serving::Yes) == can_serve)
+        .await;
 }
 
 /// Waits until clients should connect to another replica: this one lost the leader, or has served
@@ -161,6 +173,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
         _ = &mut server => return,
         () = snapshots.hosts.run() => {}
         () = should_close(context) => {}
+        () = until_serving(context, false) => {}
         () = context.stop.cancelled() => {}
     }
     if !context.stop.is_cancelled() {

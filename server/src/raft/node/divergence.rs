@@ -148,6 +148,7 @@ impl Replica {
         let leadership = (message.from, message.term);
         let Some(difference) = self.difference(message, log) else {
             self.divergence.accept(leadership);
+            self.own_progress.leader_index = log.last_index;
             return Ok(true);
         };
         let reported = self.contradicted_by();

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use prometheus_client::metrics::histogram::Histogram;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -18,8 +17,8 @@ use super::files::{
 };
 use super::recovery::{self, Log, Saved, Segment, check_unused};
 use super::snapshot_files::SnapshotFiles;
+use super::sync_times::SyncTimes;
 use super::torn_records::{self, SECTOR_BYTES, UNUSED};
-use crate::latency_histogram;
 use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
 
@@ -55,7 +54,7 @@ pub struct Storage {
     newest: Option<Newest>,
     /// The length of the last record that was passed to a write.
     record_bytes: usize,
-    sync_seconds: Histogram,
+    sync_times: Arc<SyncTimes>,
 }
 
 #[derive(Debug)]
@@ -117,7 +116,7 @@ impl Storage {
             segments: Vec::new(),
             newest: None,
             record_bytes: 0,
-            sync_seconds: latency_histogram::new(),
+            sync_times: Arc::new(SyncTimes::new()),
         }
     }
 
@@ -173,9 +172,9 @@ impl Storage {
         Ok(found.and_then(|(_, saved)| saved))
     }
 
-    /// The time to write and sync each record of the log. Clones share the counts.
-    pub(crate) fn sync_seconds(&self) -> Histogram {
-        self.sync_seconds.clone()
+    /// The time to write and sync each record of the log.
+    pub(crate) fn sync_times(&self) -> Arc<SyncTimes> {
+        Arc::clone(&self.sync_times)
     }
 
     /// Opens the directory again after its disk has failed. Data that was not synced is read from
@@ -337,7 +336,7 @@ impl Storage {
         let began = Instant::now();
         let written = newest.file.write_at(newest.end, &record);
         let written = written.and_then(|()| newest.file.sync());
-        self.sync_seconds.observe(began.elapsed().as_secs_f64());
+        self.sync_times.record(Instant::now(), began.elapsed());
         let path = || self.path.join(segment_name(newest.number));
         written.map_err(|error| StorageError::io("write", &path())(error))?;
         newest.end += record.len();

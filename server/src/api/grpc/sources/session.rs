@@ -80,6 +80,7 @@ impl Session {
             let Some(request) = request else {
                 return Ok(None);
             };
+            self.context.require_serving()?;
             self.handle(request.request).await?;
         }
         let response = self.responses.pop_front();

@@ -45,7 +45,7 @@ pub(super) async fn register(registry: &mut Registry, metrics: &Metrics) {
     registry.register(
         "disk_sync_duration_seconds",
         help,
-        context.handle.sync_seconds(),
+        context.handle.sync_times().histogram(),
     );
     let help = "Time from a proposal of this replica until it is applied here";
     registry.register(

@@ -1,0 +1,197 @@
+//! Replicas on volumes that `fsfreeze` blocks. These tests need root and loop devices.
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpStream};
+use std::path::Path;
+use std::time::Duration;
+
+use hickory_server::proto::op::ResponseCode;
+use hickory_server::proto::rr::RecordType;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use trimtab_client::Client;
+use trimtab_proto::demo::v1::catalog_client::CatalogClient;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::{wait_at_most, wait_until};
+use trimtab_tests::instance::Instance;
+use trimtab_tests::process::Process;
+use trimtab_tests::proxy::Proxy;
+use trimtab_tests::traffic::Traffic;
+
+use crate::other_protocols::ask;
+use crate::process::{Trio, bare, start, trimtab};
+use crate::statefulset::probe;
+
+/// The TTL of the instances, and a longer time.
+const TTL: &str = "5s";
+const LONGER_THAN_TTL: Duration = Duration::from_secs(8);
+
+/// A mounted file system. A shell thaws and unmounts it when its stdin closes, so also if the test
+/// is killed.
+struct Volume(Process);
+
+impl Volume {
+    fn mount(path: &Path) -> Volume {
+        let image = path.with_extension("image");
+        File::create(&image).unwrap().set_len(256 << 20).unwrap();
+        fs::create_dir(path).unwrap();
+        let script = r#"
+            trap '' INT TERM PIPE
+            mkfs.ext4 -q "$0" && mount -o loop "$0" "$1" && echo done || exit
+            while read -r flag; do fsfreeze "$flag" "$1" && echo done; done
+            fsfreeze --unfreeze "$1" 2> /dev/null; umount --lazy "$1""#;
+        let mut shell = bare("sh", &["-c", script]);
+        shell.arg(image).arg(path);
+        let shell = Process::start_with_lines("mount", shell);
+        shell.line();
+        Volume(shell)
+    }
+
+    fn fsfreeze(&self, flag: &str) {
+        self.0.send_line(flag);
+        self.0.line();
+    }
+}
+
+impl Drop for Volume {
+    fn drop(&mut self) {
+        self.0.close_stdin();
+        self.0.wait();
+    }
+}
+
+struct Replica {
+    volume: Volume,
+    xds: SocketAddr,
+    dns: SocketAddr,
+    http: SocketAddr,
+}
+
+impl Replica {
+    fn start(trio: &mut Trio, id: u64) -> Replica {
+        let volume = Volume::mount(&trio.processes.data_dir(id));
+        let [xds, dns, http] = [(); 3].map(|()| unused_address());
+        let flags = format!("--xds {xds} --dns {dns} --http {http}");
+        trio.processes
+            .start(id, trimtab(&[]), &Vec::from_iter(flags.split(' ')));
+        Replica {
+            volume,
+            xds,
+            dns,
+            http,
+        }
+    }
+
+    /// Whether it serves xDS, serves DNS, and is ready.
+    fn serves(&self) -> [bool; 3] {
+        let answer = ask(&self.dns.to_string(), "catalog.trimtab.", RecordType::A);
+        [
+            TcpStream::connect(self.xds).is_ok(),
+            answer.metadata.response_code == ResponseCode::NoError,
+            probe(self.http, "/readyz") == Some(200),
+        ]
+    }
+
+    fn until_it_serves(&self, serves: bool) {
+        let what = format!("xDS, DNS and readiness to be {serves}");
+        wait_until(&what, || (self.serves() == [serves; 3]).then_some(()));
+    }
+}
+
+/// Drop the replicas first: a process that waits for a frozen volume cannot be killed.
+fn start_replicas(trio: &mut Trio) -> [Replica; 3] {
+    let replicas = [1, 2, 3].map(|id| Replica::start(trio, id));
+    for id in 1..=3 {
+        trio.processes.process(id).line();
+    }
+    replicas
+}
+
+fn register(instance: &Instance, endpoint: &str) -> Process {
+    let (group, address) = (&instance.group, instance.address());
+    let line = format!("register catalog {group} {address} --ttl {TTL} --endpoints {endpoint}");
+    let registered = start(&Vec::from_iter(line.split(' ')));
+    registered.line();
+    registered
+}
+
+/// Waits until `cluster status` names the disk of a replica.
+fn until_alarm(trio: &Trio, id: u64) {
+    wait_until("the alarm disk_slow", || {
+        let status = trio.run(&[1, 2, 3], &["cluster", "status", "--output", "json"]);
+        let status: Value = serde_json::from_str(&status.stdout).ok()?;
+        let names_it = |alarm: &&Value| alarm["kind"] == "disk_slow" && alarm["replica_id"] == id;
+        status["alarms"].as_array()?.iter().find(names_it).map(drop)
+    });
+}
+
+fn clients_leave(choose: fn(&Trio) -> u64) {
+    let mut trio = Trio::new();
+    let replicas = start_replicas(&mut trio);
+    let id = choose(&trio);
+    let (blocked, others) = (&replicas[id as usize - 1], trio.others(id));
+    // All clients begin at the blocked replica. The instance of v1 knows no other one.
+    let balancer = Proxy::start(&[trio.processes.address(id)]);
+    let [v1, v2] = ["v1", "v2"].map(|group| Instance::start(group, group));
+    let _v1 = register(&v1, trio.processes.address(id));
+    let _v2 = register(&v2, &balancer.address());
+    let change = |command| {
+        let done = trio.run(&others, &[command, "catalog", "v2", "--no-wait"]);
+        assert_eq!(done.code, Some(0), "{}", done.stderr);
+    };
+    change("switch");
+    let runtime = Runtime::new().unwrap();
+    let _within = runtime.enter();
+    let client = Client::new(&balancer.address()).unwrap();
+    let catalog = runtime.block_on(async { client.service("catalog").await.unwrap() });
+    let traffic = Traffic::start(&CatalogClient::new(catalog), 1);
+    runtime.block_on(traffic.reaches("v2"));
+    balancer.set_targets(&[1, 2, 3].map(|id| trio.processes.address(id)));
+
+    blocked.volume.fsfreeze("--freeze");
+    change("rollback");
+    runtime.block_on(traffic.reaches("v1"));
+    runtime.block_on(traffic.end_without_failure());
+    blocked.until_it_serves(false);
+    until_alarm(&trio, id);
+    let removal = wait_at_most(LONGER_THAN_TTL, || {
+        let view = trio.run(&others, &["resolve", "catalog", "--output", "json"]);
+        Some(view.json()).filter(|view| view["instances"][1].is_null())
+    });
+    assert_eq!(removal, None);
+
+    blocked.volume.fsfreeze("--unfreeze");
+    blocked.until_it_serves(true);
+}
+
+#[test]
+fn clients_leave_a_leader_whose_disk_blocks() {
+    clients_leave(Trio::leader);
+}
+
+#[test]
+fn clients_leave_a_follower_whose_disk_blocks() {
+    clients_leave(|trio| trio.others(trio.leader())[0]);
+}
+
+#[test]
+fn replica_whose_disk_blocks_serves_while_no_other_one_can() {
+    let mut trio = Trio::new();
+    let replicas = start_replicas(&mut trio);
+    let id = trio.leader();
+    let blocked = &replicas[id as usize - 1];
+    let instance = Instance::start("v1", "a");
+    let _registered = register(&instance, trio.processes.address(id));
+    blocked.volume.fsfreeze("--freeze");
+    trio.run(&trio.others(id), &["switch", "catalog", "v1", "--no-wait"]);
+    blocked.until_it_serves(false);
+
+    trio.processes.kill(trio.others(id)[0]);
+    blocked.until_it_serves(true);
+    let refusal = wait_at_most(LONGER_THAN_TTL, || {
+        Some(blocked.serves()).filter(|serves| *serves != [true; 3])
+    });
+    assert_eq!(refusal, None);
+    let view = trio.run(&[id], &["resolve", "catalog", "--output", "json"]);
+    assert_eq!(view.json()["instances"][0]["group"], "v1");
+}

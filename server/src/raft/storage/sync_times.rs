@@ -1,0 +1,72 @@
+//! The times that records of the log take to be written and synced.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+
+use crate::latency_histogram;
+
+/// A leader whose sync takes this long can lose its leadership.
+const SLOW: Duration = Duration::from_millis(500);
+
+/// A disk is slow after this number of slow syncs within [`WINDOW`]. One can be a pause of the
+/// process.
+const SLOW_SYNCS: usize = 3;
+const WINDOW: Duration = Duration::from_secs(60);
+
+/// The Raft thread records the times, and other threads read them.
+#[derive(Debug)]
+pub(crate) struct SyncTimes {
+    histogram: Histogram,
+    /// The end and the duration of the last slow syncs, the newest first.
+    slow: Mutex<VecDeque<(Instant, Duration)>>,
+}
+
+impl SyncTimes {
+    pub(super) fn new() -> Self {
+        Self {
+            histogram: latency_histogram::new(),
+            slow: Mutex::default(),
+        }
+    }
+
+    pub(super) fn record(&self, now: Instant, took: Duration) {
+        self.histogram.observe(took.as_secs_f64());
+        if took >= SLOW {
+            let mut slow = self.slow.lock();
+            slow.push_front((now, took));
+            slow.truncate(SLOW_SYNCS);
+        }
+    }
+
+    /// All times, in seconds.
+    pub(crate) fn histogram(&self) -> Histogram {
+        self.histogram.clone()
+    }
+
+    /// The longest of the last slow syncs, if the disk is slow.
+    pub(crate) fn slowness(&self, now: Instant) -> Option<Duration> {
+        let slow = self.slow.lock();
+        let (oldest, _) = slow.get(SLOW_SYNCS - 1)?;
+        let longest = slow.iter().map(|(_, took)| *took).max();
+        longest.filter(|_| now.saturating_duration_since(*oldest) < WINDOW)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_is_slow_for_a_minute_after_three_slow_syncs() {
+        let (times, now) = (SyncTimes::new(), Instant::now());
+        for took in [SLOW, SLOW / 2, 4 * SLOW, SLOW] {
+            assert_eq!(times.slowness(now), None);
+            times.record(now, took);
+        }
+        assert_eq!(times.slowness(now), Some(4 * SLOW));
+        assert_eq!(times.slowness(now + WINDOW), None);
+    }
+}

@@ -1,0 +1,61 @@
+//! Blocks the disk of a replica, and checks that its callers leave.
+
+use crate::host::Host;
+use crate::packet::Node;
+use crate::world::World;
+
+/// Callers must leave within 5 s, in ticks.
+const LEAVE_WITHIN_TICKS: u64 = 100;
+
+impl World {
+    /// Often this is the disk of the leader.
+    pub(crate) fn block_disk(&mut self, replica: u64) {
+        let leader = self
+            .leader_in_office()
+            .filter(|_| self.chance.per_mille(500));
+        let machine = &mut self.machines[leader.unwrap_or(replica) as usize - 1];
+        machine.blocked_until = self.now + self.chance.between(500, 15_000);
+        machine.host.iter_mut().for_each(Host::block);
+        self.counts.blocked_disks += 1;
+    }
+
+    /// Runs at each tick of a replica.
+    pub(crate) fn check_serving(&mut self, replica: u64) -> Result<(), String> {
+        let leader = self.leader_of_others(replica);
+        let machine = &mut self.machines[replica as usize - 1];
+        let Some(host) = &mut machine.host else {
+            return Ok(());
+        };
+        host.now = self.now;
+        host.check_serving(leader);
+        let is_wrong = host.is_blocked() && leader.is_some() && host.keeps_callers();
+        machine.ticks_with_callers = if is_wrong {
+            machine.ticks_with_callers + 1
+        } else {
+            0
+        };
+        if machine.ticks_with_callers > LEAVE_WITHIN_TICKS {
+            return Err(format!(
+                "the disk of replica {replica} blocks, and it keeps its callers"
+            ));
+        }
+        if host.is_blocked() && machine.blocked_until <= self.now {
+            return self.with_host(replica, Host::unblock);
+        }
+        Ok(())
+    }
+
+    /// The leader of a current replica that would answer this one.
+    fn leader_of_others(&self, replica: u64) -> Option<u64> {
+        let reaches = |from, to| {
+            let (from, to) = (Node::Replica(from), Node::Replica(to));
+            self.network.cut_until(self.now, from, to).is_none()
+        };
+        self.machines
+            .iter()
+            .filter(|other| other.id != replica && other.paused_until <= self.now)
+            .filter(|other| reaches(replica, other.id) && reaches(other.id, replica))
+            .filter_map(|other| other.host.as_ref()?.leader_if_current())
+            .find(|leader| *leader != replica)
+    }
+}

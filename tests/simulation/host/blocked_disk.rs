@@ -1,0 +1,54 @@
+//! A disk that blocks the Raft thread. The other threads of the replica continue.
+
+use trimtab_server::raft::error::FatalError;
+use trimtab_server::raft::serving::Serving;
+
+use super::Host;
+use crate::planted::Planted;
+
+impl Host {
+    /// From now on, the inputs of Raft wait.
+    pub(crate) fn block(&mut self) {
+        self.blocked_inputs.get_or_insert_default();
+    }
+
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocked_inputs.is_some()
+    }
+
+    /// Lets Raft continue with the inputs that waited.
+    pub(crate) fn unblock(&mut self) -> Result<(), FatalError> {
+        let mut inputs = self.blocked_inputs.take().into_iter().flatten();
+        self.engine.report_stall();
+        inputs.try_for_each(|input| self.round(vec![input], 0))
+    }
+
+    /// The leader, if this replica is current.
+    pub(crate) fn leader_if_current(&self) -> Option<u64> {
+        let works = !self.is_blocked() && !self.is_halted && !self.replica().is_stuck();
+        (works && self.is_caught_up && self.leader_id != 0).then_some(self.leader_id)
+    }
+
+    /// `leader_of_others` is what the other replicas would answer.
+    pub(crate) fn check_serving(&mut self, leader_of_others: Option<u64>) {
+        let is_unnoticed =
+            self.is_blocked() && self.setup.planted == Some(Planted::BlockedDiskUnnoticed);
+        let is_current = self.leader_if_current().is_some() || is_unnoticed;
+        let (now, leads) = (self.uptime(), self.leads());
+        if self.is_caught_up
+            && self.serving_check.observe(now, is_current, leads)
+            && let Some(leader) = leader_of_others
+        {
+            self.serving_check.other_is_current(now, leader);
+        }
+    }
+
+    pub(super) fn serving(&self) -> Serving {
+        self.serving_check.serving(self.uptime())
+    }
+
+    /// Whether its callers are not told to look for another replica.
+    pub(crate) fn keeps_callers(&self) -> bool {
+        !self.cut_off && !self.streams.is_empty()
+    }
+}
