@@ -447,9 +447,13 @@ impl Node {
     /// Raft, then closes the listener.
     pub async fn shutdown(self) {
         info!("stopping");
+        let fatal = self.context.handle.status().borrow().fatal.clone();
         self.context.poller.stopping();
         let losses = self.context.poller.to_keep();
         self.context.stop.cancel();
+        if let Some(error) = fatal {
+            self.context.poller.report_failure(error).await;
+        }
         self.context.handle.shutdown().await;
         self.closing.cancel();
         let abort = self.server.abort_handle();

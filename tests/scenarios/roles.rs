@@ -88,6 +88,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("trimtab.internal.v1.Peer/Poll", REPLICATES),
     ("trimtab.internal.v1.Peer/Acks", REPLICATES),
     ("trimtab.internal.v1.Peer/Load", REPLICATES),
+    ("trimtab.internal.v1.Peer/ReportFailure", REPLICATES),
     ("trimtab.internal.v1.Peer/Alarms", REPLICATES),
     ("trimtab.internal.v1.Peer/ForwardKeepalives", REPLICATES),
     ("trimtab.internal.v1.Peer/Identify", REPLICATES),

@@ -81,6 +81,10 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let step = |text| message.find(text).unwrap_or_else(|| panic!("{message}"));
     assert!(step("trimtab snapshot save") < step("trimtab cluster readmit"));
 
+    let status = trio.run(&[2, 3], &["cluster", "status"]).stdout;
+    let status = Vec::from_iter(status.split_whitespace()).join(" ");
+    assert!(status.contains("may have the only copy"), "{status}");
+
     // A supervisor would start it again.
     let again = run(&[&serve[..], &[data]].concat());
     assert!(again.stderr.contains("does not start"), "{}", again.stderr);

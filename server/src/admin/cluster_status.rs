@@ -26,7 +26,10 @@ impl Admin {
                 Err(error) => {
                     let unreachable = ReplicaStatus {
                         id: *id,
-                        error: error.to_string(),
+                        error: match context.poller.failure_of(*id) {
+                            Some(failure) => format!("{error}. Its last error: {failure}"),
+                            None => error.to_string(),
+                        },
                         ..ReplicaStatus::default()
                     };
                     (unreachable, Vec::new())

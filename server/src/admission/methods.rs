@@ -108,6 +108,7 @@ static GRPC: &[Method] = &[
     row("/trimtab.internal.v1.Peer/Poll", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Acks", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Load", Replicate, Peer, REPLICATES),
+    row("/trimtab.internal.v1.Peer/ReportFailure", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Alarms", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/RolloutCheckpoints", Replicate, Peer, REPLICATES),
     row("/trimtab.internal.v1.Peer/Identify", Replicate, Peer, REPLICATES),

@@ -17,7 +17,8 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse,
+    ReplicaStatusResponse, ReportFailureRequest, ReportFailureResponse, RolloutCheckpointsRequest,
+    RolloutCheckpointsResponse,
 };
 
 use crate::api::grpc::health::HealthService;
@@ -185,6 +186,13 @@ impl Peer for BootstrapPeer {
         &self,
         _: Request<RolloutCheckpointsRequest>,
     ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
+        Err(not_yet(&self.waiting_for))
+    }
+
+    async fn report_failure(
+        &self,
+        _: Request<ReportFailureRequest>,
+    ) -> Result<Response<ReportFailureResponse>, Status> {
         Err(not_yet(&self.waiting_for))
     }
 

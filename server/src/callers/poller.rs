@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use trimtab_proto::internal::v1::{PollRequest, PollResponse};
+use trimtab_proto::internal::v1::{PollRequest, PollResponse, ReportFailureRequest};
 
 use crate::callers::connected::{Callers, Protocol};
 use crate::callers::counts::CallerCounts;
@@ -17,7 +17,7 @@ use crate::callers::wait_after_loss::{CLIENTS_RETURN_WITHIN, Cause, Loss};
 use crate::raft::status::ConsensusStatus;
 use crate::raft::transport::Peers;
 use crate::raft::transport::error::PeerError;
-use crate::raft::transport::requests::Client;
+use crate::raft::transport::requests::{ASK_TIMEOUT, Client};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,6 +34,8 @@ pub struct Poller {
     status: watch::Receiver<ConsensusStatus>,
     lost: Mutex<LostCallers>,
     contacts: Mutex<BTreeMap<u64, Contact>>,
+    /// The errors with which other members have stopped.
+    failures: Mutex<BTreeMap<u64, ReportFailureRequest>>,
 }
 
 /// The last answer of another replica.
@@ -62,6 +64,7 @@ impl Poller {
             status,
             lost: Mutex::new(lost),
             contacts: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -73,6 +76,7 @@ impl Poller {
             ticks.tick().await;
             let others = self.peers.ids();
             self.contacts.lock().retain(|id, _| others.contains(id));
+            self.failures.lock().retain(|id, _| others.contains(id));
             let polled = join_all(others.iter().map(|id| self.poll(*id))).await;
             let (run, (_, counts)) = (self.run, self.callers.counts());
             let own = (self.peers.own().id, Answer::Running { run, counts });
@@ -114,6 +118,9 @@ impl Poller {
             (contact.run, contact.version) = (response.run, response.version);
         }
         contact.answered = self.now();
+        self.failures
+            .lock()
+            .retain(|failed, failure| *failed != id || failure.run == response.run);
         let (run, counts) = (contact.run, contact.counts.clone());
         self.contacts.lock().insert(id, contact);
         if response.is_stopping {
@@ -138,6 +145,28 @@ impl Poller {
             quorum: self.quorum(),
             is_stopping,
         }
+    }
+
+    /// Tells the other members why this replica stops. They cannot ask afterwards.
+    pub async fn report_failure(&self, error: String) {
+        let own = self.peers.own();
+        let request = &ReportFailureRequest {
+            cluster_id: own.cluster_id,
+            from_replica: own.id,
+            run: self.run,
+            error,
+        };
+        let call = |mut client: Client| async move { client.report_failure(request.clone()).await };
+        self.peers.ask_all(ASK_TIMEOUT, call).await;
+    }
+
+    pub fn record_failure(&self, failure: ReportFailureRequest) {
+        self.failures.lock().insert(failure.from_replica, failure);
+    }
+
+    /// The error with which a member stopped, unless it has run since.
+    pub fn failure_of(&self, id: u64) -> Option<String> {
+        Some(self.failures.lock().get(&id)?.error.clone())
     }
 
     /// Members that did not answer for `SILENT_AFTER`.

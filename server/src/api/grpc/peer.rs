@@ -12,7 +12,8 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse, Voter,
+    ReplicaStatusResponse, ReportFailureRequest, ReportFailureResponse, RolloutCheckpointsRequest,
+    RolloutCheckpointsResponse, Voter,
 };
 use trimtab_registry::cluster_version::SUPPORTED;
 use trimtab_registry::instance::LeaseKey;
@@ -215,6 +216,18 @@ impl Peer for PeerService {
         let ids = &request.ids[..request.ids.len().min(OPEN_ROLLOUTS_MAX)];
         let checkpoints = rollouts::own_checkpoints(&self.context, ids);
         Ok(Response::new(RolloutCheckpointsResponse { checkpoints }))
+    }
+
+    async fn report_failure(
+        &self,
+        request: Request<ReportFailureRequest>,
+    ) -> Result<Response<ReportFailureResponse>, Status> {
+        let client = ClientConnection::of(request.extensions())?;
+        let request = request.into_inner();
+        client.require_replica(request.from_replica)?;
+        self.check_cluster(request.cluster_id)?;
+        self.context.poller.record_failure(request);
+        Ok(Response::new(ReportFailureResponse {}))
     }
 
     async fn alarms(

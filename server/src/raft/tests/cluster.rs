@@ -16,7 +16,8 @@ use trimtab_proto::internal::v1::{
     ForwardKeepalivesResponse, IdentifyRequest, IdentifyResponse, InstallSnapshotRequest,
     InstallSnapshotResponse, ListOwnClientsRequest, ListOwnClientsResponse, LoadRequest,
     LoadResponse, PollRequest, PollResponse, RaftRequest, RaftResponse, ReplicaStatusRequest,
-    ReplicaStatusResponse, RolloutCheckpointsRequest, RolloutCheckpointsResponse,
+    ReplicaStatusResponse, ReportFailureRequest, ReportFailureResponse, RolloutCheckpointsRequest,
+    RolloutCheckpointsResponse,
 };
 use trimtab_registry::outcome::Outcome;
 
@@ -110,6 +111,13 @@ impl Peer for Door {
         _: Request<RolloutCheckpointsRequest>,
     ) -> Result<Response<RolloutCheckpointsResponse>, Status> {
         Err(Status::unimplemented(""))
+    }
+
+    async fn report_failure(
+        &self,
+        _: Request<ReportFailureRequest>,
+    ) -> Result<Response<ReportFailureResponse>, Status> {
+        Err(Status::unimplemented("not part of consensus"))
     }
 
     async fn alarms(&self, _: Request<AlarmsRequest>) -> Result<Response<AlarmsResponse>, Status> {
