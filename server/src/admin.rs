@@ -31,6 +31,7 @@ pub(crate) mod principal;
 pub(crate) mod revocation;
 pub(crate) mod rollouts;
 pub(crate) mod save_snapshot;
+mod service_details;
 mod sources;
 mod stored_state;
 mod teardown_guard;

@@ -12,7 +12,8 @@ use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::certificate::Validity;
-use crate::credentials::{PROVIDER, TlsError};
+use crate::directory::TlsError;
+use crate::provider::PROVIDER;
 use crate::verify::{Expected, Revoked, ServerVerifier};
 
 /// The maximum size of a certificate file. That of all public CAs has 200 KB.

@@ -9,33 +9,29 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
 use rustls::client::Resumption;
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
 use rustls::version::TLS13;
-use rustls::{CipherSuite, ClientConfig, RootCertStore, ServerConfig, SupportedCipherSuite};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
 use self::files::Files;
 use crate::certificate::{Certificate, CertificateChain, CertificateError, Identity, Validity};
+pub use crate::directory::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, TlsError};
 use crate::path::{self, Usage};
+use crate::provider::PROVIDER;
 use crate::verify::{ClientVerifier, Expected, Expired, Revoked, ServerVerifier};
 
 mod files;
 
 /// The environment variable that names the directory.
 pub const TLS_VARIABLE: &str = "TRIMTAB_TLS";
-
-/// The names that cert-manager gives the files.
-pub const CERTIFICATE_FILE: &str = "tls.crt";
-pub const KEY_FILE: &str = "tls.key";
-pub const CA_FILE: &str = "ca.crt";
 
 /// How long an expired certificate is still accepted for some requests, at most.
 pub const GRACE_MAX: Duration = Duration::from_secs(72 * 3_600);
@@ -46,24 +42,6 @@ const CA_RENEWAL_TIME: Duration = Duration::from_secs(90 * 86_400);
 /// Maximum size of a TLS record, in bytes. Larger buffers do not stay in the cache of the
 /// processor.
 const RECORD_BYTES: usize = 4_096;
-
-/// The process may have another default provider.
-pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let mut provider = aws_lc_rs::default_provider();
-    // The first is used. AES-128 takes less CPU time, and no known attack breaks it.
-    let is_slower =
-        |suite: &SupportedCipherSuite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256;
-    provider.cipher_suites.sort_by_key(is_slower);
-    Arc::new(provider)
-});
-
-/// Why the files of a directory cannot be used.
-#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{}: {reason}", path.display())]
-pub struct TlsError {
-    pub path: PathBuf,
-    pub reason: String,
-}
 
 /// The files of a directory. Cheap to clone. Clones share what was read.
 #[derive(Clone, Debug)]

@@ -14,11 +14,13 @@ mod ca_file;
 pub mod certificate;
 pub mod connect;
 pub mod credentials;
+mod directory;
 #[cfg(feature = "issue")]
 pub mod issue;
 pub mod limited_socket;
 mod path;
 pub mod probe;
+mod provider;
 pub mod roles;
 mod verify;
 

@@ -12,7 +12,8 @@ use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
 
 use crate::certificate::Validity;
-use crate::credentials::{CA_FILE, PROVIDER};
+use crate::directory::CA_FILE;
+use crate::provider::PROVIDER;
 
 /// Maximum number of intermediate CAs that a certificate may come with. The time to find a path
 /// among them grows exponentially: with 4 it takes milliseconds, with 10 seconds. Anyone can send

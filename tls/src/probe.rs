@@ -11,8 +11,9 @@ use tokio_rustls::client::TlsStream;
 
 use crate::certificate::Certificate;
 use crate::connect::{ConnectError, handshake};
-use crate::credentials::{Credentials, PROVIDER};
+use crate::credentials::Credentials;
 use crate::path::Usage;
+use crate::provider::PROVIDER;
 use crate::verify::Expected;
 
 /// A connection whose handshake is complete.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anstyle::Style;
-use trimtab_proto::v1::{Rollout, RolloutState};
+use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use crate::output::format::format_seconds;
 use crate::output::percent::{Percent, WHOLE};
@@ -96,4 +96,10 @@ pub(crate) fn canaries(rollout: &Rollout) -> String {
 pub(crate) fn service(rollout: &Rollout) -> &str {
     let first = rollout.targets.first();
     first.map_or("", |target| &target.service)
+}
+
+/// The index of the step whose check the rollout waits for.
+pub(crate) fn awaited_step(rollout: &Rollout) -> Option<u32> {
+    let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
+    rollout.step.filter(|_| waits)
 }

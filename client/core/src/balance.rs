@@ -13,6 +13,7 @@ mod outlier_counters;
 pub(crate) mod outlier_detection;
 pub mod pick_endpoint;
 pub mod picker;
+mod picker_config;
 mod picker_state;
 #[cfg(test)]
 mod properties_tests;

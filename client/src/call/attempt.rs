@@ -17,8 +17,8 @@ use tracing::field::Empty;
 use crate::call::classify::outcome_of_error;
 use crate::call::status_details::drop_unreadable;
 use crate::endpoint::http2::PendingResponse;
-use crate::endpoint::subchannel::with_causes;
 use crate::endpoint::{Connection, Endpoint, InFlight, Outcome};
+use crate::error::with_causes;
 
 /// A request that was sent to one endpoint.
 struct Attempt {

@@ -15,9 +15,9 @@ use tonic::Status;
 use crate::call::classify::{outcome_of_end, outcome_of_error};
 use crate::call::deadline::Limit;
 use crate::call::status_details::drop_unreadable;
-use crate::endpoint::subchannel::with_causes;
 use crate::endpoint::{Connection, InFlight, Outcome};
 use crate::error::Error;
+use crate::error::with_causes;
 use crate::service::ServiceChannel;
 
 /// The response body of a `Balancer`. The call counts as in flight until the body has ended or is

@@ -19,8 +19,8 @@ use tokio_util::io::InspectReader;
 use tonic::body::Body;
 use trimtab_tls::connect::ClientStream;
 
-use crate::endpoint::subchannel::with_causes;
 use crate::endpoint::yielding_stream::YieldingStream;
+use crate::error::with_causes;
 use crate::registry::failed_attempt::needs_tls;
 
 /// A request that was sent. Dropping it before the response arrives cancels it.

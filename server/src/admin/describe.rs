@@ -6,24 +6,25 @@ use std::time::Duration;
 use tonic::Status;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{
-    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, MassExpiry, StockCaller,
+    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, StockCaller,
 };
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
-use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
 use crate::admin::alarms::{self, other_replicas};
+use crate::admin::service_details::ServiceDetails;
 use crate::admin::stored_state::StoredState;
 use crate::admin::{callers_behind, health, unsupported_settings};
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
 use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
-use crate::load::group_load::{LOAD_WINDOW, Load};
+use crate::load::group_load::Load;
 use crate::raft::transport::requests::ASK_TIMEOUT;
 use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
@@ -86,51 +87,6 @@ impl Admin {
         let (name, now_ms) = (service.clone(), self.context.now_ms());
         let read = move |registry: &Registry| StoredState::of(registry, &name, now_ms);
         self.context.handle.read(read).await.unwrap_or_default()
-    }
-}
-
-/// Facts about a service that are neither in its view nor in its load.
-#[derive(Debug, Default)]
-pub(crate) struct ServiceDetails {
-    /// Period over which calls are counted.
-    pub(crate) window: Duration,
-    /// Time until the period has no call from before the last change of the route.
-    pub(crate) settles_within: Duration,
-    /// After a restore: the time left for instances to register.
-    pub(crate) registers_within: Option<Duration>,
-    pub(crate) mass_expiries: Vec<MassExpiry>,
-    /// Instance ids that were registered repeatedly, and how often.
-    pub(crate) contested_ids: Vec<(InstanceId, usize)>,
-    /// A loss of instances in the only group with weight: its capacity before, and the time since
-    /// the last instance stopped sending keepalives.
-    pub(crate) loss: Option<(u64, Duration)>,
-    /// Whether this replica has no leader.
-    pub(crate) is_cut_off: bool,
-    pub(crate) stored: StoredState,
-    /// The wall clock.
-    pub(crate) now_ms: u64,
-}
-
-impl ServiceDetails {
-    pub(crate) fn new(
-        context: &Context,
-        service: &ServiceName,
-        stored: StoredState,
-        mass_expiries: Vec<MassExpiry>,
-    ) -> ServiceDetails {
-        let now = context.started.elapsed();
-        ServiceDetails {
-            window: now.min(LOAD_WINDOW),
-            settles_within: context.disruptions.settles_within(now, service),
-            registers_within: context.registers_within(),
-            loss: (context.disruptions.loss(now, service))
-                .map(|loss| (loss.capacity, now.saturating_sub(loss.at))),
-            is_cut_off: context.possibly_stale(),
-            mass_expiries,
-            contested_ids: context.keepalives.contested(service),
-            stored,
-            now_ms: context.now_ms(),
-        }
     }
 }
 

@@ -14,8 +14,9 @@ use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
 use crate::admin::alarms::{self, certificates, other_replicas};
-use crate::admin::describe::{ServiceDetails, group_status, overview};
+use crate::admin::describe::{group_status, overview};
 use crate::admin::health;
+use crate::admin::service_details::ServiceDetails;
 use crate::admin::stored_state::StoredState;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;

@@ -10,11 +10,11 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::{RolloutKey, Steering};
 use trimtab_client::Error;
-use trimtab_proto::v1::{Rollout, RolloutAction, RolloutCause, RolloutState, RolloutTarget};
+use trimtab_proto::v1::{Rollout, RolloutAction, RolloutTarget};
 
 use super::progress::Progress;
 use crate::error::{CliError, ExitCode};
-use crate::output::rollout::{has_ended, service, share};
+use crate::output::rollout::{awaited_step, has_ended, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
@@ -40,12 +40,6 @@ struct Run {
     /// For messages: "the check at 5%".
     name: String,
     shell: Child,
-}
-
-/// The index of the step whose check the rollout waits for.
-pub(super) fn awaited_step(rollout: &Rollout) -> Option<u32> {
-    let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;
-    rollout.step.filter(|_| waits)
 }
 
 // === impl CheckArgs ===

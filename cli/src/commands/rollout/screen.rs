@@ -4,10 +4,9 @@ use std::fmt::Write;
 
 use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget};
 
-use super::check::awaited_step;
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::percent::{Percent, WHOLE};
-use crate::output::rollout::{canaries, has_ended, sentence, service, style};
+use crate::output::rollout::{awaited_step, canaries, has_ended, sentence, service, style};
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
 mod analysis;

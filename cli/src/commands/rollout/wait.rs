@@ -11,14 +11,14 @@ use trimtab_admin::rollout::RolloutKey;
 use trimtab_client::registry::DEFAULT_DEADLINE;
 use trimtab_proto::v1::{Rollout, RolloutState};
 
-use super::check::{CheckArgs, CheckRunner, awaited_step};
+use super::check::{CheckArgs, CheckRunner};
 use super::progress::Progress;
 use super::{confirmation, screen};
 use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{has_ended, sentence, service, summary};
+use crate::output::rollout::{awaited_step, has_ended, sentence, service, summary};
 use crate::signals::asked_to_stop;
 
 /// The interval between requests.

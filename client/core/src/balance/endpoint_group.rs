@@ -9,7 +9,7 @@ use crate::balance::endpoint_stats::EndpointStats;
 use crate::balance::fallback::{Candidate, CandidateGroup};
 use crate::balance::locality::{LocalityWeights, Tier};
 use crate::balance::maglev::Table;
-use crate::balance::picker::PickerConfig;
+use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::EndpointGroupState;
 use crate::policy::Balancing;
 use crate::sticky::StickyKey;
@@ -280,7 +280,7 @@ impl ConsistentHash {
 
     /// Positions of endpoints, in the order in which the key prefers them.
     fn preferences(&self, key: &StickyKey) -> impl Iterator<Item = usize> {
-        let positions = self.table.preferences(key.hash(0));
+        let positions = self.table.preferences(key.hash());
         positions.filter_map(|position| Some(usize::from(*self.endpoints.get(position)?)))
     }
 }

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::balance::endpoint_group::{EndpointGroup, Locality};
 use crate::balance::fallback::{CandidateGroup, Fallback, FallbackLevel, weights_by_capacity};
 use crate::balance::hash_buckets::{HashBuckets, rank};
+use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::PickerState;
 use crate::balance::unreachable::UnreachableCounter;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
@@ -44,17 +45,6 @@ pub(crate) struct PickerSource<T> {
     pub(crate) endpoints: Box<[T]>,
     /// Groups whose share is being raised slowly.
     pub(crate) warming_up: Vec<Arc<str>>,
-}
-
-/// The route's policy, as it applies to this caller.
-#[derive(Debug)]
-pub(crate) struct PickerConfig<'a> {
-    pub(crate) fallback: FallbackPolicy,
-    pub(crate) balancing: Balancing,
-    /// The caller's zone, if endpoints there are preferred.
-    pub(crate) zone: Option<&'a str>,
-    /// See [`View::bucket_order`].
-    pub(crate) bucket_order: &'a [Arc<str>],
 }
 
 impl<T> Default for Picker<T> {

@@ -5,7 +5,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::calls::Calls;
 use super::{address_conflicts, instances, mass_expiry, rollout, route, sources};
-use crate::admin::describe::ServiceDetails;
+use crate::admin::service_details::ServiceDetails;
 use crate::load::cluster_load::ServiceLoad;
 
 /// The alarms of a service, causes before their effects. Those about its callers are not included.

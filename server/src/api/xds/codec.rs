@@ -71,7 +71,7 @@ mod tests {
     use trimtab_proto::xds::discovery::v3::Node;
 
     use super::*;
-    use crate::api::xds::stream::SERVICES_MAX;
+    use crate::api::xds::names::SERVICES_MAX;
 
     fn with_key(kind: Kind) -> Struct {
         let fields = [("k".to_owned(), Value { kind: Some(kind) })].into();

@@ -8,7 +8,7 @@ use prost_types::value::Kind;
 use trimtab_registry::name::ServiceName;
 
 use crate::api::xds::error::XdsError;
-use crate::api::xds::stream::SERVICES_MAX;
+use crate::api::xds::names::SERVICES_MAX;
 
 const HOSTS_MAX: usize = 64;
 

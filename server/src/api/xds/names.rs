@@ -10,6 +10,8 @@ pub const EDGE_ROUTE: &str = "trimtab:edge";
 /// Domain suffix of service names in URLs, as in the client crate.
 pub const DOMAIN: &str = ".trimtab";
 
+pub const SERVICES_MAX: usize = 1_024;
+
 /// Start of the sub-zone of a locality that has one instance.
 const INSTANCE_PREFIX: &str = "instance-";
 

@@ -101,7 +101,7 @@ mod tests {
     use trimtab_proto::xds::discovery::v3::{BuildVersion, SemanticVersion};
 
     use super::*;
-    use crate::api::xds::stream::SERVICES_MAX;
+    use crate::api::xds::names::SERVICES_MAX;
 
     fn value(kind: Kind) -> Value {
         Value { kind: Some(kind) }

@@ -23,6 +23,7 @@ use tracing::warn;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse};
 use trimtab_registry::name::ServiceName;
 
+use super::names::SERVICES_MAX;
 use super::names::{self, EDGE_ROUTE, Type};
 use crate::admission::limits::SUBSCRIPTION_BYTES;
 use crate::api::xds::error::XdsError;
@@ -32,8 +33,6 @@ use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::subscription::{AckResult, Content, TypeSubscription};
 
 mod pending_resources;
-
-pub const SERVICES_MAX: usize = 1_024;
 
 /// How long to wait for the endpoint subscriptions of a client that comes from another stream.
 const NAMES_WITHIN: Duration = Duration::from_secs(1);

@@ -7,7 +7,8 @@ use rand::Rng;
 use crate::balance::endpoint::{Connection, Endpoint};
 use crate::balance::endpoint_set::EndpointSet;
 use crate::balance::fallback::CandidateGroup;
-use crate::balance::picker::{Picker, PickerConfig, PickerSource};
+use crate::balance::picker::{Picker, PickerSource};
+use crate::balance::picker_config::PickerConfig;
 use crate::sticky::BUCKETS;
 
 type GroupPicker<C> = (Arc<str>, Picker<Arc<Endpoint<C>>>);

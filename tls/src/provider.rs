@@ -1,0 +1,16 @@
+//! The cryptography of all connections.
+
+use std::sync::{Arc, LazyLock};
+
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::{CipherSuite, SupportedCipherSuite};
+
+/// The process may have another default provider.
+pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+    let mut provider = aws_lc_rs::default_provider();
+    // The first is used. AES-128 takes less CPU time, and no known attack breaks it.
+    let is_slower =
+        |suite: &SupportedCipherSuite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256;
+    provider.cipher_suites.sort_by_key(is_slower);
+    Arc::new(provider)
+});
