@@ -7,7 +7,8 @@
 //! - The share of each group is exact over many keys.
 //! - A key stays with its group while the weights do not change.
 //! - When the weight of a new release rises, users move to it, and no user moves back.
-//! - Each rollout starts with different users.
+//! - A key has the same bucket in all services, whether they are called directly or through others.
+//! - The same keys get each new release first. To change them, add a text such as the month.
 //!
 //! ```no_run
 //! # use trimtab_proto::demo::v1::{GetItemRequest, catalog_client::CatalogClient};

@@ -93,12 +93,18 @@ async fn chain_stays_in_the_new_releases_whatever_their_names() {
     cluster
         .shift("prices", &[("v2", 8_000), ("v10", 2_000)])
         .await;
+    let last = balancer("prices").await;
     let mut users = BTreeMap::<String, u32>::new();
     for user in 0..200 {
-        let mut request = plain();
-        let key = StickyKey::new(format!("user-{user}"));
-        request.extensions_mut().insert(key);
-        let path = ask(&gateway, request).await.expect("a response");
+        let request = || {
+            let mut request = plain();
+            let key = StickyKey::new(format!("user-{user}"));
+            request.extensions_mut().insert(key);
+            request
+        };
+        let path = ask(&gateway, request()).await.expect("a response");
+        let direct = ask(&last, request()).await.expect("a response");
+        assert!(path.ends_with(&direct), "user {user}: {path}, and {direct}");
         *users.entry(path).or_default() += 1;
     }
     assert_eq!(Vec::from_iter(users.keys()), [old, new], "{users:?}");

@@ -1,4 +1,4 @@
-//! The policy of a route and the salt of a rollout reach every caller.
+//! The policy of a route reaches every caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
@@ -86,7 +86,7 @@ async fn route_of(watch: &mut Watch, revision: u64) -> v1::Route {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policy_and_salt_reach_callers_at_every_replica() {
+async fn policy_reaches_callers_at_every_replica() {
     let cluster = catalog().await;
     let mut watches = Vec::new();
     for id in cluster.running() {
@@ -94,13 +94,12 @@ async fn policy_and_salt_reach_callers_at_every_replica() {
         watch.subscribe("catalog", None).await;
         watches.push(watch);
     }
-    let begun = shift(&cluster, canary(100), None).await.expect("shifted");
+    shift(&cluster, canary(100), None).await.expect("shifted");
     let changed = shift(&cluster, ShiftTarget::Keep, Some(every_policy())).await;
     let changed = changed.expect("changed");
     assert_eq!(changed.changes[0].kind(), ChangeKind::Policy);
     for watch in &mut watches {
         let route = route_of(watch, changed.revision).await;
-        assert_eq!(route.salt, begun.revision);
         let weights: Vec<u32> = route
             .weights
             .iter()
@@ -129,18 +128,16 @@ async fn policy_and_salt_reach_callers_at_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rollback_goes_back_to_policy_and_salt_even_after_a_restart() {
+async fn a_rollback_goes_back_to_the_policy_even_after_a_restart() {
     let mut cluster = catalog().await;
     shift(&cluster, canary(100), Some(every_policy()))
         .await
         .expect("shifted");
     let before = current(&cluster).await;
-    assert!(before.salt > 0);
     let switched = ShiftTarget::SwitchTo("v2".to_owned());
     shift(&cluster, switched, Some(Policy::default()))
         .await
         .expect("switched");
-    assert_eq!(current(&cluster).await.salt, 0);
     for id in 1..=3 {
         cluster.stop(id).await;
         cluster.start_again(id).await;

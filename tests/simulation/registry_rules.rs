@@ -39,9 +39,6 @@ pub(crate) fn check_step(
         if earlier.is_some_and(|earlier| has_lit_a_new_group(earlier, service)) {
             return wrong("a new group of a live service has weight");
         }
-        if earlier.is_some_and(|earlier| !is_salted_right(earlier, service, at)) {
-            return wrong("a route has another salt than that of its rollout");
-        }
         if !rolled_back_exactly(service) {
             return wrong("a rollback restored another route");
         }
@@ -85,24 +82,6 @@ fn has_lit_a_new_group(before: &Service, now: &Service) -> bool {
         && (now.groups())
             .filter(|group| before.group(&group.name).is_none())
             .any(|group| now.weight(&group.name) > 0)
-}
-
-/// Whether the route has the salt of its rollout. A rollout begins when a second group gets weight,
-/// and ends when one group has all weight. A rollback restores the earlier salt.
-fn is_salted_right(before: &Service, now: &Service, at: Position) -> bool {
-    let (Some(old), Some(new)) = (before.route(), now.route()) else {
-        return true;
-    };
-    let was_rolled_back = before.route_revision() != now.route_revision()
-        && (now.history().next()).is_some_and(|change| change.kind == ChangeKind::Rollback);
-    let groups = |route: &Route| route.weights.iter().len();
-    let expected = match (groups(old), groups(new)) {
-        _ if was_rolled_back => return true,
-        (_, 1) => 0,
-        (1, _) => at.index,
-        _ => old.salt.0,
-    };
-    new.salt.0 == expected
 }
 
 /// Whether a rollback restored the weights of the route that it names. The policy may differ, and

@@ -398,8 +398,7 @@ impl Script {
     }
 }
 
-/// The weights and the policy of a route, as text for the checker of histories. The salt is left
-/// out, because no script can know it in advance.
+/// The weights and the policy of a route, as text for the checker of histories.
 pub(crate) fn what_it_asks(route: &Route) -> String {
     in_words(&route.weights, &route.policy)
 }

@@ -51,7 +51,6 @@ fn apply_unchecked(view: &ReceivedView, delta: &ViewDelta) -> ViewUpdate {
         route.rules.clone_from(&all.rules);
     }
     route.policy = delta.policy.or(route.policy);
-    route.salt = delta.salt.unwrap_or(route.salt);
     view.groups.retain(|group| {
         let is_replaced = delta
             .groups

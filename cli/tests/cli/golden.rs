@@ -11,7 +11,6 @@ const NUMBERS: &[&str] = &[
     "revision",
     "route_revision",
     "restored_revision",
-    "salt",
     "lease",
     "term",
     "commit_index",

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Extensions, request};
 use serde::Serialize;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of buckets. A bucket is one basis point of a route.
 pub const BUCKETS: u16 = 10_000;
@@ -44,14 +44,14 @@ impl StickyKey {
         }
     }
 
-    /// The bucket in a rollout with this salt: XXH3 (64 bits) of the bytes with the salt as the
-    /// seed, modulo [`BUCKETS`].
-    pub fn bucket(&self, salt: u64) -> Bucket {
-        Bucket((self.hash(salt) % u64::from(BUCKETS)) as u16)
+    /// The bucket: XXH3 (64 bits) of the bytes, modulo [`BUCKETS`]. It depends only on the key, so
+    /// it is the same on each path to a service.
+    pub fn bucket(&self) -> Bucket {
+        Bucket((self.hash() % u64::from(BUCKETS)) as u16)
     }
 
-    pub(crate) fn hash(&self, seed: u64) -> u64 {
-        xxh3_64_with_seed(&self.bytes, seed)
+    pub(crate) fn hash(&self) -> u64 {
+        xxh3_64(&self.bytes)
     }
 }
 
@@ -104,9 +104,9 @@ impl Affinity {
         }
     }
 
-    /// The bucket of the call, or the bucket of its key in a rollout with this salt.
-    pub(crate) fn bucket(&self, salt: u64) -> Option<Bucket> {
-        let of_key = || self.key.as_ref().map(|key| key.bucket(salt));
+    /// The bucket of the call, or the bucket of its key.
+    pub(crate) fn bucket(&self) -> Option<Bucket> {
+        let of_key = || self.key.as_ref().map(StickyKey::bucket);
         self.bucket.or_else(of_key)
     }
 }

@@ -14,8 +14,6 @@ pub struct View {
     pub(crate) groups: Vec<Group>,
     /// The balancing policy of the route.
     pub(crate) policy: Policy,
-    /// The seed for the hashes of sticky keys; 0 while one group has all calls.
-    pub(crate) salt: u64,
     pub(crate) rules: Rules,
     /// The groups with weight, in the order in which they get the buckets of sticky calls.
     pub(crate) bucket_order: Vec<Arc<str>>,

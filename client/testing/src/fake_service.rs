@@ -24,7 +24,6 @@ pub struct FakeService {
     /// The revision of the last change. `route_revision` is the revision of the last route change.
     revision: u64,
     route_revision: u64,
-    salt: u64,
     bucket_order: Vec<String>,
 }
 
@@ -55,7 +54,6 @@ impl FakeService {
             retiring: BTreeSet::new(),
             revision: 0,
             route_revision: 0,
-            salt: 0,
             bucket_order: Vec::new(),
         }
     }
@@ -168,12 +166,6 @@ impl FakeService {
             Some(before) if is_same_route => before.route_revision,
             _ => revision,
         };
-        let salt_before = before.map_or(0, |before| before.salt);
-        self.salt = match self.weights.len() {
-            0 | 1 => 0,
-            _ if salt_before > 0 => salt_before,
-            _ => revision,
-        };
         let earlier = before.map_or(&[][..], |before| &before.bucket_order);
         let position = |group: &String| earlier.iter().position(|other| other == group);
         self.bucket_order = self.weights.keys().cloned().collect();
@@ -210,7 +202,6 @@ impl FakeService {
             route: Some(wire::Route {
                 weights: weights.collect(),
                 policy: Some(wire::RoutePolicy::from(&self.policy)),
-                salt: self.salt,
                 rules: self.rules.clone(),
                 bucket_order: self.bucket_order.clone(),
             }),

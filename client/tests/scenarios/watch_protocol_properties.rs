@@ -109,7 +109,6 @@ prop_compose! {
         revision in revision(),
         weights in prop::collection::vec((name(), number()), 0..6),
         policy in prop::option::of(policy()),
-        salt in any::<u64>(),
         groups in prop::collection::vec((name(), -2..8_i32), 0..6),
         instances in prop::collection::vec(instance(), 0..16),
     ) -> wire::View {
@@ -123,7 +122,6 @@ prop_compose! {
                     .map(|(group, basis_points)| wire::GroupWeight { group, basis_points })
                     .collect(),
                 policy,
-                salt,
                 ..wire::Route::default()
             }),
             route_revision: revision,

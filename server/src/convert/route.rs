@@ -31,7 +31,6 @@ pub(crate) fn route(route: &Route) -> v1::Route {
             })
             .collect(),
         policy: Some(policy::policy(&route.policy)),
-        salt: route.salt.0,
         rules: rule::rules(&route.rules),
         bucket_order: route.bucket_order.iter().map(ToString::to_string).collect(),
     }

@@ -19,7 +19,6 @@ pub struct Step {
     pub weights: bool,
     pub rules: bool,
     pub policy: bool,
-    pub salt: bool,
     pub route_revision: bool,
     /// The revision of the last reuse of an address.
     pub address_reuse: bool,
@@ -59,7 +58,6 @@ impl Step {
                 && (before.weights != after.weights || before.bucket_order != after.bucket_order),
             rules: !same_route && before.rules != after.rules,
             policy: !same_route && before.policy != after.policy,
-            salt: before.salt != after.salt,
             route_revision: old.route_revision != new.route_revision,
             address_reuse: old.address_reuse != new.address_reuse,
             groups,
@@ -73,7 +71,6 @@ impl Step {
         self.weights |= next.weights;
         self.rules |= next.rules;
         self.policy |= next.policy;
-        self.salt |= next.salt;
         self.route_revision |= next.route_revision;
         self.address_reuse |= next.address_reuse;
         self.is_routine &= next.is_routine;

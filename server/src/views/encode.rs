@@ -62,7 +62,6 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         digest,
         rules: step.rules.then_some(v1::Rules { rules: route.rules }),
         policy: route.policy.filter(|_| step.policy),
-        salt: step.salt.then_some(route.salt),
         route_revision: if step.route_revision {
             view.route_revision.0
         } else {

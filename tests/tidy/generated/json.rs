@@ -46,7 +46,6 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         r#"rename = "slow_start_ms", serialize_with = "crate::json::milliseconds_or_zero""#,
     ),
     // It is a revision, so it stays a number.
-    ("Route.salt", ""),
     // It is empty in a decoded view.
     ("View.shared_metadata", "skip"),
 ];

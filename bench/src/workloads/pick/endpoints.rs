@@ -181,7 +181,6 @@ fn canary(count: usize, balancing: Balancing) -> wire::View {
         route: Some(wire::Route {
             weights: weights.collect(),
             policy: Some(wire::RoutePolicy::from(&policy)),
-            salt: 7,
             ..wire::Route::default()
         }),
         instances: instances.collect(),

@@ -55,7 +55,7 @@ pub fn pick<'a, C>(
     now: Instant,
     rng: &mut impl Rng,
 ) -> Option<(&'a Arc<Endpoint<C>>, PickContext)> {
-    let bucket = picker.bucket(affinity);
+    let bucket = affinity.bucket();
     let context = |endpoint: &Endpoint<C>| PickContext {
         revision: picker.revision(),
         started: now,

@@ -17,7 +17,6 @@ use crate::balance::picker_config::PickerConfig;
 use crate::balance::picker_state::PickerState;
 use crate::balance::unreachable::UnreachableCounter;
 use crate::balance::weighted_round_robin::{Order, WeightedRoundRobin};
-use crate::policy::{Balancing, FallbackPolicy};
 use crate::sticky::{Affinity, Bucket, StickyKey};
 use crate::view::View;
 
@@ -165,7 +164,7 @@ impl<T> Picker<T> {
         if let Some(unreachable) = &self.unreachable
             && let (_, None) = self.for_request(request)
         {
-            unreachable.count(self.bucket(affinity), now());
+            unreachable.count(affinity.bucket(), now());
         }
     }
 
@@ -204,11 +203,6 @@ impl<T> Picker<T> {
     /// The group that has the next turn. `None` if no group takes calls.
     pub(crate) fn next_group(&self) -> Option<usize> {
         self.round_robin.as_ref()?.next()
-    }
-
-    /// The bucket of a sticky call.
-    pub(crate) fn bucket(&self, affinity: &Affinity) -> Option<Bucket> {
-        affinity.bucket(self.source.view.salt)
     }
 
     /// The group of a sticky call. `None` if no group takes calls.

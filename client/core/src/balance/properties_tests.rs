@@ -137,17 +137,6 @@ proptest! {
     }
 }
 
-#[test]
-fn salt_changes_the_order_of_keys() {
-    let canary = |salt: u64| -> BTreeSet<u32> {
-        let is_early =
-            |user: &u32| StickyKey::new(format!("user-{user}")).bucket(salt).number() < 500;
-        (0..20_000).filter(is_early).collect()
-    };
-    let both = canary(1).intersection(&canary(2)).count();
-    assert!(both < 120, "{both} users are early twice, 50 by chance");
-}
-
 fn zoned_group(zones: &[&str]) -> CandidateGroup<Fake> {
     let mut group = group("a", Active, 10_000, &vec![Connected; zones.len()]);
     for (candidate, zone) in group.candidates.iter_mut().zip(zones) {

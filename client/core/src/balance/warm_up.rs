@@ -138,7 +138,6 @@ mod tests {
                 warm_up: Duration::from_secs(100),
                 ..Policy::default()
             },
-            salt: 0,
             ..View::default()
         }
     }

@@ -117,7 +117,6 @@ fn explained() -> Explanation {
             prefer_zone: true,
             ..Policy::default()
         },
-        salt: 7,
         ..View::default()
     };
     let mut endpoint_set = endpoint_set("a", now);

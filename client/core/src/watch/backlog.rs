@@ -67,7 +67,6 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         }
         merged.rules = delta.rules.or(merged.rules.take());
         merged.policy = delta.policy.or(merged.policy);
-        merged.salt = delta.salt.or(merged.salt);
         merged.route_revision = delta.route_revision.max(merged.route_revision);
         merged.address_reuse_revision =
             (delta.address_reuse_revision).max(merged.address_reuse_revision);

@@ -47,7 +47,6 @@ pub(super) fn view_from_wire(
         revision: message.revision,
         groups: groups.into_values().collect(),
         policy: Policy::from(&route.and_then(|route| route.policy).unwrap_or_default()),
-        salt: route.map_or(0, |route| route.salt),
         address_reuse: message.address_reuse_revision,
     }
 }

@@ -122,9 +122,6 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     if let Some(policy) = &delta.policy {
         route.policy = Some(*policy);
     }
-    if let Some(salt) = delta.salt {
-        route.salt = salt;
-    }
     if delta.route_revision > 0 {
         head.route_revision = delta.route_revision;
     }

@@ -89,8 +89,7 @@ impl Registry {
     }
 }
 
-/// Removes the invented revision from the answer of a dry run. If the command
-/// would give a second group weight, that revision is also the salt of the new route.
+/// Removes the invented revision from the answer of a dry run.
 fn unmake(routed: &mut Routed, made_up: Revision, latest: Revision) {
     if routed.revision != made_up {
         return;
@@ -99,8 +98,5 @@ fn unmake(routed: &mut Routed, made_up: Revision, latest: Revision) {
     for change in &mut routed.changes {
         let change = Arc::make_mut(change);
         change.revision = Revision::default();
-        if change.after.salt == made_up {
-            Arc::make_mut(&mut change.after).salt = Revision::default();
-        }
     }
 }

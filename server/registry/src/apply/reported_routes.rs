@@ -61,7 +61,7 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
         },
         Some(_) => false,
     };
-    let route = known.route(known.revision);
+    let route = known.route();
     // The group itself is removed with its last instance.
     let was_torn_down = |name: &GroupName| {
         service.other_changes().any(|change| {
@@ -93,7 +93,7 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
         group.rolled_back_by = None;
     }
     service.removed_rollbacks.clear();
-    let route = Arc::new(known.route(at));
+    let route = Arc::new(known.route());
     for name in route.groups() {
         let group = service.groups.entry(name.clone());
         group.or_insert_with_key(|name| Group::new(name.clone(), at));

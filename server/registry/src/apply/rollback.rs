@@ -31,9 +31,8 @@ struct Earlier {
     warnings: Vec<String>,
 }
 
-/// Plans a rollback of a service at `at`.
+/// Plans a rollback of a service.
 pub(crate) fn plan(
-    at: Revision,
     service: &Service,
     current: &Route,
     asked: &RollbackTarget,
@@ -58,7 +57,7 @@ pub(crate) fn plan(
             }
             let has_rules = named.is_some_and(|name| current.rules.names(name));
             match already_undone(service, current, named) {
-                None => without_group(at, service, current, named)?,
+                None => without_group(service, current, named)?,
                 Some(told) if rolled_back.is_empty() && !has_rules => {
                     return Ok(Planned {
                         new: None,
@@ -198,7 +197,6 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
 
 /// The route in which a group, or the groups of the last raise, have no weight.
 fn without_group(
-    at: Revision,
     service: &Service,
     current: &Route,
     group: Option<&GroupName>,
@@ -229,7 +227,7 @@ fn without_group(
         }
         (None, Some(last)) => (&last.change, last.change.raised().collect()),
     };
-    match without(at, service, current, raise, &taken) {
+    match without(service, current, raise, &taken) {
         Some(earlier) => Ok(earlier),
         None => refuse(NoWayBack::GroupsGone {
             service: name(),
@@ -243,7 +241,6 @@ fn without_group(
 ///
 /// The weights from before `raise` return, unless an operator has changed the other groups since.
 fn without(
-    at: Revision,
     service: &Service,
     current: &Route,
     raise: &RouteChange,
@@ -279,7 +276,7 @@ fn without(
         "other groups were changed since {raise}, so the weights from before it do not return"
     );
     Some(Earlier {
-        route: Arc::new(current.next(at, weights)),
+        route: Arc::new(current.next(weights)),
         origin: raise.before_origin.filter(|_| is_exact),
         warnings: (!is_exact).then_some(warning).into_iter().collect(),
     })
@@ -362,8 +359,7 @@ fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_ref()?;
-        // The revision only selects the salt, which is not shown.
-        let route = without(service.revision(), service, current, raise, &[name])?.route;
+        let route = without(service, current, raise, &[name])?.route;
         let weights = shares(&route.weights);
         let mut groups = route
             .weights

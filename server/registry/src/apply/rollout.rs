@@ -26,7 +26,7 @@ impl Registry {
     /// # Errors
     /// A control has no ready instance, or is gone.
     pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
-        let plan = |canary| self.plan_roll_back(self.applied, canary, false).map(drop);
+        let plan = |canary| self.plan_roll_back(canary, false).map(drop);
         rollout.canaries.iter().try_for_each(plan)
     }
 
@@ -39,7 +39,7 @@ impl Registry {
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
         let share = rollout.plan.share(step);
-        let plan = |canary| self.plan_share(at, canary, share, change);
+        let plan = |canary| self.plan_share(canary, share, change);
         let plans = rollout.canaries.iter().map(plan);
         let plans = plans.collect::<Result<_, _>>()?;
         if rollout.step.is_none() {
@@ -67,7 +67,7 @@ impl Registry {
         finding: Finding,
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
-        let plan = |canary| self.plan_roll_back(at, canary, change.force);
+        let plan = |canary| self.plan_roll_back(canary, change.force);
         let plans = rollout.canaries.iter().map(plan);
         let plans = plans.collect::<Result<_, _>>()?;
         let done = self.commit_plans(at, rollout, plans, change);
@@ -123,7 +123,6 @@ impl Registry {
 
     fn plan_share(
         &self,
-        at: Position,
         canary: &Canary,
         share: u32,
         change: &Change,
@@ -150,15 +149,10 @@ impl Registry {
             retry: true,
             ..change.clone()
         };
-        shift::plan(at.revision(), service, current, &asked, &change)
+        shift::plan(service, current, &asked, &change)
     }
 
-    fn plan_roll_back(
-        &self,
-        at: Position,
-        canary: &Canary,
-        force: bool,
-    ) -> Result<Planned, Rejection> {
+    fn plan_roll_back(&self, canary: &Canary, force: bool) -> Result<Planned, Rejection> {
         let asked = RollbackTarget {
             service: canary.service.clone(),
             undo: Undo::Group(Some(canary.group.clone())),
@@ -166,7 +160,7 @@ impl Registry {
         };
         match self.current(&canary.service, None) {
             Ok((service, current)) if service.group(&canary.group).is_some() => {
-                rollback::plan(at.revision(), service, current, &asked, force)
+                rollback::plan(service, current, &asked, force)
             }
             // A group that is gone has no calls.
             _ => Ok(Planned::default()),

@@ -37,7 +37,7 @@ impl Registry {
             for asked in &asked.shifts {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 registry.check_shift_in_rollout(asked)?;
-                let plan = shift::plan(at.revision(), service, current, asked, change)?;
+                let plan = shift::plan(service, current, asked, change)?;
                 plans.push(plan);
             }
             let mut done = registry.commit(at, &names, plans, change);
@@ -63,7 +63,7 @@ impl Registry {
             for asked in &asked.targets {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 let asked = registry.rollback_target(asked);
-                let plan = rollback::plan(at.revision(), service, current, &asked, change.force)?;
+                let plan = rollback::plan(service, current, &asked, change.force)?;
                 if let Some(new) = plan.new.as_ref().filter(|_| !change.force) {
                     registry.check_rollback_in_rollout(service, &new.route)?;
                 }

@@ -9,7 +9,6 @@ use crate::model::group::Tally;
 use crate::model::history::ChangeKind;
 use crate::model::name::GroupName;
 use crate::model::rejection::{Missing, Rejection, percent};
-use crate::model::revision::Revision;
 use crate::model::route::{BasisPoints, Route, Weights, even_share};
 use crate::model::rule::Rule;
 use crate::model::service::{NewRoute, Service};
@@ -28,9 +27,8 @@ pub(crate) struct Planned {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Plans a shift of a service at `at`.
+/// Plans a shift of a service.
 pub(crate) fn plan(
-    at: Revision,
     service: &Service,
     current: &Route,
     asked: &ServiceShift,
@@ -42,7 +40,7 @@ pub(crate) fn plan(
     let route = Route {
         policy: asked.policy.unwrap_or(current.policy),
         rules: asked.rules.as_ref().unwrap_or(&current.rules).clone(),
-        ..current.next(at, weights)
+        ..current.next(weights)
     };
     let kind = match kind {
         ChangeKind::Policy if route.rules != current.rules => ChangeKind::Rules,

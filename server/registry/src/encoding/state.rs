@@ -134,7 +134,6 @@ message!(Group {
 message!(Route {
     1 weights: Option<Wire<Weights>> = [message, optional],
     2 policy: Option<Wire<RoutePolicy>> = [message, optional],
-    3 salt: u64 = [uint64],
     4 rules: Vec<Wire<Rule>> = [message, repeated],
     5 bucket_order: Vec<String> = [string, repeated],
 });

@@ -184,10 +184,6 @@ fn check_groups(service: &Service) -> Result<(), String> {
             return Err(format!("group {name} has {found} instances, not {claimed}"));
         }
     }
-    if let Some(route) = routes(service).find(|route| !route.is_salted_right()) {
-        let (salt, groups) = (route.salt, route.weights.iter().len());
-        return Err(format!("a route over {groups} groups has the salt {salt}"));
-    }
     if !routes(service).all(|route| route.is_ordered_right()) {
         return Err("the order of buckets of a route differs from its groups".to_owned());
     }
@@ -261,7 +257,6 @@ pub(crate) fn newest_revision(service: &Service) -> Revision {
     .chain(service.groups.values().map(|group| group.created))
     .chain(changes(service).map(|change| change.revision))
     .chain(service.other_changes.iter().map(|change| change.revision))
-    .chain(routes(service).map(|route| route.salt))
     .chain(service.requests.iter().map(|request| request.revision))
     .chain([service.revision, service.route_revision])
     .chain([service.requests_since])

@@ -134,13 +134,11 @@ pub struct KnownRoute {
 }
 
 impl KnownRoute {
-    /// This route as the first route of a service at `at`. It gets a new salt, because revisions
-    /// of another cluster have no meaning here.
-    pub(crate) fn route(&self, at: Revision) -> Route {
+    /// This route as the first route of a service.
+    pub(crate) fn route(&self) -> Route {
         Route {
             weights: self.weights.clone(),
             policy: self.policy,
-            salt: self.weights.salt(at),
             rules: self.rules.clone(),
             bucket_order: self.weights.bucket_order(&self.bucket_order),
         }

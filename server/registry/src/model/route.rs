@@ -7,7 +7,6 @@ use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::percent;
-use crate::model::revision::Revision;
 use crate::model::rule::Rules;
 use crate::model::validation_error::Invalid;
 
@@ -120,14 +119,6 @@ impl Weights {
         (!kept.is_empty()).then_some(Self(kept))
     }
 
-    /// The salt of a route with these weights: `shared` if several groups have weight, or 0.
-    pub(crate) fn salt(&self, shared: Revision) -> Revision {
-        match self.only() {
-            Some(_) => Revision::default(),
-            None => shared,
-        }
-    }
-
     /// The groups in the order of `earlier`. Groups that are not in it come first, the one with
     /// the least weight at the start.
     pub(crate) fn bucket_order(&self, earlier: &[GroupName]) -> Vec<GroupName> {
@@ -167,10 +158,6 @@ pub struct Route {
     pub weights: Weights,
     /// The policy.
     pub policy: RoutePolicy,
-    /// The salt that callers add when they hash a call's key. It is the
-    /// revision of the change that gave weight to a second group. It stays the
-    /// same while several groups have weight. 0 while one group has all weight.
-    pub salt: Revision,
     /// The rules. They have priority over the weights.
     pub rules: Rules,
     /// The groups with weight, in the order in which they get the buckets of sticky calls. The
@@ -185,7 +172,6 @@ impl Route {
             bucket_order: vec![group.clone()],
             weights: Weights::whole(group),
             policy,
-            salt: Revision::default(),
             rules: Rules::default(),
         }
     }
@@ -199,25 +185,19 @@ impl Route {
         })
     }
 
-    /// The route after a change at `at` to these weights.
-    pub(crate) fn next(&self, at: Revision, weights: Weights) -> Self {
-        let salt = if self.weights.only().is_some() {
-            at
-        } else {
-            self.salt
-        };
-        self.with_weights(weights, salt, &self.bucket_order)
+    /// The route after a change to these weights.
+    pub(crate) fn next(&self, weights: Weights) -> Self {
+        self.with_weights(weights, &self.bucket_order)
     }
 
-    /// This route with weights that return from `earlier`. It has the salt and the order of
+    /// This route with weights that return from `earlier`. It has the bucket order of
     /// `earlier`, so that keys select the same groups as then.
     pub(crate) fn restored(&self, weights: Weights, earlier: &Self) -> Self {
-        self.with_weights(weights, earlier.salt, &earlier.bucket_order)
+        self.with_weights(weights, &earlier.bucket_order)
     }
 
-    fn with_weights(&self, weights: Weights, salt: Revision, order: &[GroupName]) -> Self {
+    fn with_weights(&self, weights: Weights, order: &[GroupName]) -> Self {
         Self {
-            salt: weights.salt(salt),
             bucket_order: weights.bucket_order(order),
             weights,
             policy: self.policy,
@@ -245,18 +225,12 @@ impl Route {
         weighted.filter(move |name| other.weights.get(name) == 0)
     }
 
-    /// Whether the salt is valid: it is set if several groups have weight, and
-    /// 0 otherwise.
-    pub(crate) fn is_salted_right(&self) -> bool {
-        self.weights.only().is_some() == (self.salt == Revision::default())
-    }
-
     /// Whether `bucket_order` has each group with weight once, and no other group.
     pub(crate) fn is_ordered_right(&self) -> bool {
         self.weights.bucket_order(&self.bucket_order) == self.bucket_order
     }
 
-    /// Whether the weights, the rules and the policy are equal. The salt may differ.
+    /// Whether the weights, the rules and the policy are equal. The bucket order may differ.
     pub(crate) fn asks_the_same(&self, other: &Self) -> bool {
         self.weights == other.weights && self.rules == other.rules && self.policy == other.policy
     }

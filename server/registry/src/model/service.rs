@@ -472,7 +472,7 @@ impl Service {
             return None;
         }
         let weights = newest.weights.keep(is_ready)?;
-        let reported = newest.route(newest.revision).keep_rules(is_ready);
-        Some(Arc::new(reported.next(newest.revision, weights)))
+        let reported = newest.route().keep_rules(is_ready);
+        Some(Arc::new(reported.next(weights)))
     }
 }

@@ -55,7 +55,6 @@ pub(crate) fn check_invariants(registry: &Registry) {
         };
         let sum: u32 = view.route.weights.iter().map(|(_, weight)| weight).sum();
         assert_eq!(sum, WHOLE);
-        assert!(view.route.salt <= view.route_revision);
         for (name, weight) in view.route.weights.iter() {
             let group = service.group(name).unwrap();
             assert!(weight > 0 && group.had_weight && !group.retiring);
@@ -170,7 +169,6 @@ pub(crate) fn check_step(before: &Registry, world: &World, command: &Command, ou
         assert_eq!(routed.effect == Effect::Changed, !world.events.is_empty());
         for change in &routed.changes {
             if routed.effect == Effect::Changed {
-                check_salt(change);
                 assert_eq!(change.revision, at);
                 assert_eq!(new[change.service.as_str()].route_revision, at);
             }
@@ -190,23 +188,5 @@ fn check_marks(before: &Registry, now: &Registry, command: &Command) {
         for group in old.groups().filter(|group| group.rolled_back_by.is_some()) {
             assert!(!view.route.rules.names(&group.name), "{}", group.name);
         }
-    }
-}
-
-/// Checks the salt of a changed route. A new salt is set when a second group gets weight. It stays
-/// the same until one group has all weight.
-fn check_salt(change: &RouteChange) {
-    let (old, new) = (change.before.as_ref().unwrap(), &change.after);
-    let is_split = |route: &Route| route.weights.iter().len() > 1;
-    let expected = match (is_split(old), is_split(new)) {
-        (_, false) => Revision(0),
-        (true, true) => old.salt,
-        (false, true) => change.revision,
-    };
-    match change.restored {
-        // The test `steps_back_restore_the_very_bytes` compares the salt with that of the earlier
-        // route.
-        Some(_) => assert_eq!(is_split(new), new.salt > Revision(0)),
-        None => assert_eq!(new.salt, expected),
     }
 }

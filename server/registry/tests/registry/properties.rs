@@ -47,10 +47,7 @@ pub(crate) fn undated(outcome: Outcome) -> Outcome {
             routed.revision = none;
             for change in &mut routed.changes {
                 let change = std::sync::Arc::make_mut(change);
-                let drawn = std::mem::replace(&mut change.revision, none);
-                if change.after.salt == drawn {
-                    std::sync::Arc::make_mut(&mut change.after).salt = none;
-                }
+                change.revision = none;
             }
             Outcome::Shifted(routed)
         }

@@ -38,7 +38,6 @@ fn picker(groups: &[(u32, usize)]) -> Pickable {
         revision: 1,
         groups: groups.collect(),
         policy: Default::default(),
-        salt: 7,
         ..View::default()
     };
     let mut endpoint_set = endpoint_set("", now);

@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::balance::endpoint_stats::ConnectionState::{Connected, Connecting, Disconnected};
 use crate::balance::test_support::{Fake, calls_by_group, config, group, pick, picker, rng};
+use crate::policy::{Balancing, FallbackPolicy};
 use crate::view::GroupState::{Active, Dark, Retiring, RolledBack, Standby};
 
 #[test]

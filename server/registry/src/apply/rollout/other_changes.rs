@@ -47,7 +47,7 @@ impl Registry {
                 targets.any(|target| target.service == canary.service)
             };
             for canary in rollout.canaries.iter().filter(|canary| !is_named(canary)) {
-                match self.plan_roll_back(at, canary, change.force) {
+                match self.plan_roll_back(canary, change.force) {
                     Ok(plan) => {
                         done.append(self.commit(at, &[&canary.service], vec![plan], change))
                     }

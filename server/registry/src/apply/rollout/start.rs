@@ -87,7 +87,7 @@ impl Registry {
                 remedy: "wait until one ends; `trimtab rollout status` lists them".to_owned(),
             });
         }
-        let canaries = asked.canaries.iter().map(|asked| self.canary(at, asked));
+        let canaries = asked.canaries.iter().map(|asked| self.canary(asked));
         let mut canaries = canaries.collect::<Result<Vec<_>, _>>()?;
         canaries.sort_by(|one, other| one.service.cmp(&other.service));
         let mut rollout = Rollout {
@@ -140,7 +140,7 @@ impl Registry {
         Ok(done)
     }
 
-    fn canary(&self, at: Position, asked: &NewCanary) -> Result<Canary, Rejection> {
+    fn canary(&self, asked: &NewCanary) -> Result<Canary, Rejection> {
         let (service, route) = self.current(&asked.service, None)?;
         let weighted = route.weights.iter().map(|(group, _)| group.clone());
         let controls: Vec<_> = weighted.filter(|group| *group != asked.group).collect();
@@ -155,7 +155,7 @@ impl Registry {
             controls,
         };
         // A group that has calls already may have no earlier route to return to.
-        self.plan_roll_back(at, &canary, true)?;
+        self.plan_roll_back(&canary, true)?;
         Ok(canary)
     }
 }
