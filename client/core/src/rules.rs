@@ -66,7 +66,8 @@ impl Rules {
     /// The position of the first rule that matches a cookie.
     fn first_by_cookie(&self, headers: &HeaderMap) -> Option<usize> {
         let lines = headers.get_all(COOKIE).into_iter();
-        let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+        // xDS clients join several cookie headers with commas, so a comma ends a cookie too.
+        let cookies = lines.flat_map(|line| line.as_bytes().split(|byte| b";,".contains(byte)));
         let positions = cookies.filter_map(|cookie| {
             let cookie = cookie.trim_ascii();
             let equals = cookie.iter().position(|byte| *byte == b'=')?;
