@@ -14,7 +14,7 @@ pub(crate) const EXAMPLES: &str = "\
 Takes all calls from one group, and gives all groups the weights that they had before. If other
 groups were changed since, they keep their proportions instead. The policy stays. Without GROUP, the
 command takes back the group that the last canary, shift or switch raised from 0%. It is safe to
-repeat.
+repeat. A release that got its first weight later gets no more calls without --force.
 
 The group is then rolled back: its rules are removed, it gets no fallback calls, and canary, shift,
 switch and route refuse it without --retry. --step and --to mark no group. --to also undoes a
@@ -24,8 +24,8 @@ A rollback of the canary of a rollout aborts that rollout, for all of its servic
 rollback takes the rollout over: it ends, and the weights are those of the rollback.
 
 If it is not clear which group is meant, nothing changes. The command prints the commands to choose
-from, and ends with exit code 5. If no instance of the earlier groups is ready, nothing changes, and
-the exit code is 12. --force overrules this.
+from, and ends with exit code 5. If no instance of the earlier groups is ready or suspect, nothing
+changes, and the exit code is 12. --force overrules this.
 
 Examples:
   trimtab rollback catalog --wait --reason 'errors in v42'

@@ -31,6 +31,7 @@ mod demo;
 mod dns_clients;
 mod docs;
 mod drains;
+mod emergency;
 mod environment;
 mod errors;
 #[cfg(feature = "full")]

@@ -23,6 +23,7 @@ mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
 pub(crate) mod other_replicas;
+mod recovered_split;
 pub(crate) mod replica;
 pub(crate) mod rollout;
 pub(crate) mod route;

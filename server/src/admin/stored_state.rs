@@ -27,6 +27,7 @@ pub(crate) struct StoredState {
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
     pub(crate) is_route_guessed: bool,
+    pub(crate) has_recovered_split: bool,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
     /// The newest rollout, unless the route has changed since it ended. Its figures are those of
@@ -59,6 +60,7 @@ impl StoredState {
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service)),
             is_route_guessed: service.is_route_guessed(),
+            has_recovered_split: service.has_recovered_split(),
             too_small: service.too_small_groups(),
             conflicts: registry.address_conflicts(name),
             claims: registry.unproven_claims(name),

@@ -164,7 +164,12 @@ impl<'a> Scenario<'a> {
             SERVICE,
             Undo::Group(release.to_owned()),
         )];
-        let outcome = self.admin()?.rollback(&target, &options(&what)).await?;
+        // The calls of the old release go to a newer one.
+        let options = ChangeOptions {
+            force: release == OLD,
+            ..options(&what)
+        };
+        let outcome = self.admin()?.rollback(&target, &options).await?;
         self.confirm(&what, &outcome, sent).await?;
         self.measure(&what).await
     }

@@ -90,6 +90,7 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
     service.route = None;
     for group in service.groups.values_mut() {
         group.had_weight = false;
+        group.first_weight = Revision::default();
         group.rolled_back_by = None;
     }
     service.removed_rollbacks.clear();
@@ -109,6 +110,11 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
         restored: None,
     };
     let recovery = service.set_route(at, new, &change);
+    // The history is lost, but the group that got weight last has the first buckets.
+    let newest = route.bucket_order.first();
+    if let Some(group) = newest.and_then(|name| service.groups.get_mut(name)) {
+        group.first_weight = at;
+    }
     // Remove groups without instances that only an older report named.
     let is_named = |name: &GroupName| route.groups().any(|named| named == name);
     (service.groups).retain(|name, group| group.instances > 0 || is_named(name));
@@ -141,6 +147,19 @@ impl Service {
             let mut others = self.groups().filter(|group| !group.had_weight);
             others.any(|group| group.created == first.revision && !group.retiring)
         })
+    }
+
+    /// Whether several groups have weight by a route of a lost cluster, and no operator has changed
+    /// or confirmed these weights. A rollout may have been lost with that cluster.
+    pub fn has_recovered_split(&self) -> bool {
+        let mut same_weights = self
+            .history()
+            .take_while(|change| !change.changes_weights());
+        !self.is_confirmed
+            && self
+                .route()
+                .is_some_and(|route| route.weights.only().is_none())
+            && same_weights.any(|change| matches!(change.kind, ChangeKind::Recovered { .. }))
     }
 
     /// Whether callers follow `route` already. If so, an operator has now chosen it, and reported

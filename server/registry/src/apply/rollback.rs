@@ -1,10 +1,12 @@
 //! Plans a rollback: finds the earlier route to restore. It changes nothing.
 
+mod weights;
 mod whole_route;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use self::weights::without;
 use self::whole_route::{at_revision, before_last_change};
 use crate::apply::shift::{Planned, unknown_group};
 use crate::guards::capacity::CapacityGuard;
@@ -12,10 +14,9 @@ use crate::model::command::{RollbackTarget, Undo};
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::name::GroupName;
-use crate::model::rejection::{NoWayBack, Rejection, percent};
+use crate::model::rejection::{NoWayBack, Rejection};
 use crate::model::revision::Revision;
-use crate::model::route::shares;
-use crate::model::route::{Route, Weights};
+use crate::model::route::{Route, shares};
 use crate::model::service::rollback_point::LastRaise;
 use crate::model::service::{NewRoute, Service};
 
@@ -57,7 +58,7 @@ pub(crate) fn plan(
             }
             let has_rules = named.is_some_and(|name| current.rules.names(name));
             match already_undone(service, current, named) {
-                None => without_group(service, current, named)?,
+                None => without_group(service, current, named, force)?,
                 Some(told) if rolled_back.is_empty() && !has_rules => {
                     return Ok(Planned {
                         new: None,
@@ -72,12 +73,8 @@ pub(crate) fn plan(
         Undo::Since(revision) => at_revision(service, *revision)?,
     };
     let route = earlier.route;
-    if !force && route.weights != current.weights && !has_ready(&route, &tallies) {
-        let why = NoWayBack::NoneReady {
-            service: service.name().clone(),
-            groups: groups(&route),
-        };
-        return Err(no_way_back(service, current, why));
+    if !force && route.weights != current.weights && !takes_calls(&route, &tallies) {
+        return Err(none_ready(service, current, &route));
     }
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
@@ -200,6 +197,7 @@ fn without_group(
     service: &Service,
     current: &Route,
     group: Option<&GroupName>,
+    force: bool,
 ) -> Result<Earlier, Rejection> {
     let refuse = |why| Err(no_way_back(service, current, why));
     let name = || service.name().clone();
@@ -207,15 +205,7 @@ fn without_group(
         (Some(group), _) => {
             let known = service.group(group);
             let known = known.ok_or_else(|| unknown_group(service, group))?;
-            match &known.raise {
-                Some(raise) => (raise, vec![group]),
-                None => {
-                    return refuse(NoWayBack::FirstGroup {
-                        service: name(),
-                        group: group.clone(),
-                    });
-                }
-            }
+            (known.raise.as_deref(), vec![group])
         }
         (None, None) => return refuse(NoWayBack::FirstRoute(name())),
         (None, Some(last)) if last.is_return => {
@@ -225,103 +215,19 @@ fn without_group(
                 change: last.change.to_string(),
             });
         }
-        (None, Some(last)) => (&last.change, last.change.raised().collect()),
+        (None, Some(last)) => (Some(&*last.change), last.change.raised().collect()),
     };
-    match without(service, current, raise, &taken) {
-        Some(earlier) => Ok(earlier),
-        None => refuse(NoWayBack::GroupsGone {
-            service: name(),
-            groups: raise.before.as_deref().map(groups).unwrap_or_default(),
-        }),
-    }
-}
-
-/// The route without the groups `taken`, which `raise` gave weight. It has the current policy and
-/// rules. `None` if no other group can take the calls.
-///
-/// The weights from before `raise` return, unless an operator has changed the other groups since.
-fn without(
-    service: &Service,
-    current: &Route,
-    raise: &RouteChange,
-    taken: &[&GroupName],
-) -> Option<Earlier> {
-    let weighted = taken.iter().find(|name| current.weights.get(name) > 0);
-    let changed = weighted.and_then(|name| service.group(name)?.other_weights.as_ref());
-    if changed.is_none()
-        && let Some(earlier) = before_raise(service, current, raise)
-    {
-        return Some(earlier);
-    }
-    let is_other = |name: &GroupName| !taken.contains(&name);
-    let is_standby =
-        |name: &GroupName| is_other(name) && service.group_state(name) == Some(GroupState::Standby);
-    let can_be_restored = |name: &GroupName| {
-        is_other(name) && service.group(name).is_some_and(Group::can_be_restored)
-    };
-    // A canary that was tried beside the group alone, and then ended, is not the release before it.
-    let is_ended_canary = |name: &GroupName| {
-        let raise = service.group(name).and_then(|group| group.raise.as_ref());
-        let alone = raise.and_then(|raise| raise.before.as_ref()?.weights.only());
-        alone.is_some_and(|alone| taken.contains(&alone))
-    };
-    let before = &raise.before.as_ref()?.weights;
-    let weights = (current.weights.keep(is_other))
-        .or_else(|| changed?.keep(is_standby))
-        .or_else(|| changed?.keep(|name| can_be_restored(name) && !is_ended_canary(name)))
-        .or_else(|| before.keep(can_be_restored))
-        .or_else(|| last_with_calls(service, is_standby).map(Weights::whole))?;
-    let is_exact = weights == *before;
-    let warning = format!(
-        "other groups were changed since {raise}, so the weights from before it do not return"
-    );
-    Some(Earlier {
-        route: Arc::new(current.next(weights)),
-        origin: raise.before_origin.filter(|_| is_exact),
-        warnings: (!is_exact).then_some(warning).into_iter().collect(),
-    })
-}
-
-/// Of the groups with instances that `accepts` selects, the one that lost its weight last.
-fn last_with_calls(service: &Service, accepts: impl Fn(&GroupName) -> bool) -> Option<GroupName> {
-    let emptied_at = |group: &Group| {
-        let mut changes = service.history();
-        let change = changes.find(|change| change.emptied().any(|name| *name == group.name));
-        change.map(|change| change.revision)
-    };
-    let running = service.groups().filter(|group| group.instances > 0);
-    running
-        .filter(|group| accepts(&group.name))
-        .max_by_key(|group| (emptied_at(group), group.created))
-        .map(|group| group.name.clone())
-}
-
-/// The route with the weights from before `raise` and the current policy and rules. The shares of
-/// groups that are gone or rolled back go to the other groups. `None` if no group is left.
-fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
-    let before = raise.before.as_ref()?;
-    let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
-    let weights = before.weights.keep(stays)?;
-    let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
-    let warnings = left_out.map(|(name, weight)| {
-        let had = percent(weight);
-        let now = match service.group_state(name) {
-            Some(GroupState::RolledBack) => "rolled back",
-            _ => "gone",
-        };
-        format!("group {name} had {had}% and is {now}: the other groups get its share")
-    });
-    Some(Earlier {
-        warnings: warnings.collect(),
-        route: Arc::new(current.restored(weights, before)),
-        origin: raise.before_origin,
-    })
+    without(service, current, raise, &taken, force).or_else(refuse)
 }
 
 // === what to do instead ===
 
 fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
-    let mut choices = rollbacks(service, current);
+    // A group with weight may be the bad release, so no choice gives one more calls by a switch.
+    let mut choices = match why {
+        NoWayBack::NoneReady { .. } => Vec::new(),
+        _ => rollbacks(service, current),
+    };
     if choices.is_empty() {
         let tallies = service.tally();
         let is_ready = |group: &&Group| {
@@ -329,16 +235,13 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
                 .get(&group.name)
                 .is_some_and(|tally| tally.ready > 0)
         };
-        let others = service.groups().filter(|group| !group.retiring);
-        let others = others.filter(|group| current.weights.only() != Some(&group.name));
+        let others = service
+            .groups()
+            .filter(|group| !group.retiring && group.rolled_back_by.is_none());
+        let others = others.filter(|group| current.weights.get(&group.name) == 0);
         let switch = |group: &Group| {
-            let retry = group.rolled_back_by.as_ref().map_or("", |_| " --retry");
             let note = note_taken_back(group.was_undone);
-            format!(
-                "`trimtab switch {} {}{retry}`{note}",
-                service.name(),
-                group.name
-            )
+            format!("`trimtab switch {} {}`{note}", service.name(), group.name)
         };
         choices.extend(others.filter(is_ready).map(switch).take(CHOICES_MAX));
     }
@@ -358,8 +261,8 @@ fn note_taken_back(was_taken_back: bool) -> &'static str {
 fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
-        let raise = service.group(name)?.raise.as_ref()?;
-        let route = without(service, current, raise, &[name])?.route;
+        let raise = service.group(name)?.raise.as_deref();
+        let route = without(service, current, raise, &[name], false).ok()?.route;
         let weights = shares(&route.weights);
         let mut groups = route
             .weights
@@ -370,15 +273,42 @@ fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
             "`trimtab rollback {} {name}` ({weights}{note})",
             service.name()
         );
-        has_ready(&route, &tallies).then_some(command)
+        takes_calls(&route, &tallies).then_some(command)
     };
     let weighted = current.weights.iter().map(|(name, _)| name);
     weighted.filter_map(rollback).take(CHOICES_MAX).collect()
 }
 
-fn has_ready(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
-    let ready = |name| tallies.get(name).map_or(0, |tally| tally.ready);
-    route.weights.iter().any(|(name, _)| ready(name) > 0)
+/// Whether a group with weight has an instance that callers use. That includes SUSPECT ones: in an
+/// outage, live instances often fail to reach the registry for some seconds.
+fn takes_calls(route: &Route, tallies: &BTreeMap<GroupName, Tally>) -> bool {
+    let mut weighted = route
+        .weights
+        .iter()
+        .filter_map(|(name, _)| tallies.get(name));
+    weighted.any(|tally| tally.ready + tally.suspect > 0)
+}
+
+/// Refuses a planned rollback whose new weights have no READY instance.
+pub(crate) fn check_ready(
+    service: &Service,
+    current: &Route,
+    new: &Route,
+) -> Result<(), Rejection> {
+    let tallies = service.tally();
+    let mut weighted = new.weights.iter().filter_map(|(name, _)| tallies.get(name));
+    if new.weights == current.weights || weighted.any(|tally| tally.ready > 0) {
+        return Ok(());
+    }
+    Err(none_ready(service, current, new))
+}
+
+fn none_ready(service: &Service, current: &Route, new: &Route) -> Rejection {
+    let why = NoWayBack::NoneReady {
+        service: service.name().clone(),
+        groups: groups(new),
+    };
+    no_way_back(service, current, why)
 }
 
 fn groups(route: &Route) -> Vec<GroupName> {

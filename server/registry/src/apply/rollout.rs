@@ -15,19 +15,25 @@ use crate::model::history::ChangeKind;
 use crate::model::name::ServiceName;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::Rejection;
-use crate::model::revision::Position;
+use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::{BasisPoints, WHOLE};
 use crate::model::state::Registry;
 
 impl Registry {
-    /// Checks that all canaries of a rollout can be rolled back now.
+    /// Checks that the leader can roll back all canaries of a rollout now. Unlike a person, it does
+    /// not give calls to a control whose instances are all SUSPECT.
     ///
     /// # Errors
     /// A control has no ready instance, or is gone.
     pub fn check_roll_back(&self, rollout: &Rollout) -> Result<(), Rejection> {
-        let plan = |canary| self.plan_roll_back(canary, false).map(drop);
-        rollout.canaries.iter().try_for_each(plan)
+        for canary in &rollout.canaries {
+            if let Some(new) = self.plan_roll_back(canary, false)?.new {
+                let (service, current) = self.current(&canary.service, None)?;
+                rollback::check_ready(service, current, &new.route)?;
+            }
+        }
+        Ok(())
     }
 
     /// Gives the canaries the share of a step. After the last step, the rollout is done.
@@ -116,9 +122,22 @@ impl Registry {
 
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
+        for canary in &rollout.canaries {
+            self.make_newest(canary, rollout.id);
+        }
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
         rollout
+    }
+
+    /// A canary with weight is newer than its controls, also if it was shipped before them.
+    fn make_newest(&mut self, canary: &Canary, started: Revision) {
+        if self.canary_weight(canary) > 0
+            && let Some(service) = self.service_mut(&canary.service)
+            && let Some(group) = service.groups.get_mut(&canary.group)
+        {
+            group.first_weight = group.first_weight.max(started);
+        }
     }
 
     fn plan_share(

@@ -127,8 +127,9 @@ message!(Group {
     8 instances: u32 = [uint32],
     9 left_at_ms: u64 = [uint64],
     10 was_replaced: bool = [bool],
-    11 other_weights: Option<Wire<Weights>> = [message, optional],
+    11 were_others_changed: bool = [bool],
     12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
+    13 first_weight: u64 = [uint64],
 });
 
 message!(Route {

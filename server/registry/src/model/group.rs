@@ -6,7 +6,6 @@ use crate::model::history::RouteChange;
 use crate::model::instance::{Instance, Status};
 use crate::model::name::GroupName;
 use crate::model::revision::Revision;
-use crate::model::route::Weights;
 
 pub use crate::model::group_state::GroupState;
 
@@ -20,6 +19,9 @@ pub struct Group {
     pub created: Revision,
     /// Whether the group has or had weight.
     pub had_weight: bool,
+    /// The revision of its first weight. A release with a later one is *newer*. A rollout of the
+    /// group, and a retry after it was taken back, count as a first weight too.
+    pub first_weight: Revision,
     /// Whether the group lost its traffic to a rollback, or to another change
     /// that undid the last raise. Such a group counts as new when it gets
     /// traffic again.
@@ -28,9 +30,8 @@ pub struct Group {
     pub(crate) was_replaced: bool,
     /// The canary, shift or switch that last raised its weight from 0.
     pub(crate) raise: Option<Arc<RouteChange>>,
-    /// The weights of the other groups, scaled to the whole, after the last change of their
-    /// proportions since `raise`. `None` if there was no such change.
-    pub(crate) other_weights: Option<Weights>,
+    /// Whether the proportions of the other groups were changed since `raise`.
+    pub(crate) were_others_changed: bool,
     /// The rollback that took the group back. `None` again when the group gets weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
@@ -52,10 +53,11 @@ impl Group {
             name,
             created,
             had_weight: false,
+            first_weight: Revision::default(),
             was_undone: false,
             was_replaced: false,
             raise: None,
-            other_weights: None,
+            were_others_changed: false,
             rolled_back_by: None,
             retiring: false,
             end_streams_after_ms: 0,

@@ -410,6 +410,19 @@ pub enum NoWayBack {
         /// The groups.
         groups: Vec<GroupName>,
     },
+    /// Only a newer release is left to take the calls. It may be the bad one.
+    #[error(
+        "{group} is a newer release of service {service}, and this would give it {}% of the calls",
+        percent(*.weight)
+    )]
+    NewerRelease {
+        /// The service.
+        service: ServiceName,
+        /// The newer release.
+        group: GroupName,
+        /// The weight that it would get, in parts per 10,000.
+        weight: u32,
+    },
     /// The earlier route has no ready instance.
     #[error(
         "the calls of service {service} would go to {}, where no instance is ready: start instances, or use --force",

@@ -119,6 +119,24 @@ impl Weights {
         (!kept.is_empty()).then_some(Self(kept))
     }
 
+    /// These weights, but with the weight from `earlier` for each group that `is_fixed` selects.
+    /// The other groups share the rest in proportion. `None` if there is no other group.
+    pub(crate) fn with_fixed(
+        &self,
+        earlier: &Self,
+        is_fixed: impl Fn(&GroupName) -> bool,
+    ) -> Option<Self> {
+        let fixed = earlier.0.iter().filter(|(name, _)| is_fixed(name));
+        let rest = WHOLE - fixed.clone().map(|(_, weight)| weight.get()).sum::<u32>();
+        let mut weights = self.scaled(|name| !is_fixed(name), rest);
+        if weights.is_empty() {
+            return None;
+        }
+        weights.extend(fixed.cloned());
+        weights.sort_by(|a, b| a.0.cmp(&b.0));
+        Some(Self(weights))
+    }
+
     /// The groups in the order of `earlier`. Groups that are not in it come first, the one with
     /// the least weight at the start.
     pub(crate) fn bucket_order(&self, earlier: &[GroupName]) -> Vec<GroupName> {

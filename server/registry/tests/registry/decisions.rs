@@ -89,7 +89,7 @@ fn group_stays_rolled_back_during_and_after_its_teardown() {
 #[test]
 fn rollback_keeps_a_later_canary_and_a_later_rollback() {
     for (first, between, second) in [
-        ("v2", "v1=9000 v3=1000", "v3"),
+        ("v2", "v1=9100 v3=900", "v3"),
         ("v3", "v1=9000 v2=1000", "v2"),
     ] {
         let mut world = releases();
@@ -106,6 +106,8 @@ fn rollback_keeps_a_later_canary_and_a_later_rollback() {
 #[test]
 fn rollback_after_a_switch_returns_to_the_groups_that_had_the_calls_last() {
     let mut world = releases();
+    let older = [("v1", 8_000), ("v2", 1_000), ("v3", 1_000)];
+    world.shift(weights(&older)).unwrap();
     world.shift(canary("v4", 1_000)).unwrap();
     let replaced = [("v2", 6_000), ("v3", 2_000), ("v4", 2_000)];
     world.shift(weights(&replaced)).unwrap();
@@ -141,7 +143,10 @@ fn rollback_never_returns_to_a_group_that_was_rolled_back() {
     let mut world = releases();
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v3", 1_000)).unwrap();
-    take_back(&mut world, "v2");
+    let v2 = || Undo::Group(Some(group("v2")));
+    let refusal = world.refused(&rollback("s", v2())).to_string();
+    assert!(refusal.starts_with("v3 is a newer release"), "{refusal}");
+    world.routed(&rollback_all(&["s"], v2(), forced())).unwrap();
     assert_eq!(world.weights("s"), "v3=10000");
     take_back(&mut world, "v3");
     assert_eq!(world.weights("s"), "v1=10000");

@@ -4,7 +4,7 @@ use trimtab_proto::v1::{Alarm, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
 use super::calls::Calls;
-use super::{address_conflicts, instances, mass_expiry, rollout, route, sources};
+use super::{address_conflicts, instances, mass_expiry, recovered_split, rollout, route, sources};
 use crate::admin::service_details::ServiceDetails;
 use crate::load::cluster_load::ServiceLoad;
 
@@ -48,6 +48,8 @@ pub(in crate::admin) fn alarms(
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
         alarms.extend_from_slice(of_rollout);
+    } else if stored.has_recovered_split {
+        alarms.extend(recovered_split::alarm_of(view));
     }
     if !is_gone {
         alarms.extend(route::failing_rules(view));

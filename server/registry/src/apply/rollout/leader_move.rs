@@ -46,6 +46,7 @@ impl Registry {
                 done
             }
             Move::RollBack if rollout.is_live() => {
+                self.check_roll_back(&rollout)?;
                 self.roll_back(at, &mut rollout, finding, change)?
             }
             Move::EndTeardown if rollout.awaits_teardown => {

@@ -35,12 +35,16 @@ impl Service {
                 // was taken back in the meantime.
                 let is_older = oldest_before.is_some_and(|oldest| group.created < oldest);
                 let is_known_good = group.was_replaced && is_older;
-                has_new |= !group.had_weight || (group.was_undone && !is_known_good);
+                let is_new = !group.had_weight || (group.was_undone && !is_known_good);
+                has_new |= is_new;
+                if is_new && !is_rollback {
+                    group.first_weight = change.revision;
+                }
                 group.was_undone = false;
                 undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
                 if !is_rollback {
                     group.raise = Some(Arc::clone(change));
-                    group.other_weights = None;
+                    group.were_others_changed = false;
                 }
             }
         }
@@ -53,7 +57,7 @@ impl Service {
                 group.was_replaced |= !group.was_undone;
             }
         }
-        self.note_other_weights(change);
+        self.note_changes_of_others(change);
         if !is_rollback && change.raised().next().is_some() {
             self.last_raise = Some(LastRaise {
                 change: Arc::clone(change),
@@ -69,7 +73,7 @@ impl Service {
 
     /// Records for each group that keeps weight whether the change was a decision about the other
     /// groups.
-    fn note_other_weights(&mut self, change: &RouteChange) {
+    fn note_changes_of_others(&mut self, change: &RouteChange) {
         let Some(before) = &change.before else {
             return;
         };
@@ -81,7 +85,7 @@ impl Service {
                 && step.as_ref() != Some(after)
                 && let Some(group) = self.groups.get_mut(name)
             {
-                group.other_weights = after.keep(|other| other != name);
+                group.were_others_changed = true;
             }
         }
     }

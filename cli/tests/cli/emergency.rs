@@ -1,0 +1,124 @@
+//! The commands of an emergency do no harm when they come late, or mean another release.
+
+use serde_json::{Value, json};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::process::Process;
+
+use crate::process::{Done, Registry};
+
+const REFUSED: i32 = 5;
+const NOT_READY: i32 = 12;
+
+/// The service `catalog` with one instance of each of v1, v2 and v3. v1 has all calls.
+struct Catalog {
+    registry: Registry,
+    instances: Vec<Process>,
+}
+
+impl Catalog {
+    fn start() -> Catalog {
+        let registry = Registry::start();
+        let register =
+            |group| registry.register("catalog", group, group, &unused_address().to_string());
+        let instances = ["v1", "v2", "v3"].map(register).into();
+        Catalog {
+            registry,
+            instances,
+        }
+    }
+
+    #[track_caller]
+    fn expect(&self, code: i32, line: &str) -> Done {
+        let done = self.registry.run(&Vec::from_iter(line.split(' ')));
+        assert_eq!(
+            done.code,
+            Some(code),
+            "{line}\n{}{}",
+            done.stdout,
+            done.stderr
+        );
+        done
+    }
+
+    fn status(&self) -> Value {
+        self.registry.json(&["status", "catalog"])
+    }
+
+    fn weights(&self) -> Value {
+        self.status()["route"]["weights"].take()
+    }
+
+    fn ship(&self, group: &str) {
+        self.expect(0, &format!("rollout start catalog {group}"));
+        self.expect(0, "rollout promote catalog --all");
+    }
+}
+
+fn has_alarm(status: &Value, kind: &str) -> bool {
+    let mut alarms = status["alarms"].as_array().into_iter().flatten();
+    alarms.any(|alarm| alarm["kind"] == kind)
+}
+
+#[test]
+fn rollback_gives_a_newer_release_no_more_calls_without_force() {
+    let catalog = Catalog::start();
+    catalog.ship("v2");
+    catalog.expect(0, "canary catalog v3 --share 10%");
+    let refused = catalog.expect(REFUSED, "rollback catalog v2").stderr;
+    assert!(
+        refused.contains("`trimtab rollback catalog v3`"),
+        "{refused}"
+    );
+    assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
+    catalog.expect(0, "rollback catalog v2 --force");
+    assert_eq!(catalog.weights(), json!({"v3": 10_000}));
+}
+
+#[test]
+fn rollout_of_an_earlier_release_can_be_taken_back() {
+    let catalog = Catalog::start();
+    catalog.ship("v2");
+    catalog.expect(0, "rollout start catalog v1");
+    catalog.expect(0, "rollout abort catalog");
+    assert_eq!(catalog.weights(), json!({"v2": 10_000}));
+}
+
+#[test]
+fn rollback_to_suspect_instances_succeeds_with_a_warning() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "canary catalog v2 --share 25%");
+    catalog.instances[0].kill();
+    let is_suspect = |status: &Value| status["groups"][0]["suspect"] == 1;
+    catalog.registry.until(&["status", "catalog"], is_suspect);
+    let warned = catalog.expect(0, "rollback catalog v2").stderr;
+    assert!(warned.contains("0 of its 1 instances"), "{warned}");
+}
+
+#[test]
+fn refused_rollback_does_not_offer_the_canary() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "canary catalog v2 --share 25%");
+    catalog.instances.remove(0).terminate();
+    let refused = catalog.expect(NOT_READY, "rollback catalog v2").stderr;
+    assert!(!refused.contains("v2"), "{refused}");
+}
+
+#[test]
+fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "rollout start catalog v2 --steps 25%");
+    // A replica that stops tells the instances the newest route.
+    catalog.registry.stop();
+    catalog.registry.lose_data();
+    catalog.registry.serve();
+    let status = catalog.registry.until(&["status", "catalog"], |status| {
+        status["totals"]["ready"] == 3
+    });
+    assert_eq!(catalog.weights(), json!({"v1": 7_500, "v2": 2_500}));
+    catalog.expect(REFUSED, "rollback catalog v1");
+    catalog.expect(0, "rollout start catalog v2 --steps 25% --dry-run");
+    catalog.expect(0, "rollback catalog v2");
+    assert_eq!(catalog.weights(), json!({"v1": 10_000}));
+    assert!(has_alarm(&status, "recovered_split"), "{status:#}");
+    assert!(!has_alarm(&catalog.status(), "recovered_split"));
+}

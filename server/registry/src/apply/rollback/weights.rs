@@ -1,0 +1,121 @@
+//! Chooses the weights after the rollback of a release. docs/operating.md states this rule.
+//!
+//! 1. The weights from before the release return, unless other groups were changed since.
+//! 2. Otherwise, the groups that had calls last share them in their proportions.
+//! 3. A newer release keeps its weight. Only `force` gives it more, if no other group is left.
+
+use std::sync::Arc;
+
+use super::{Earlier, groups};
+use crate::model::group::{Group, GroupState};
+use crate::model::history::RouteChange;
+use crate::model::name::GroupName;
+use crate::model::rejection::{NoWayBack, percent};
+use crate::model::route::{Route, Weights};
+use crate::model::service::Service;
+
+/// The route without the groups `taken`. It has the current policy and rules. `raise` is the change
+/// that gave them weight; a first route and a recovered one have none.
+pub(super) fn without(
+    service: &Service,
+    current: &Route,
+    raise: Option<&RouteChange>,
+    taken: &[&GroupName],
+    force: bool,
+) -> Result<Earlier, NoWayBack> {
+    let weighted = taken.iter().filter(|name| current.weights.get(name) > 0);
+    let mut weighted = weighted.filter_map(|name| service.group(name));
+    let first_weight = weighted.clone().map(|group| group.first_weight).max();
+    let before = raise.and_then(|raise| before_raise(service, current, raise));
+    let earlier = match (before, last_with_calls(service, taken)) {
+        (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
+        (Some(before), Some(last)) if before.route.weights == last => before,
+        (Some(before), None) => before,
+        (_, Some(last)) => {
+            let warning = raise.map(|raise| {
+                format!("other groups were changed since {raise}, so the weights from before it do not return")
+            });
+            with_weights(current, last, warning)
+        }
+        (None, None) => return Err(no_other_group(service, current, raise)),
+    };
+
+    let weights = &earlier.route.weights;
+    let is_newer =
+        |name: &GroupName| service.group(name).map(|group| group.first_weight) > first_weight;
+    let rises =
+        |(name, weight): &(&GroupName, u32)| is_newer(name) && *weight > current.weights.get(name);
+    let Some((group, weight)) = weights.iter().find(rises) else {
+        return Ok(earlier);
+    };
+    match weights.with_fixed(&current.weights, is_newer) {
+        Some(weights) => {
+            let warning = format!("{group} is a newer release, so it keeps its share");
+            Ok(with_weights(current, weights, Some(warning)))
+        }
+        None if force => Ok(earlier),
+        None => Err(NoWayBack::NewerRelease {
+            service: service.name().clone(),
+            group: group.clone(),
+            weight,
+        }),
+    }
+}
+
+/// The weights of the other active and standby groups, by the newest route that has any.
+fn last_with_calls(service: &Service, taken: &[&GroupName]) -> Option<Weights> {
+    let can_take_calls = |name: &GroupName| {
+        let state = service.group_state(name);
+        !taken.contains(&name) && matches!(state, Some(GroupState::Active | GroupState::Standby))
+    };
+    let mut routes = service.history().map(|change| &change.after);
+    routes.find_map(|route| route.weights.keep(can_take_calls))
+}
+
+fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> Earlier {
+    Earlier {
+        route: Arc::new(current.next(weights)),
+        origin: None,
+        warnings: Vec::from_iter(warning),
+    }
+}
+
+fn no_other_group(service: &Service, current: &Route, raise: Option<&RouteChange>) -> NoWayBack {
+    let service = service.name().clone();
+    match (
+        raise.and_then(|raise| raise.before.as_deref()),
+        current.weights.only(),
+    ) {
+        (Some(before), _) => NoWayBack::GroupsGone {
+            service,
+            groups: groups(before),
+        },
+        (None, Some(group)) => NoWayBack::FirstGroup {
+            service,
+            group: group.clone(),
+        },
+        (None, None) => NoWayBack::FirstRoute(service),
+    }
+}
+
+/// The route with the weights from before `raise` and the current policy and rules. The shares of
+/// groups that are gone or rolled back go to the other groups. `None` if no group is left.
+fn before_raise(service: &Service, current: &Route, raise: &RouteChange) -> Option<Earlier> {
+    let before = raise.before.as_ref()?;
+    let stays = |name: &GroupName| service.group(name).is_some_and(Group::can_be_restored);
+    let weights = before.weights.keep(stays)?;
+    let left_out = before.weights.iter().filter(|(name, _)| !stays(name));
+    let warnings = left_out.map(|(name, weight)| {
+        let had = percent(weight);
+        let now = match service.group_state(name) {
+            Some(GroupState::RolledBack) => "rolled back",
+            _ => "gone",
+        };
+        format!("group {name} had {had}% and is {now}: the other groups get its share")
+    });
+    Some(Earlier {
+        warnings: warnings.collect(),
+        route: Arc::new(current.restored(weights, before)),
+        origin: raise.before_origin,
+    })
+}

@@ -1,0 +1,26 @@
+//! The alarm about a canary whose rollout may have been lost with the data of the registry (pure).
+
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::rejection::percent;
+use trimtab_registry::view::ServiceView;
+
+use super::{alarm, group_ref};
+
+pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
+    let (service, newest) = (&view.service, view.route.bucket_order.first()?);
+    let message = format!(
+        "the route was recovered after a loss of data, and is split: {newest} has {}% of the \
+         calls, and no rollout judges it",
+        percent(view.route.weights.get(newest))
+    );
+    Some(Alarm {
+        group: newest.to_string(),
+        advice: format!(
+            "Judge it with `trimtab rollout start {service} {newest}`, or confirm the weights with \
+             `trimtab shift`. To take it back"
+        ),
+        action: Some(Action::Rollback(group_ref(service, newest))),
+        ..alarm(AlarmKind::RecoveredSplit, message)
+    })
+}
