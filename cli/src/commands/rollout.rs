@@ -21,13 +21,14 @@ the old groups, the control, by what callers report. It rolls back a canary that
 and holds one that is slower or has too few calls. The rollout does not depend on this command.
 
 A rollout of several services moves as one. Name any of its services to show or steer it.
+Name the group too, so that a late command cannot steer the rollout of another release.
 
 Examples:
   trimtab rollout start catalog v42 --wait    exit code 0: shipped, 17: rolled back, 18: held
   trimtab rollout status                      live and recent rollouts
   trimtab rollout status catalog --watch
-  trimtab rollout promote catalog             make the next step now
-  trimtab rollout abort catalog               go back now";
+  trimtab rollout promote catalog v42         make the next step now
+  trimtab rollout abort catalog v42           go back now";
 
 #[derive(Debug, Args)]
 pub(crate) struct RolloutArgs {
@@ -58,7 +59,7 @@ enum Verb {
         #[command(flatten)]
         args: steer::MoveArgs,
     },
-    /// Roll the release back now, also if it is shipped
+    /// Roll the release back now, also if it is shipped: then GROUP is required
     Abort(steer::MoveArgs),
 }
 

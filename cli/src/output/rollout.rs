@@ -98,6 +98,14 @@ pub(crate) fn service(rollout: &Rollout) -> &str {
     first.map_or("", |target| &target.service)
 }
 
+/// The arguments with which a command names this rollout and no later one: `SERVICE GROUP`.
+pub(crate) fn release(rollout: &Rollout) -> String {
+    let first = rollout.targets.first();
+    first.map_or_else(String::new, |target| {
+        format!("{} {}", target.service, target.canary)
+    })
+}
+
 /// The index of the step whose check the rollout waits for.
 pub(crate) fn awaited_step(rollout: &Rollout) -> Option<u32> {
     let waits = rollout.state() == RolloutState::Paused && rollout.cause() == RolloutCause::Check;

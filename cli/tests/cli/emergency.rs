@@ -122,3 +122,47 @@ fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
     assert!(has_alarm(&status, "recovered_split"), "{status:#}");
     assert!(!has_alarm(&catalog.status(), "recovered_split"));
 }
+
+#[test]
+fn abort_without_a_live_rollout_must_name_the_release() {
+    let catalog = Catalog::start();
+    catalog.ship("v2");
+    catalog.expect(REFUSED, "rollout abort catalog");
+    catalog.expect(0, "canary catalog v3 --share 10%");
+    for abort in ["catalog", "catalog --force", "catalog v2", "catalog v3"] {
+        catalog.expect(REFUSED, &format!("rollout abort {abort}"));
+    }
+    assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
+    catalog.expect(0, "rollback catalog v3");
+    catalog.expect(0, "rollout abort catalog v2");
+    assert_eq!(catalog.weights(), json!({"v1": 10_000}));
+
+    // It is safe to repeat, but it claims no success about a later canary.
+    catalog.expect(0, "rollout abort catalog");
+    catalog.expect(0, "canary catalog v3 --share 10% --retry");
+    catalog.expect(REFUSED, "rollout abort catalog");
+}
+
+#[test]
+fn late_command_for_a_replaced_release_changes_nothing() {
+    let catalog = Catalog::start();
+    catalog.expect(0, "rollout start catalog v2");
+    catalog.expect(0, "rollout start catalog v3 --replace");
+    let before = catalog.weights();
+    for verb in [
+        "promote --all",
+        "promote",
+        "pause",
+        "resume",
+        "abort",
+        "wait",
+    ] {
+        let refused = catalog
+            .expect(REFUSED, &format!("rollout {verb} catalog v2"))
+            .stderr;
+        assert!(refused.contains("is v3, not v2"), "{refused}");
+    }
+    assert_eq!(catalog.weights(), before);
+    catalog.expect(0, "rollout promote catalog v3 --all");
+    catalog.expect(0, "rollout wait catalog v3");
+}

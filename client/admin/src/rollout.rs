@@ -61,6 +61,9 @@ pub struct Steering {
     pub action: wire::RolloutAction,
     /// Refuse the change unless the newest rollout has this id.
     pub expected_id: Option<u64>,
+    /// Refuse the change unless this group is the canary. The abort of a rollout that has ended
+    /// needs it, or `expected_id`.
+    pub group: Option<String>,
     /// Refuse the change unless the rollout waits for the check of the step with this index.
     pub checked_step: Option<u32>,
 }
@@ -113,6 +116,7 @@ impl AdminClient {
                 service: steering.service.clone(),
                 action: steering.action.into(),
                 expected_id: steering.expected_id.unwrap_or(0),
+                group: steering.group.clone().unwrap_or_default(),
                 checked_step: steering.checked_step,
                 options: Some(options),
             };
@@ -173,6 +177,7 @@ impl Steering {
             service: service.into(),
             action,
             expected_id: None,
+            group: None,
             checked_step: None,
         }
     }

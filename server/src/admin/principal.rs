@@ -91,6 +91,9 @@ fn authorize(
             // An abort also takes back a rollout that has ended.
             let newest = registry.rollouts().of(&asked.service).next();
             with_rollout(&asked.service, newest)?;
+            // The id that is added next would count as the name of a release.
+            let checked = newest.map_or(Ok(()), |newest| registry.check_release(newest, asked));
+            checked.map_err(|refusal| from_rejection(refusal.into()))?;
             pin_rollout(asked, newest.map(Arc::as_ref))
         }
         Command::Teardown(asked) => alone(&asked.service),

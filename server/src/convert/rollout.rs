@@ -49,6 +49,9 @@ pub(crate) fn steer_rollout(
         service: ServiceName::parse(&request.service)?,
         action,
         expected_id: (request.expected_id != 0).then_some(Revision(request.expected_id)),
+        group: (!request.group.is_empty())
+            .then(|| GroupName::parse(&request.group))
+            .transpose()?,
         checked_step: request.checked_step,
         change: change_options(request.options, identity, at_ms)?,
     })

@@ -50,6 +50,7 @@ impl World {
                 service: service.clone(),
                 action,
                 expected_id: None,
+                group: None,
                 checked_step: None,
                 change: change.clone(),
             })

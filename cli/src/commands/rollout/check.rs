@@ -14,7 +14,7 @@ use trimtab_proto::v1::{Rollout, RolloutAction, RolloutTarget};
 
 use super::progress::Progress;
 use crate::error::{CliError, ExitCode};
-use crate::output::rollout::{awaited_step, has_ended, service, share};
+use crate::output::rollout::{awaited_step, has_ended, release, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
@@ -106,12 +106,12 @@ fn has_no_checks(rollout: &Rollout) -> CliError {
         "rollout {} was started without --check, so it does not pause for checks. It is unchanged",
         rollout.id
     );
-    let service = service(rollout);
+    let release = release(rollout);
     CliError::new(ExitCode::Refused, message)
         .hint(format!(
-            "to wait without checks: trimtab rollout wait {service}"
+            "to wait without checks: trimtab rollout wait {release}"
         ))
-        .hint(format!("to go back: trimtab rollout abort {service}"))
+        .hint(format!("to go back: trimtab rollout abort {release}"))
 }
 
 // === impl Run ===

@@ -6,7 +6,9 @@ use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::percent::{Percent, WHOLE};
-use crate::output::rollout::{awaited_step, canaries, has_ended, sentence, service, style};
+use crate::output::rollout::{
+    awaited_step, canaries, has_ended, release, sentence, service, style,
+};
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
 mod analysis;
@@ -136,14 +138,14 @@ fn next_commands(rollout: &Rollout) -> String {
 
 /// The commands that make sense in this state, each with its purpose.
 fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
-    let service = service(rollout);
-    let steer = |verb: &str, purpose| (format!("rollout {verb} {service}"), purpose);
+    let (service, release) = (service(rollout), release(rollout));
+    let steer = |verb: &str, purpose| (format!("rollout {verb} {release}"), purpose);
     let abort = steer("abort", "to go back");
     match rollout.state() {
         RolloutState::Starting | RolloutState::Unspecified => vec![abort],
         RolloutState::Progressing => vec![steer("pause", "to stay at this step"), abort],
         RolloutState::Paused if awaited_step(rollout).is_some() => {
-            let check = format!("rollout wait {service} --check COMMAND");
+            let check = format!("rollout wait {release} --check COMMAND");
             let resume = steer("resume", "to skip this check");
             vec![(check, "if its job has ended"), resume, abort]
         }
@@ -216,8 +218,8 @@ p50          21 ms   20 ms  41 ms
 p95          58 ms   54 ms      -
 evidence: 0% against the release. At 100% it is rolled back
 rollback: v41 can take all calls
-  trimtab rollout pause catalog  to stay at this step
-  trimtab rollout abort catalog  to go back
+  trimtab rollout pause catalog v42  to stay at this step
+  trimtab rollout abort catalog v42  to go back
 "
         );
     }
@@ -233,8 +235,8 @@ rollback: v41 can take all calls
         assert!(shown.starts_with(headline), "{shown}");
         let end = "\
 rollback: v41 cannot take all calls: too few instances are ready
-  trimtab rollout promote catalog  to make the next step anyway
-  trimtab rollout abort catalog    to go back
+  trimtab rollout promote catalog v42  to make the next step anyway
+  trimtab rollout abort catalog v42    to go back
 ";
         assert!(shown.ends_with(end), "{shown}");
     }

@@ -14,7 +14,7 @@ use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::percent::Percent;
-use crate::output::rollout::{has_ended, service};
+use crate::output::rollout::{has_ended, release};
 
 pub(super) const EXAMPLES: &str = "\
 The bake is the last step of at most 50%. It ends only with proof that the canary fails no more
@@ -145,7 +145,7 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
             output.warn(warning);
         }
         let check = args.check.runner(&options.actor);
-        return wait::for_answer(context, RolloutKey::Id(rollout.id), check).await;
+        return wait::for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
     }
     output.result(&started, |_| {
         screen::of_change(rollout, started.dry_run, context.uses_tls)
@@ -154,9 +154,9 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     if started.dry_run {
         output.note(change::DRY_RUN);
     } else if !has_ended(rollout) {
-        let service = service(rollout);
+        let release = release(rollout);
         output.note(&format!(
-            "to wait for its end: trimtab rollout wait {service}"
+            "to wait for its end: trimtab rollout wait {release}"
         ));
     }
     // A repeated request gets the rollout as it is now.

@@ -1,6 +1,7 @@
 //! `trimtab rollout pause`, `resume`, `promote` and `abort`.
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use tokio::time::Instant;
 use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::Steering;
@@ -16,6 +17,10 @@ use crate::error::CliError;
 pub(super) struct SteerArgs {
     /// A service of the rollout
     service: String,
+
+    /// The release that is meant. Nothing changes if it is not the canary
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
 
     #[command(flatten)]
     record: RecordArgs,
@@ -77,7 +82,10 @@ async fn send(
         force,
         ..args.request_id.apply(args.record.options())
     };
-    let steering = Steering::new(&args.service, action);
+    let steering = Steering {
+        group: args.group.clone(),
+        ..Steering::new(&args.service, action)
+    };
     let steered = context.admin.steer_rollout(&steering, &options).await;
     let steered = steered.map_err(|cause| change::error(cause, &options))?;
     output.result(&steered, |steered| {

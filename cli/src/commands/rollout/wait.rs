@@ -4,6 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
@@ -18,7 +19,7 @@ use crate::actor::default_actor;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_seconds;
-use crate::output::rollout::{awaited_step, has_ended, sentence, service, summary};
+use crate::output::rollout::{awaited_step, has_ended, release, sentence, summary};
 use crate::signals::asked_to_stop;
 
 /// The interval between requests.
@@ -32,19 +33,24 @@ is no time limit without --timeout. Ctrl-C and --timeout end only the wait: the 
 
 Exit codes:
   0   shipped, and all callers use the new release
+  5   GROUP is not the canary of the newest rollout
   7   shipped, but not every caller confirmed it within 30 seconds
   14  shipped, but another change has replaced the route since
   17  not shipped: rolled back, or taken over by another change
   18  not finished: held, paused, or the wait was ended. A pause for --check does not end the wait
 
 Examples:
-  trimtab rollout wait catalog --timeout 45m
-  trimtab rollout wait catalog --check ./smoke-test    take over the checks of a job that ended";
+  trimtab rollout wait catalog v42 --timeout 45m
+  trimtab rollout wait catalog v42 --check ./smoke-test    take over the checks of a job that ended";
 
 #[derive(Debug, Args)]
 pub(super) struct WaitArgs {
     /// A service of the rollout
     service: String,
+
+    /// The release that is meant. The command fails if it is not the canary
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    group: Option<String>,
 
     #[command(flatten)]
     check: CheckArgs,
@@ -58,13 +64,20 @@ struct Answer<'a> {
 
 pub(super) async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let key = RolloutKey::Service(args.service.clone());
-    for_answer(context, key, args.check.runner(&default_actor())).await
+    for_answer(
+        context,
+        key,
+        args.group.as_deref(),
+        args.check.runner(&default_actor()),
+    )
+    .await
 }
 
 /// Follows a rollout, and prints how it ended. Succeeds only if it is shipped.
 pub(super) async fn for_answer(
     context: &Context,
     key: RolloutKey,
+    group: Option<&str>,
     check: Option<CheckRunner>,
 ) -> Result<(), CliError> {
     let admin = context.admin.clone().with_deadline(DEFAULT_DEADLINE);
@@ -74,7 +87,7 @@ pub(super) async fn for_answer(
         // A signal that also ends the check must not abort the rollout.
         biased;
         () = interrupted => Err("interrupted".to_owned()),
-        followed = follow(&admin, key, check, &mut progress) => Ok(followed),
+        followed = follow(&admin, key, group, check, &mut progress) => Ok(followed),
         limit = time_limit(context) => Err(format!("no answer within {}", format_seconds(limit))),
     };
     progress.erase()?;
@@ -97,6 +110,7 @@ async fn time_limit(context: &Context) -> Duration {
 async fn follow(
     admin: &AdminClient,
     mut key: RolloutKey,
+    group: Option<&str>,
     mut check: Option<CheckRunner>,
     progress: &mut Progress,
 ) -> Result<Rollout, CliError> {
@@ -106,6 +120,9 @@ async fn follow(
             Ok(answer) if answer.possibly_stale => progress.show_outage(NO_LEADER)?,
             Ok(answer) => {
                 let rollout = answer.rollout.unwrap_or_default();
+                if let (RolloutKey::Service(service), Some(group)) = (&key, group) {
+                    check_canary(&rollout, service, group)?;
+                }
                 // A newer rollout of the service must not give the answer for this one.
                 key = RolloutKey::Id(rollout.id);
                 let is_outdated = match &mut check {
@@ -124,6 +141,19 @@ async fn follow(
         }
         sleep(LOOK_INTERVAL).await;
     }
+}
+
+fn check_canary(rollout: &Rollout, service: &str, group: &str) -> Result<(), CliError> {
+    let mut targets = rollout.targets.iter();
+    let Some(other) = targets.find(|target| target.service == service && target.canary != group)
+    else {
+        return Ok(());
+    };
+    let canary = &other.canary;
+    let message =
+        format!("the canary of the newest rollout of service {service} is {canary}, not {group}");
+    let hint = format!("to list the rollouts: trimtab rollout status {service} --list");
+    Err(CliError::new(ExitCode::Refused, message).hint(hint))
 }
 
 fn is_answer(rollout: &Rollout) -> bool {
@@ -174,12 +204,12 @@ fn give_up(context: &Context, why: &str, progress: &Progress) -> Result<(), CliE
     } else {
         ""
     };
-    let service = service(rollout);
+    let release = release(rollout);
     Err(CliError::new(ExitCode::Held, message)
         .hint(format!(
-            "to wait again: trimtab rollout wait {service}{check}"
+            "to wait again: trimtab rollout wait {release}{check}"
         ))
-        .hint(format!("to go back: trimtab rollout abort {service}")))
+        .hint(format!("to go back: trimtab rollout abort {release}")))
 }
 
 fn print(context: &Context, rollout: &Rollout) -> Result<(), CliError> {

@@ -25,7 +25,7 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
 
     // A job that is repeated gets the same answer.
     assert_says(&releases.expect(0, start).stderr, &["joined rollout"]);
-    let aborted = releases.expect(0, "rollout abort catalog --wait");
+    let aborted = releases.expect(0, "rollout abort catalog v2 --wait");
     assert_says(&aborted.stderr, &["in effect on 1 of 1 callers"]);
     assert_eq!(releases.weights("catalog"), only("v1"));
     releases.expect(ROLLED_BACK, "rollout wait catalog");
@@ -105,7 +105,7 @@ fn caller_that_does_not_confirm_is_no_success_and_hides_no_rollback() {
     let wait = "rollout wait catalog --timeout 3s";
     let unconfirmed = "not all callers confirmed";
     assert_says(&releases.expect(7, wait).stderr, &[unconfirmed]);
-    releases.expect(0, "rollout abort catalog");
+    releases.expect(0, "rollout abort catalog v2");
     let ended = releases.expect(ROLLED_BACK, wait);
     assert_says(&ended.stderr, &[unconfirmed, "error: not shipped"]);
 }

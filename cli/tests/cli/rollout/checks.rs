@@ -52,7 +52,10 @@ fn new_job_takes_over_the_check_of_one_that_ended() {
     let watcher = releases.job("rollout wait catalog", None);
     watcher.until_said("PAUSED at 10%");
     job.process.signal(Signal::TERM);
-    assert_says(&job.expect(HELD).stderr, &["rollout wait catalog --check"]);
+    assert_says(
+        &job.expect(HELD).stderr,
+        &["rollout wait catalog v2 --check"],
+    );
     assert_eq!(releases.rollout()["cause"], "check");
 
     releases.expect(0, "rollout wait catalog --check true");

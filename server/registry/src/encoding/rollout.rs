@@ -27,6 +27,7 @@ message!(SteerRollout {
     3 expected_id: Option<u64> = [uint64, optional],
     4 checked_step: Option<u32> = [uint32, optional],
     5 change: Option<Wire<Change>> = [message, optional],
+    6 group: Option<String> = [string, optional],
 });
 
 enumeration!(Action {

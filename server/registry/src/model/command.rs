@@ -446,6 +446,8 @@ pub struct SteerRollout {
     pub action: Action,
     /// The request is refused if the rollout has another id.
     pub expected_id: Option<Revision>,
+    /// The request is refused if the canary of the service is another group.
+    pub group: Option<GroupName>,
     /// The request is refused unless the rollout waits for a check at this step.
     pub checked_step: Option<u32>,
     /// Author, reason, time and request id.

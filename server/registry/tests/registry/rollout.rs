@@ -35,6 +35,7 @@ pub(crate) fn steering(of: &str, action: Action, change: Change) -> SteerRollout
         service: service(of),
         action,
         expected_id: None,
+        group: None,
         checked_step: None,
         change,
     }

@@ -126,6 +126,7 @@ impl Log {
             service: "s".parse().unwrap(),
             action,
             expected_id: None,
+            group: None,
             checked_step: None,
             change: Change::default(),
         }));

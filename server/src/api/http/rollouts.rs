@@ -11,10 +11,12 @@ use trimtab_proto::v1::{
     ListRolloutsResponse, RolloutAction, RolloutPlan, StartRolloutRequest, StartRolloutResponse,
     SteerRolloutRequest, SteerRolloutResponse,
 };
+use trimtab_registry::name::GroupName;
 
 use crate::admin::Admin;
 use crate::api::http::extract::{Change, Empty, Query, Service, millis};
 use crate::api::http::reads::Answer;
+use crate::replica::errors::from_invalid;
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -69,12 +71,22 @@ enum IfNoData {
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Steer {
     expected_id: u64,
+    group: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Checked {
+    expected_id: u64,
+    group: Option<String>,
+    checked_step: Option<u32>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Promote {
     expected_id: u64,
+    group: Option<String>,
     all: bool,
 }
 
@@ -134,26 +146,19 @@ pub(super) async fn pause(
     State(admin): State<Admin>,
     change: Change<Steer>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(
-        &admin,
-        RolloutAction::Pause,
-        change.body.expected_id,
-        change,
-    )
+    steer(&admin, RolloutAction::Pause, change, |body| Checked {
+        expected_id: body.expected_id,
+        group: body.group,
+        checked_step: None,
+    })
     .await
 }
 
 pub(super) async fn resume(
     State(admin): State<Admin>,
-    change: Change<Steer>,
+    change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(
-        &admin,
-        RolloutAction::Resume,
-        change.body.expected_id,
-        change,
-    )
-    .await
+    steer(&admin, RolloutAction::Resume, change, |body| body).await
 }
 
 pub(super) async fn promote(
@@ -165,33 +170,43 @@ pub(super) async fn promote(
     } else {
         RolloutAction::Promote
     };
-    steer(&admin, action, change.body.expected_id, change).await
+    steer(&admin, action, change, |body| Checked {
+        expected_id: body.expected_id,
+        group: body.group,
+        checked_step: None,
+    })
+    .await
 }
 
 pub(super) async fn abort(
     State(admin): State<Admin>,
-    change: Change<Steer>,
+    change: Change<Checked>,
 ) -> Answer<SteerRolloutResponse> {
-    steer(
-        &admin,
-        RolloutAction::Abort,
-        change.body.expected_id,
-        change,
-    )
-    .await
+    steer(&admin, RolloutAction::Abort, change, |body| body).await
 }
 
 async fn steer<T>(
     admin: &Admin,
     action: RolloutAction,
-    expected_id: u64,
     change: Change<T>,
+    conditions: fn(T) -> Checked,
 ) -> Answer<SteerRolloutResponse> {
+    let Checked {
+        expected_id,
+        group,
+        checked_step,
+    } = conditions(change.body);
+    // An empty name would check nothing.
+    let group = group
+        .map(|group| GroupName::parse(&group))
+        .transpose()
+        .map_err(from_invalid)?;
     let request = SteerRolloutRequest {
         service: change.service,
         action: action.into(),
         expected_id,
-        checked_step: None,
+        group: group.map(|group| group.to_string()).unwrap_or_default(),
+        checked_step,
         options: change.options,
     };
     Ok(Json(admin.steer_rollout(change.client, request).await?))

@@ -10,6 +10,7 @@ use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
+use crate::model::route::shares;
 use crate::model::state::Registry;
 
 impl Registry {
@@ -21,6 +22,7 @@ impl Registry {
         let request = [(&asked.service, Asked::SteerRollout(asked.action))];
         let repeat = |registry: &Self, earlier: &AnsweredRequest| {
             let rollout = registry.rollout_at(&asked.service, earlier.revision)?;
+            check_group(&rollout, asked)?;
             let names = rollout.canaries.iter().map(|canary| &canary.service);
             let routed = registry.repeated(&names.collect::<Vec<_>>(), earlier);
             Ok(Outcome::Rollout {
@@ -31,10 +33,40 @@ impl Registry {
         };
         self.answer_once(at, &asked.change, &request, repeat, |registry| {
             let newest = registry.rollout_at(&asked.service, at.revision())?;
+            registry.check_release(&newest, asked)?;
             check_conditions(&newest, asked)?;
             let mut rollout = Rollout::clone(&newest);
             let done = registry.steer(at, &mut rollout, asked)?;
             Ok(registry.finish(at, rollout, done))
+        })
+    }
+
+    /// Checks that a request means the release of this rollout.
+    ///
+    /// # Errors
+    /// It names another group. Or it is an abort that names no release, and the rollout has ended.
+    pub fn check_release(
+        &self,
+        rollout: &Rollout,
+        asked: &SteerRollout,
+    ) -> Result<(), RolloutRefusal> {
+        let canary = check_group(rollout, asked)?;
+        let is_named = asked.group.is_some() || asked.expected_id.is_some();
+        // After a later change of the route, the operator may mean that change.
+        let is_repeated = rollout.state == State::RolledBack
+            && self.newest_route([&asked.service]) <= rollout.route_revision.max(rollout.id);
+        if asked.action != Action::Abort || is_named || rollout.is_live() || is_repeated {
+            return Ok(());
+        }
+        let route = self
+            .service(&asked.service)
+            .and_then(|service| service.route());
+        Err(RolloutRefusal::NoneLive {
+            service: asked.service.clone(),
+            canary: canary.group.clone(),
+            weights: route
+                .map(|route| shares(&route.weights))
+                .unwrap_or_default(),
         })
     }
 
@@ -122,6 +154,23 @@ impl Registry {
     }
 }
 
+/// Returns the canary of the service, unless the request names another group.
+fn check_group<'a>(
+    rollout: &'a Rollout,
+    asked: &SteerRollout,
+) -> Result<&'a Canary, RolloutRefusal> {
+    let canary = rollout.canary(&asked.service);
+    let canary = canary.ok_or(RolloutRefusal::Unknown(rollout.id))?;
+    match &asked.group {
+        Some(named) if *named != canary.group => Err(RolloutRefusal::OtherCanary {
+            service: asked.service.clone(),
+            canary: canary.group.clone(),
+            named: named.clone(),
+        }),
+        _ => Ok(canary),
+    }
+}
+
 fn check_conditions(rollout: &Rollout, asked: &SteerRollout) -> Result<(), RolloutRefusal> {
     let awaits_check = rollout.state == State::Paused && rollout.finding.cause == Cause::Check;
     let is_checked = |step| awaits_check && rollout.step == Some(step);
@@ -139,8 +188,8 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
     };
     let advice = match rollout.state {
         State::Held => format!(
-            "It is not paused: {}. To make the next step anyway: trimtab rollout promote {service}",
-            rollout.finding.message
+            "It is not paused: {}. To make the next step anyway: trimtab rollout promote {service} {}",
+            rollout.finding.message, canary.group
         ),
         State::RolledBack => format!(
             "To try again: trimtab rollout start {service} {} --retry",

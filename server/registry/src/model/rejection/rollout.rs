@@ -12,8 +12,8 @@ pub enum RolloutRefusal {
     /// A live rollout decides about the weights of the service, and needs its controls.
     #[error(
         "service {service} has a live rollout of {canary}. Nothing was changed. To go on faster: \
-         `trimtab rollout promote {service}`, with --all to the end. To go back: \
-         `trimtab rollout abort {service}`"
+         `trimtab rollout promote {service} {canary}`, with --all to the end. To go back: \
+         `trimtab rollout abort {service} {canary}`"
     )]
     Live {
         /// The service.
@@ -24,7 +24,7 @@ pub enum RolloutRefusal {
     /// A new rollout names a service that has another live rollout.
     #[error(
         "service {service} has another live rollout, of {canary}. Nothing was changed. Wait for it \
-         with `trimtab rollout wait {service}`, or roll it back with --replace"
+         with `trimtab rollout wait {service} {canary}`, or roll it back with --replace"
     )]
     Other {
         /// The service.
@@ -35,13 +35,39 @@ pub enum RolloutRefusal {
     /// A rollback would give the canary of a live rollout more calls.
     #[error(
         "this would give {canary} of service {service} more calls, and end its rollout. Nothing was \
-         changed. To take {canary} back: `trimtab rollback {service}`. To do it anyway, add --force"
+         changed. To take {canary} back: `trimtab rollback {service} {canary}`. To do it anyway, add --force"
     )]
     RaisesCanary {
         /// The service.
         service: ServiceName,
         /// The canary of the live rollout.
         canary: GroupName,
+    },
+    /// The request names a group that is not the canary.
+    #[error(
+        "the canary of the newest rollout of service {service} is {canary}, not {named}. Nothing \
+         was changed. `trimtab rollout status {service} --list` lists the rollouts"
+    )]
+    OtherCanary {
+        /// The service.
+        service: ServiceName,
+        /// The canary of the newest rollout.
+        canary: GroupName,
+        /// The group in the request.
+        named: GroupName,
+    },
+    /// An abort names no release, and the newest rollout has ended.
+    #[error(
+        "service {service} has no live rollout: that of {canary} has ended. Nothing was changed, \
+         and the weights are {weights}. To take a release back: trimtab rollback {service} GROUP"
+    )]
+    NoneLive {
+        /// The service.
+        service: ServiceName,
+        /// The canary of the newest rollout.
+        canary: GroupName,
+        /// The current weights.
+        weights: String,
     },
     /// The canary has no control.
     #[error(
@@ -91,6 +117,8 @@ impl RolloutRefusal {
             Self::Live { .. }
             | Self::Other { .. }
             | Self::RaisesCanary { .. }
+            | Self::OtherCanary { .. }
+            | Self::NoneLive { .. }
             | Self::HasAllCalls { .. }
             | Self::WrongState { .. } => RefusalKind::Refused,
             Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,
