@@ -63,7 +63,14 @@ pub(crate) fn check(
             }
             // A group that was torn down returns with its mark.
             let is_new = group.created == at.revision();
-            if is_marked && !was_marked && !is_new && !matches!(undo, Some(Undo::Group(_))) {
+            let was_suspended =
+                (old.group(&group.name)).is_some_and(|old| old.suspended_rollback.is_some());
+            if is_marked
+                && !was_marked
+                && !is_new
+                && !was_suspended
+                && !matches!(undo, Some(Undo::Group(_)))
+            {
                 return Err("a group is rolled back, but no rollback meant it");
             }
         }

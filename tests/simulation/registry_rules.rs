@@ -100,7 +100,10 @@ fn rolled_back_exactly(service: &Service) -> bool {
     };
     let is_there = |name| {
         service.group(name).is_some_and(|group| {
-            group.had_weight && !group.retiring && group.rolled_back_by.is_none()
+            group.had_weight
+                && !group.retiring
+                && group.rolled_back_by.is_none()
+                && group.suspended_rollback.is_none()
         })
     };
     let mut groups = origin.after.weights.iter();

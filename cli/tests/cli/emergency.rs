@@ -166,3 +166,16 @@ fn late_command_for_a_replaced_release_changes_nothing() {
     catalog.expect(0, "rollout promote catalog v3 --all");
     catalog.expect(0, "rollout wait catalog v3");
 }
+
+#[test]
+fn release_stays_rolled_back_after_a_test_with_a_rule() {
+    let catalog = Catalog::start();
+    catalog.expect(0, "switch catalog v2");
+    catalog.expect(0, "rollback catalog v2");
+    let state = || catalog.status()["groups"][1]["state"].take();
+    let rolled_back = state();
+    catalog.expect(0, "route catalog --header x-tester --to v2 --retry");
+    catalog.expect(REFUSED, "switch catalog v2");
+    catalog.expect(0, "route catalog --header x-tester --remove");
+    assert_eq!(state(), rolled_back);
+}

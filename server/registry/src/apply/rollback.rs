@@ -237,7 +237,7 @@ fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection 
         };
         let others = service
             .groups()
-            .filter(|group| !group.retiring && group.rolled_back_by.is_none());
+            .filter(|group| !group.retiring && group.rollback().is_none());
         let others = others.filter(|group| current.weights.get(&group.name) == 0);
         let switch = |group: &Group| {
             let note = note_taken_back(group.was_undone);

@@ -49,7 +49,7 @@ pub(crate) fn plan(
     let mut warnings = lost_by_rounding(current, &route, &asked.target);
     for rule in route.rules.except(&current.rules) {
         warnings.extend(check_rule(service, rule, &tallies, change)?);
-        warnings.extend(ends_rollback(service, &rule.group));
+        warnings.extend(suspends_rollback(service, &rule.group));
     }
     let is_same = route.asks_the_same(current);
     if !is_same {
@@ -103,7 +103,7 @@ fn check_group(service: &Service, name: &GroupName, retry: bool) -> Result<(), R
             service: service.name().clone(),
             group: name.clone(),
         }),
-        Some(group) => match &group.rolled_back_by {
+        Some(group) => match group.rollback() {
             Some(rollback) if !retry => Err(Rejection::RolledBack {
                 service: service.name().clone(),
                 group: name.clone(),
@@ -138,12 +138,10 @@ fn check_rule(
 }
 
 /// Warns that a rule allows more calls to a group that was rolled back than those that it matches.
-fn ends_rollback(service: &Service, group: &GroupName) -> Option<String> {
+fn suspends_rollback(service: &Service, group: &GroupName) -> Option<String> {
     service.group(group)?.rolled_back_by.as_ref()?;
     Some(format!(
-        "group {group} no longer counts as rolled back: a fallback, a shift, or the rollback of \
-         another group can give it calls. End the test with `trimtab rollback {} {group}`",
-        service.name()
+        "group {group} was rolled back. While it has a rule, it can also get fallback calls"
     ))
 }
 

@@ -130,6 +130,7 @@ message!(Group {
     11 were_others_changed: bool = [bool],
     12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
     13 first_weight: u64 = [uint64],
+    14 suspended_rollback: Option<Wire<RouteChange>> = [message, optional],
 });
 
 message!(Route {

@@ -232,7 +232,7 @@ fn check_limits(service: &Service) -> Result<(), String> {
 /// All changes of the route that the service stores.
 fn changes(service: &Service) -> impl Iterator<Item = &Arc<RouteChange>> {
     let groups = service.groups.values();
-    let of_groups = groups.flat_map(|group| group.raise.iter().chain(&group.rolled_back_by));
+    let of_groups = groups.flat_map(|group| group.raise.iter().chain(group.rollback()));
     let last = service.last_raise.iter();
     (service.history.iter())
         .chain(of_groups)

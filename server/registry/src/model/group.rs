@@ -34,6 +34,8 @@ pub struct Group {
     pub(crate) were_others_changed: bool,
     /// The rollback that took the group back. `None` again when the group gets weight or a rule.
     pub rolled_back_by: Option<Arc<RouteChange>>,
+    /// `rolled_back_by` while a rule sends test calls to the group. It returns when the rules end.
+    pub suspended_rollback: Option<Arc<RouteChange>>,
     /// Whether the group is being torn down.
     pub retiring: bool,
     /// How long its instances may stay to finish calls in flight during a teardown, in
@@ -59,6 +61,7 @@ impl Group {
             raise: None,
             were_others_changed: false,
             rolled_back_by: None,
+            suspended_rollback: None,
             retiring: false,
             end_streams_after_ms: 0,
             instances: 0,
@@ -70,7 +73,14 @@ impl Group {
     pub(crate) fn can_be_restored(&self) -> bool {
         // A new group may have the name of a group that was torn down. The new group had no traffic
         // yet.
-        self.had_weight && !self.retiring && self.rolled_back_by.is_none()
+        self.had_weight && !self.retiring && self.rollback().is_none()
+    }
+
+    /// The rollback after which the group gets weight only by a retry.
+    pub(crate) fn rollback(&self) -> Option<&Arc<RouteChange>> {
+        self.rolled_back_by
+            .as_ref()
+            .or(self.suspended_rollback.as_ref())
     }
 }
 

@@ -358,14 +358,17 @@ impl Service {
             restored: new.restored,
         });
         self.note_raise(&entry);
-        for (name, _) in new.route.weights.iter() {
-            if let Some(group) = self.groups.get_mut(name) {
+        for (name, group) in &mut self.groups {
+            let rollback = group
+                .rolled_back_by
+                .take()
+                .or(group.suspended_rollback.take());
+            if new.route.weights.get(name) > 0 {
                 group.had_weight = true;
-            }
-        }
-        for name in new.route.groups() {
-            if let Some(group) = self.groups.get_mut(name) {
-                group.rolled_back_by = None;
+            } else if new.route.rules.names(name) {
+                group.suspended_rollback = rollback;
+            } else {
+                group.rolled_back_by = rollback;
             }
         }
         if self.history.len() >= HISTORY_MAX {
