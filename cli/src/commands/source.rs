@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use trimtab_admin::change::ChangeOptions;
 use trimtab_proto::v1::{AllowedNamespace, ListSourcesResponse, SourceChange, SourceStatus};
 
-use crate::args::AuthorArgs;
+use crate::args::{RecordArgs, RequestIdArgs};
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
@@ -80,12 +80,11 @@ struct RemoveArgs {
 
 #[derive(Debug, Args)]
 struct SourceChangeArgs {
-    /// Show what would happen, but change nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    record: RecordArgs,
 
     #[command(flatten)]
-    author: AuthorArgs,
+    request_id: RequestIdArgs,
 }
 
 fn parse_namespace(text: &str) -> Result<(String, String), &'static str> {
@@ -112,11 +111,8 @@ impl NamespaceArgs {
 impl SourceChangeArgs {
     fn options(&self, force: bool) -> ChangeOptions {
         ChangeOptions {
-            actor: self.author.actor(),
-            reason: self.author.reason.clone(),
-            dry_run: self.dry_run,
             force,
-            ..ChangeOptions::default()
+            ..self.request_id.apply(self.record.options())
         }
     }
 }

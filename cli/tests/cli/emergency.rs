@@ -179,3 +179,14 @@ fn release_stays_rolled_back_after_a_test_with_a_rule() {
     catalog.expect(0, "route catalog --header x-tester --remove");
     assert_eq!(state(), rolled_back);
 }
+
+#[test]
+fn repeated_request_about_a_source_does_not_undo_a_later_one() {
+    let catalog = Catalog::start();
+    let allow = "source allow catalog east/shop --request-id first";
+    catalog.expect(0, allow);
+    catalog.expect(0, allow);
+    catalog.expect(REFUSED, "source deny catalog east/shop --request-id first");
+    catalog.expect(0, "source deny catalog east/shop");
+    catalog.expect(13, allow);
+}

@@ -19,6 +19,14 @@ impl Registry {
         at: Position,
         asked: &AllowSource,
     ) -> Result<Done, Rejection> {
+        let verb = if asked.deny { "deny" } else { "allow" };
+        let what = format!("{verb} {} in service {}", asked.from, asked.service);
+        self.change_cluster_once(&asked.change, what, |registry| {
+            registry.set_allowed(at, asked)
+        })
+    }
+
+    fn set_allowed(&mut self, at: Position, asked: &AllowSource) -> Result<Done, Rejection> {
         let AllowSource {
             service,
             from,
@@ -46,8 +54,19 @@ impl Registry {
         at: Position,
         asked: &RemoveSource,
     ) -> Result<Done, Rejection> {
+        let what = format!("remove source {}", asked.source);
+        self.change_cluster_once(&asked.change, what, |registry| {
+            registry.remove_instances_of(at, asked)
+        })
+    }
+
+    fn remove_instances_of(
+        &mut self,
+        at: Position,
+        asked: &RemoveSource,
+    ) -> Result<Done, Rejection> {
         let RemoveSource { source, change } = asked;
-        if !self.sources().contains(source) {
+        if !self.sources().contains(source) && self.cluster_request(change).is_none() {
             return Err(Missing::Source(source.clone()).into());
         }
         let leaves = |instance: &Instance| instance.is_of_source(source);

@@ -18,6 +18,20 @@ use std::sync::Arc;
 
 impl Registry {
     pub(crate) fn revoke(&mut self, at: Position, asked: &Revoke) -> Result<Done, Rejection> {
+        let verb = if asked.restore { "restore" } else { "revoke" };
+        let what = match asked.identities.as_slice() {
+            [identity] => format!("{verb} {identity}"),
+            all @ [first, .., last] => {
+                format!("{verb} {} identities, {first} to {last}", all.len())
+            }
+            [] => format!("{verb} no identity"),
+        };
+        self.change_cluster_once(&asked.change, what, |registry| {
+            registry.set_revoked(at, asked)
+        })
+    }
+
+    fn set_revoked(&mut self, at: Position, asked: &Revoke) -> Result<Done, Rejection> {
         let Revoke {
             identities,
             restore,

@@ -12,7 +12,7 @@ use super::{
 use crate::encoding::snapshot::Snapshot;
 use crate::encoding::stored_service::{StoredInstance, StoredService};
 use crate::model::answered_request::{AnsweredRequest, Asked};
-use crate::model::cluster_changes::{ClusterChange, ClusterState};
+use crate::model::cluster_changes::{ClusterChange, ClusterRequest, ClusterState};
 use crate::model::command::{Adjustment, Target, Undo};
 use crate::model::drain::Drain;
 use crate::model::group::Group;
@@ -46,6 +46,12 @@ message!(ClusterState {
     1 changes: Vec<Wire<ClusterChange>> = [message, repeated],
     2 revoked: BTreeMap<String, Wire<ClusterChange>> = [btree_map = "string, message"],
     3 allowed: BTreeMap<String, Wire<Allowed>> = [btree_map = "string, message"],
+    4 requests: Vec<Wire<ClusterRequest>> = [message, repeated],
+});
+
+message!(ClusterRequest {
+    1 request_id: String = [string],
+    2 what: String = [string],
 });
 
 message!(ClusterChange {

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use crate::model::answered_request::{AnsweredRequest, Asked};
+use crate::model::cluster_changes::ClusterRequest;
 use crate::model::command::Change;
 use crate::model::limits::REQUESTS_MAX;
 use crate::model::name::ServiceName;
@@ -67,6 +68,50 @@ impl Registry {
             }
         }
         done
+    }
+
+    /// Carries out an idempotent request that belongs to no service, unless it was carried out
+    /// before. `what` describes it.
+    ///
+    /// # Errors
+    /// - `carry_out` refuses it.
+    /// - The request id belongs to another request.
+    /// - The request is repeated, and its effect was undone meanwhile.
+    pub(crate) fn change_cluster_once(
+        &mut self,
+        change: &Change,
+        what: String,
+        carry_out: impl FnOnce(&mut Self) -> Result<Done, Rejection>,
+    ) -> Result<Done, Rejection> {
+        let request_id = change.request_id.clone();
+        if let Some(earlier) = self.cluster_request(change) {
+            let request_id = request_id.to_string();
+            if earlier.what != what {
+                let earlier = earlier.what.clone();
+                return Err(Rejection::RequestIdReused {
+                    request_id,
+                    earlier,
+                });
+            }
+            let again = carry_out(&mut self.clone()).ok();
+            let unchanged = again.filter(|done| done.events.is_empty());
+            return unchanged.ok_or(Rejection::Undone { request_id, what });
+        }
+        let done = carry_out(self)?;
+        if !request_id.is_empty() {
+            let requests = &mut Arc::make_mut(&mut self.cluster).requests;
+            if requests.len() >= REQUESTS_MAX {
+                requests.pop_front();
+            }
+            requests.push_back(Arc::new(ClusterRequest { request_id, what }));
+        }
+        Ok(done)
+    }
+
+    /// The earlier request with the id of this change.
+    pub(crate) fn cluster_request(&self, change: &Change) -> Option<&Arc<ClusterRequest>> {
+        let mut requests = self.cluster.requests.iter();
+        requests.find(|request| request.request_id == change.request_id)
     }
 
     /// Finds the earlier answer to a request by the request id.

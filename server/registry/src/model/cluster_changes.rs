@@ -8,7 +8,7 @@ use imbl::OrdMap;
 use crate::model::name::ServiceName;
 use crate::model::revision::Revision;
 use crate::model::source::Allowed;
-use crate::model::text::{Author, Identity, Reason};
+use crate::model::text::{Author, Identity, Reason, RequestId};
 
 /// A change of the replicas, of revoked identities or of sources, or the end of services.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,4 +34,14 @@ pub(crate) struct ClusterState {
     pub(crate) revoked: BTreeMap<Identity, Arc<ClusterChange>>,
     /// By service. An entry can be older than its service, and stays until that is forgotten.
     pub(crate) allowed: OrdMap<ServiceName, Allowed>,
+    /// The last requests about sources and identities that had an id, newest last.
+    pub(crate) requests: VecDeque<Arc<ClusterRequest>>,
+}
+
+/// A request that belongs to no service, and was carried out. It may have changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterRequest {
+    pub(crate) request_id: RequestId,
+    /// For example "remove source east".
+    pub(crate) what: String,
 }

@@ -202,6 +202,17 @@ pub enum Rejection {
         now: String,
     },
 
+    /// A repeated request was carried out before, and a later change has undone it.
+    #[error(
+        "request {request_id:?} ({what}) was carried out before, and a later change has undone it. Nothing was changed now. To do it again, use a new id"
+    )]
+    Undone {
+        /// The id.
+        request_id: String,
+        /// A description of the request.
+        what: String,
+    },
+
     /// The registry does not know all requests that were answered since this
     /// one started.
     #[error(
@@ -322,6 +333,7 @@ impl Rejection {
             Self::Full { .. } => RefusalKind::Full,
             Self::RevisionMismatch { .. }
             | Self::Superseded { .. }
+            | Self::Undone { .. }
             | Self::OtherLeader
             | Self::StartedTooEarly { .. } => RefusalKind::Outdated,
             Self::TooFewReady(_)
