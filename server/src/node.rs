@@ -330,7 +330,7 @@ impl Node {
             Box::pin(Arc::clone(&context.poller).run(settles_at)),
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
-            Box::pin(rollouts::run(context.clone())),
+            Box::pin(rollouts::run(context.clone(), admin.clone())),
             Box::pin(admin.clone().monitor_services()),
             Box::pin(admin.clone().record_load()),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),

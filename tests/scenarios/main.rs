@@ -23,6 +23,7 @@ mod certificates;
 mod chain;
 mod coverage;
 mod deltas;
+mod describe;
 mod drain_expiry;
 mod failing_release;
 mod forwarding;

@@ -12,6 +12,7 @@ use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
@@ -40,15 +41,20 @@ impl Admin {
         let service = ServiceName::parse(&request.service).map_err(from_invalid)?;
         self.context.require_caught_up()?;
         let possibly_stale = self.context.possibly_stale();
-        let view = self.context.applied_view(&service)?;
+        // One copy, so that the route and the rollout are those of one revision.
+        let (name, now_ms) = (service.clone(), self.context.now_ms());
+        let read =
+            move |registry: &Registry| (registry.clone(), StoredState::of(registry, &name, now_ms));
+        let (registry, stored) = self.context.handle.read(read).await?;
+        let view = registry.service(&service).and_then(Service::view);
+        let view = view.ok_or_else(|| self.context.unknown_service(&service))?;
         let services = std::slice::from_ref(&service);
         let (callers, load, facts, live_rollout) = tokio::join!(
             self.context.ack_collector.collect(services),
             self.load(services, ASK_TIMEOUT),
             other_replicas::collect(&self.context, services, false),
-            self.live_rollout_of(&service),
+            self.live_rollout_of(&registry, &service),
         );
-        let stored = self.stored(&service).await;
         let _describing = self.describing.lock().await;
         let details = ServiceDetails::new(&self.context, &service, stored, facts.mass_expiries);
         let mut described = health::sum_up(describe(&view, &callers, load.of(&service), &details));

@@ -156,10 +156,13 @@ impl Admin {
     }
 
     /// The rollout in the description of a service, with the leader's newest figures.
-    pub(super) async fn live_rollout_of(&self, service: &ServiceName) -> Option<v1::Rollout> {
-        let registry = self.context.handle.registry();
+    pub(super) async fn live_rollout_of(
+        &self,
+        registry: &Registry,
+        service: &ServiceName,
+    ) -> Option<v1::Rollout> {
         let live = registry.rollouts().live(service)?;
-        self.describe_rollouts(&registry, &[live], Some(service))
+        self.describe_rollouts(registry, &[live], Some(service))
             .await
             .pop()
     }

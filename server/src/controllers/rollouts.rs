@@ -27,7 +27,7 @@ use crate::replica::context::Context;
 const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Runs until it is cancelled.
-pub(crate) async fn run(context: Context) {
+pub(crate) async fn run(context: Context, admin: Admin) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: Context) {
                         group: group.to_string(),
                         ..TeardownRequest::default()
                     };
-                    tasks.spawn(tear_down(context, id, request))
+                    tasks.spawn(tear_down(context, admin.clone(), id, request))
                 }
             };
         }
@@ -111,13 +111,12 @@ async fn propose(context: Context, command: MoveRollout) {
     }
 }
 
-async fn tear_down(context: Context, id: Revision, mut request: TeardownRequest) {
+async fn tear_down(context: Context, admin: Admin, id: Revision, mut request: TeardownRequest) {
     request.options = Some(ChangeOptions {
         actor: format!("rollout {id}"),
         reason: "the time of --teardown-after is over".to_owned(),
         ..ChangeOptions::default()
     });
-    let admin = Admin::new(context.clone());
     if let Err(refusal) = tear_down_if_healthy(&admin, request).await
         && let Some(controller) = context.rollouts.lock().as_mut()
     {

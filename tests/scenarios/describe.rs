@@ -1,0 +1,53 @@
+//! The description of a service while its rollout moves.
+
+use futures_util::future::join_all;
+use trimtab_admin::change::ChangeOptions;
+use trimtab_admin::rollout::{Start, Steering};
+use trimtab_proto::v1::{GroupRef, RolloutAction, RolloutState};
+use trimtab_tests::cluster::Cluster;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_and_rollout_are_those_of_one_revision() {
+    let cluster = Cluster::start(3).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    cluster.register(1, "catalog", "v2", "b").await;
+    let operator = cluster.operator_of(1);
+    let start = Start {
+        canaries: vec![GroupRef {
+            service: "catalog".to_owned(),
+            group: "v2".to_owned(),
+        }],
+        plan: Default::default(),
+        replace: false,
+    };
+    let abort = Steering::new("catalog", RolloutAction::Abort);
+    let retry = || ChangeOptions {
+        retry: true,
+        ..ChangeOptions::default()
+    };
+    let moves = async {
+        for _ in 0..30 {
+            operator
+                .start_rollout(&start, &retry())
+                .await
+                .expect("started");
+            operator
+                .steer_rollout(&abort, &retry())
+                .await
+                .expect("aborted");
+        }
+    };
+    let reads = async |_| {
+        for _ in 0..60 {
+            let status = operator.describe("catalog").await.expect("described");
+            let state = status.rollout.as_ref().map(|rollout| rollout.state());
+            let has_weight = status.route().weight("v2") > 0;
+            assert_eq!(
+                has_weight,
+                state == Some(RolloutState::Progressing),
+                "{state:?}"
+            );
+        }
+    };
+    tokio::join!(moves, join_all((0..3).map(reads)));
+}
