@@ -1,9 +1,16 @@
 //! Alarms that `trimtab status` shows for failed calls and lost instances.
 
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
+use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Process;
 
+use crate::other_protocols::metrics;
 use crate::process::Registry;
 
 fn start(registry: &Registry, arguments: &[&str]) -> Process {
@@ -166,4 +173,58 @@ fn calls_without_an_instance_count_as_failed() {
     });
     let overview = registry.run(&["status"]).stdout;
     assert!(overview.contains("100.00%"), "{overview}");
+}
+
+fn kinds(status: &Value) -> Vec<&str> {
+    let alarms = status["alarms"].as_array().into_iter().flatten();
+    alarms.filter_map(|alarm| alarm["kind"].as_str()).collect()
+}
+
+#[test]
+fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
+    let registry = Registry::start_with(&["--xds", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    let _held = registry.register("catalog", "v1", "a", &unused_address().to_string());
+    let runtime = Runtime::new().unwrap();
+    let _stream = runtime.block_on(async {
+        let mut request = DiscoveryRequest {
+            resource_names: vec!["catalog".to_owned()],
+            type_url: "type.googleapis.com/envoy.config.listener.v3.Listener".to_owned(),
+            ..DiscoveryRequest::default()
+        };
+        let (requests, receiver) = mpsc::channel(2);
+        requests.send(request.clone()).await.unwrap();
+        let url = format!("http://{}", registry.ready("xds"));
+        let mut client = AggregatedDiscoveryServiceClient::connect(url)
+            .await
+            .unwrap();
+        let responses = client.stream_aggregated_resources(ReceiverStream::new(receiver));
+        let mut responses = responses.await.unwrap().into_inner();
+        request.response_nonce = responses.message().await.unwrap().unwrap().nonce;
+        request.error_detail.get_or_insert_default().message = "no such filter".to_owned();
+        requests.send(request).await.unwrap();
+        (requests, responses)
+    });
+    let status = registry.until(&["status", "catalog"], |status| {
+        has_alarm(status, "updates_rejected", &["no such filter"])
+    });
+    let overview = registry.json(&["status"]);
+    assert_eq!(kinds(&overview["services"][0]), kinds(&status));
+    wait_until("the metric", || {
+        let is_it = |line: &str| {
+            line.starts_with("trimtab_service_alarms") && line.contains("updates_rejected")
+        };
+        metrics(&registry).lines().any(is_it).then_some(())
+    });
+}
+
+#[test]
+fn outage_has_one_alarm() {
+    let registry = Registry::start();
+    let server = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
+    let _caller = start(&registry, &["demo", "caller", "catalog", "--rate", "200"]);
+    server.terminate();
+    let status = registry.until(&["status", "catalog"], |status| {
+        status["no_instance_calls"].as_u64() > Some(200)
+    });
+    assert_eq!(kinds(&status), ["service_down"]);
 }

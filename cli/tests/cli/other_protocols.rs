@@ -182,7 +182,7 @@ fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
 
 const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
 
-fn metrics(registry: &Registry) -> String {
+pub(crate) fn metrics(registry: &Registry) -> String {
     let mut stream = TcpStream::connect(registry.ready("http")).unwrap();
     stream.write_all(METRICS.as_bytes()).unwrap();
     let mut answer = String::new();

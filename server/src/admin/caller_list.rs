@@ -33,7 +33,7 @@ impl Admin {
                 replica_id: caller.replica,
                 revision: caller.revision,
                 confirmed: caller.revision >= route_revision,
-                behind_for: behind_for(caller, &changes).map(convert::duration),
+                behind_for: behind_for(caller.revision, &changes).map(convert::duration),
                 refusal: caller.refusal.clone(),
             });
         Ok(CallerList {

@@ -20,17 +20,17 @@ pub(crate) type Behind<'a> = (&'a CallerAck, Option<Duration>);
 pub(crate) fn list<'a>(acks: &'a Acks, changes: &[(u64, Duration)]) -> Vec<Behind<'a>> {
     let laggards = acks.laggards.iter();
     let mut behind: Vec<Behind<'_>> = laggards
-        .map(|caller| (caller, behind_for(caller, changes)))
+        .map(|caller| (caller, behind_for(caller.revision, changes)))
         .collect();
     behind.sort_by_key(|(caller, behind_for)| (caller.caller_id.is_empty(), Reverse(*behind_for)));
     behind
 }
 
-/// The age of the first of `changes` that the caller has not confirmed.
-pub(super) fn behind_for(caller: &CallerAck, changes: &[(u64, Duration)]) -> Option<Duration> {
-    let missed = changes.iter().filter(|(at, _)| *at > caller.revision);
+/// The age of the first of `changes` after the revision that a caller has confirmed.
+pub(super) fn behind_for(confirmed: u64, changes: &[(u64, Duration)]) -> Option<Duration> {
+    let missed = changes.iter().filter(|(at, _)| *at > confirmed);
     let first = missed.min_by_key(|(at, _)| *at);
-    first.filter(|_| caller.revision > 0).map(|(_, age)| *age)
+    first.filter(|_| confirmed > 0).map(|(_, age)| *age)
 }
 
 pub(crate) fn messages(behind: &[Behind<'_>]) -> Vec<CallerBehind> {

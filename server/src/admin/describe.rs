@@ -17,6 +17,7 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
+use crate::admin::alarms::callers::CallerFacts;
 use crate::admin::alarms::{self, other_replicas};
 use crate::admin::service_details::ServiceDetails;
 use crate::admin::stored_state::StoredState;
@@ -57,7 +58,7 @@ impl Admin {
         );
         let _describing = self.describing.lock().await;
         let details = ServiceDetails::new(&self.context, &service, stored, facts.mass_expiries);
-        let mut described = health::sum_up(describe(&view, &callers, load.of(&service), &details));
+        let mut described = describe(&view, &callers, load.of(&service), &details);
         described.alarms.splice(
             0..0,
             alarms::replica::for_services(&self.context, possibly_stale),
@@ -104,24 +105,31 @@ fn describe(
 ) -> DescribeResponse {
     let service = std::slice::from_ref(&view.service);
     let acks = cluster.acks(service, view.route_revision.0);
-    let callers = CallerCount {
+    let stock = stock_callers(&view.service, cluster);
+    let behind = callers_behind::list(&acks, &details.stored.changes);
+    let mut rejecting = stock.iter().filter(|caller| !caller.refusal.is_empty());
+    let mut count = CallerCount {
         callers: acks.callers,
         confirmed: acks.confirmed(),
+        rejecting: rejecting.clone().count(),
+        ..CallerCount::default()
     };
-    let mut described = overview(view, load, details, callers);
+    for caller in &acks.laggards {
+        count.add_behind(&caller.kind, caller.revision);
+    }
+    let callers = CallerFacts {
+        count,
+        behind: &behind,
+        rejection: rejecting.next().copied(),
+    };
+    let mut described = health::sum_up(overview(view, load, details, &callers));
     for (status, (group, _)) in described.groups.iter_mut().zip(&view.groups) {
         let in_flight = cluster.in_flight(&view.service, group);
         let calls = in_flight.iter().map(|(_, calls)| *calls);
         status.in_flight = calls.fold(0, u64::saturating_add);
     }
-    let stock = stock_callers(&view.service, cluster);
     let all: Vec<&CallerAck> = cluster.callers_of(&view.service).collect();
-    let behind = callers_behind::list(&acks, &details.stored.changes);
-    described.alarms.extend(alarms::callers::rejections(&stock));
-    described
-        .alarms
-        .extend(alarms::callers::late(&behind, details.now_ms));
-    // Without a quorum one alarm about it is enough.
+    // These alarms are about the registry. Without a quorum, one alarm about that is enough.
     if !details.is_cut_off {
         described.warnings = acks.warnings().collect();
         let unknown = alarms::callers::unknown(acks.doubts.clone());
@@ -151,7 +159,7 @@ pub(crate) fn overview(
     view: &ServiceView,
     load: &ServiceLoad,
     details: &ServiceDetails,
-    callers: CallerCount,
+    callers: &CallerFacts<'_>,
 ) -> DescribeResponse {
     let loads = &load.groups;
     let load_of = |group: &GroupName| {
@@ -194,8 +202,7 @@ pub(crate) fn overview(
         }
     });
     let groups: Vec<GroupStatus> = groups.collect();
-    let has_callers = callers.callers > 0;
-    let alarms = alarms::service::alarms(view, &groups, load, details, has_callers);
+    let alarms = alarms::service::alarms(view, &groups, load, details, callers);
     DescribeResponse {
         service: view.service.to_string(),
         revision: view.revision.0,
@@ -203,8 +210,8 @@ pub(crate) fn overview(
         route: Some(convert::route(&view.route)),
         fallback_route: view.fallback_route.as_deref().map(convert::route),
         groups,
-        callers: callers.callers as u32,
-        callers_confirmed: callers.confirmed as u32,
+        callers: callers.count.callers as u32,
+        callers_confirmed: callers.count.confirmed as u32,
         window: Some(convert::duration(details.window)),
         settles_within: (!is_settled).then(|| convert::duration(details.settles_within)),
         registers_within: details.registers_within.map(convert::duration),

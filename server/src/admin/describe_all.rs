@@ -13,6 +13,7 @@ use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::Admin;
+use crate::admin::alarms::callers::CallerFacts;
 use crate::admin::alarms::{self, certificates, other_replicas};
 use crate::admin::describe::{group_status, overview};
 use crate::admin::health;
@@ -83,12 +84,13 @@ impl Admin {
                         unrouted(&name, revision, &groups, &stored, callers)
                     }
                     State::Routed(view) => {
-                        let late = alarms::callers::late_by_count(&name, callers, &stored.changes);
+                        let callers = CallerFacts {
+                            count: callers,
+                            ..CallerFacts::default()
+                        };
                         let mass_expiries = mass_expiries.remove(name.as_str()).unwrap_or_default();
                         let details = ServiceDetails::new(context, &name, stored, mass_expiries);
-                        let mut described = overview(&view, load.of(&name), &details, callers);
-                        described.alarms.extend(late);
-                        described
+                        overview(&view, load.of(&name), &details, &callers)
                     }
                 })
             },

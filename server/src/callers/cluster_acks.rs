@@ -7,7 +7,7 @@ use trimtab_proto::internal::v1::{AcksResponse, CallerAck, CallsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::acked_revisions::CallerCount;
-use crate::callers::connected::process_key;
+use crate::callers::connected::{DNS, process_key};
 use crate::callers::counts::CallerCounts;
 use crate::callers::wait_after_loss::{Cause, Loss, Returned};
 
@@ -61,6 +61,9 @@ impl ClusterAcks {
             let sum = self.counts.entry(count.service).or_default();
             sum.callers += count.callers as usize;
             sum.confirmed += count.confirmed as usize;
+            sum.rejecting += count.rejecting as usize;
+            sum.add_behind("", count.lowest_behind);
+            sum.add_behind(DNS, count.lowest_behind_by_dns);
         }
         self.connected
             .add(&CallerCounts::from_messages(answer.connected));

@@ -87,6 +87,8 @@ struct Table {
     acked: AckedRevisions,
     /// The callers with calls in flight to each service.
     calling: BTreeSet<(ServiceName, ConnectionId)>,
+    /// The callers that have ever rejected an update. They are few, so they can be counted often.
+    have_rejected: BTreeSet<ConnectionId>,
     /// Number of refused updates since the start.
     refusals: u64,
 }
@@ -121,6 +123,7 @@ impl Table {
     }
 
     fn forget(&mut self, connection: ConnectionId, caller: &Caller) {
+        self.have_rejected.remove(&connection);
         for (service, revision) in &caller.confirmed {
             self.acked.remove(service, connection, *revision);
         }
@@ -241,7 +244,25 @@ impl Callers {
     pub fn count_of(&self, now: Duration, service: &ServiceName, revision: u64) -> CallerCount {
         let mut table = self.lock();
         table.forget_broken(now);
-        table.acked.count(service, revision)
+        let mut count = table.acked.count(service, revision);
+        let behind = table
+            .acked
+            .of(service)
+            .take_while(|(acked, _)| *acked < revision);
+        for (acked, connection) in behind {
+            // A caller whose stream broke may have confirmed the revision at another replica.
+            if let Some(caller) = table.callers.get(&connection) {
+                count.add_behind(&caller.kind, acked);
+            }
+        }
+        let rejecting = table
+            .have_rejected
+            .iter()
+            .filter_map(|connection| table.caller(*connection));
+        count.rejecting = rejecting
+            .filter(|caller| caller.refusals.contains_key(service))
+            .count();
+        count
     }
 
     pub fn disconnect(&self, connection: ConnectionId) {
@@ -352,6 +373,7 @@ impl Callers {
             && caller.confirmed.contains_key(service)
         {
             table.refusals += 1;
+            table.have_rejected.insert(connection);
             caller.refusals.insert(service.clone(), reason);
         }
     }

@@ -8,8 +8,7 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
 
 use super::{alarm, command, since};
-use crate::admin::callers_behind::Behind;
-
+use crate::admin::callers_behind::{Behind, behind_for};
 use crate::callers::connected::DNS;
 use crate::callers::connected::acked_revisions::CallerCount;
 
@@ -21,60 +20,86 @@ const ALARM_AFTER: Duration = Duration::from_secs(2);
 /// Time after which a DNS client is late. DNS clients may use an answer for 5 seconds.
 const DNS_ALARM_AFTER: Duration = Duration::from_secs(10);
 
-/// One alarm for all callers that are late.
-pub(in crate::admin) fn late(behind: &[Behind<'_>], now_ms: u64) -> Option<Alarm> {
-    let late = behind.iter().filter_map(|(caller, behind_for)| {
+/// The callers of a service. Only `count` decides about alarms, so all screens have the same.
+#[derive(Debug, Default)]
+pub(crate) struct CallerFacts<'a> {
+    pub(crate) count: CallerCount,
+    /// For names in the message. Empty in a list of many services.
+    pub(crate) behind: &'a [Behind<'a>],
+    /// For the reason in the message: callers of one kind reject for the same reason.
+    pub(crate) rejection: Option<&'a CallerAck>,
+}
+
+/// One alarm for all callers that are late. `changes` has the route revisions and their age.
+pub(super) fn late(
+    service: &ServiceName,
+    callers: &CallerFacts<'_>,
+    changes: &[(u64, Duration)],
+    now_ms: u64,
+) -> Option<Alarm> {
+    let count = callers.count;
+    let late_for =
+        |lowest: Option<u64>, after| behind_for(lowest?, changes).filter(|age| *age >= after);
+    let of_dns = late_for(count.lowest_behind_by_dns, DNS_ALARM_AFTER);
+    let longest = late_for(count.lowest_behind, ALARM_AFTER).max(of_dns)?;
+    let raised = if callers.behind.is_empty() {
+        let behind = count.callers.saturating_sub(count.confirmed);
+        let message = format!("{behind} of {} callers use an older route", count.callers);
+        without_names(service, AlarmKind::CallersBehind, message)
+    } else {
+        let message = format!(
+            "callers that use an older route: {}",
+            names_of_late(callers.behind)
+        );
+        alarm(AlarmKind::CallersBehind, message)
+    };
+    Some(Alarm {
+        since: since(now_ms, longest),
+        ..raised
+    })
+}
+
+fn names_of_late(behind: &[Behind<'_>]) -> String {
+    let mut late = behind.iter().filter_map(|(caller, behind_for)| {
         let after = match caller.kind.as_str() {
             DNS => DNS_ALARM_AFTER,
             _ => ALARM_AFTER,
         };
         Some((&caller.name, behind_for.filter(|age| *age >= after)?))
     });
-    let late: Vec<(&String, Duration)> = late.collect();
-    let longest = late.iter().map(|(_, age)| *age).max()?;
-    let named = late.iter().take(NAMED_MAX);
+    let named = late.by_ref().take(NAMED_MAX);
     let named = named.map(|(name, age)| format!("{} for {} s", quoted(name), age.as_secs()));
     let named = named.collect::<Vec<_>>().join(", ");
-    let more = match late.len().saturating_sub(NAMED_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
-    let message = format!("callers that use an older route: {named}{more}");
-    Some(Alarm {
-        since: since(now_ms, longest),
-        ..alarm(AlarmKind::CallersBehind, message)
-    })
+    match late.count() {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
 }
 
-/// As [`late`], without names of callers, for lists of many services.
-pub(in crate::admin) fn late_by_count(
-    service: &ServiceName,
-    count: CallerCount,
-    changes: &[(u64, Duration)],
-) -> Option<Alarm> {
-    let (_, age) = changes.iter().max_by_key(|(revision, _)| *revision)?;
-    let behind = count.callers.saturating_sub(count.confirmed);
-    (behind > 0 && *age >= DNS_ALARM_AFTER).then(|| {
-        let message = format!("{behind} of {} callers use an older route", count.callers);
-        Alarm {
-            advice: "To see which".to_owned(),
-            action: command(format!("trimtab status {service}")),
-            ..alarm(AlarmKind::CallersBehind, message)
-        }
-    })
-}
-
-/// One alarm for all rejections: callers of one kind reject for the same reason.
-pub(in crate::admin) fn rejections(stock: &[&CallerAck]) -> Option<Alarm> {
-    let rejecting = || stock.iter().filter(|caller| !caller.refusal.is_empty());
-    let first = rejecting().next()?;
+/// One alarm for all callers that reject updates.
+pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Option<Alarm> {
+    let (kind, rejecting) = (AlarmKind::UpdatesRejected, callers.count.rejecting);
+    if rejecting == 0 {
+        return None;
+    }
     let message = format!(
-        "{} of the callers by xDS reject updates and keep their last configuration; {}: {:?}",
-        rejecting().count(),
-        quoted(&format!("{} ({})", first.name, first.kind)),
-        first.refusal
+        "{rejecting} of the callers by xDS reject updates and keep their last configuration"
     );
-    Some(alarm(AlarmKind::UpdatesRejected, message))
+    Some(match callers.rejection {
+        Some(first) => {
+            let name = quoted(&format!("{} ({})", first.name, first.kind));
+            alarm(kind, format!("{message}; {name}: {:?}", first.refusal))
+        }
+        None => without_names(service, kind, message),
+    })
+}
+
+fn without_names(service: &ServiceName, kind: AlarmKind, message: String) -> Alarm {
+    Alarm {
+        advice: "To see which".to_owned(),
+        action: command(format!("trimtab status {service}")),
+        ..alarm(kind, message)
+    }
 }
 
 /// One alarm for each of these reasons why callers may be missing.
@@ -89,19 +114,30 @@ pub(in crate::admin) fn unknown(
 mod tests {
     use super::*;
 
-    #[test]
-    fn callers_by_number_are_late_10_seconds_after_a_change() {
-        let name = ServiceName::parse("catalog").unwrap();
-        let alarm = |confirmed, age| {
-            let count = CallerCount {
-                callers: 3,
-                confirmed,
-            };
-            let changes = [(7, Duration::from_secs(age)), (5, Duration::from_secs(60))];
-            late_by_count(&name, count, &changes)
+    /// The alarm about a caller that has missed a change of this age, in seconds.
+    fn alarm_after(age: u64, kind: &str, behind: &[Behind<'_>]) -> Option<Alarm> {
+        let mut callers = CallerFacts {
+            behind,
+            ..CallerFacts::default()
         };
-        assert!(alarm(2, 10).is_some_and(|alarm| alarm.message.starts_with("1 of 3 callers")));
-        assert_eq!((alarm(2, 9), alarm(3, 60)), (None, None));
+        (callers.count.callers, callers.count.confirmed) = (3, 2);
+        callers.count.add_behind(kind, 5);
+        let changes = [(8, 0), (7, age), (5, 600)].map(|(at, age)| (at, Duration::from_secs(age)));
+        late(
+            &ServiceName::parse("catalog").unwrap(),
+            &callers,
+            &changes,
+            1_000_000,
+        )
+    }
+
+    #[test]
+    fn callers_are_late_after_2_seconds_and_dns_after_10() {
+        for (kind, age) in [("", 2), (DNS, 10)] {
+            assert_eq!(alarm_after(age - 1, kind, &[]), None);
+            let raised = alarm_after(age, kind, &[]).expect("an alarm");
+            assert_eq!(raised.message, "1 of 3 callers use an older route");
+        }
     }
 
     #[test]
@@ -113,12 +149,11 @@ mod tests {
         let (stuck, busy, new) = (caller("web-3"), caller("web-1"), caller("new"));
         let seconds = |seconds| Some(Duration::from_secs(seconds));
         let behind = [(&stuck, seconds(240)), (&busy, seconds(1)), (&new, None)];
-        let raised = late(&behind, 1_000_000).expect("an alarm");
+        let raised = alarm_after(240, "", &behind).expect("an alarm");
         assert_eq!(
             raised.message,
             "callers that use an older route: \"web-3\" for 240 s"
         );
         assert_eq!(raised.since.map(|since| since.seconds), Some(760));
-        assert_eq!(late(&behind[1..], 1_000_000), None);
     }
 }

@@ -1,24 +1,26 @@
-//! Selects the alarms of one service from those about its route, calls and instances (pure).
+//! Selects the alarms of one service from those about its route, calls, instances and callers
+//! (pure).
 
-use trimtab_proto::v1::{Alarm, GroupStatus};
+use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
+use super::callers::{self, CallerFacts};
 use super::calls::Calls;
 use super::{address_conflicts, instances, mass_expiry, recovered_split, rollout, route, sources};
 use crate::admin::service_details::ServiceDetails;
 use crate::load::cluster_load::ServiceLoad;
 
-/// The alarms of a service, causes before their effects. Those about its callers are not included.
+/// All alarms of a service, causes before their effects.
 pub(in crate::admin) fn alarms(
     view: &ServiceView,
     groups: &[GroupStatus],
     load: &ServiceLoad,
     details: &ServiceDetails,
-    has_callers: bool,
+    callers: &CallerFacts<'_>,
 ) -> Vec<Alarm> {
     let (stored, now_ms) = (&details.stored, details.now_ms);
     // Without callers there are no failing calls.
-    let is_gone = view.instances.is_empty() && !has_callers;
+    let is_gone = view.instances.is_empty() && callers.count.callers == 0;
     let mut alarms = if is_gone {
         Vec::new()
     } else {
@@ -28,7 +30,12 @@ pub(in crate::admin) fn alarms(
     if stored.is_route_guessed {
         alarms.extend(sources::guessed_route(view));
     }
-    alarms.extend(Calls::failures(view, load));
+    // That alarm says already that all calls fail, and why.
+    let is_down = alarms
+        .iter()
+        .any(|alarm| alarm.kind() == AlarmKind::ServiceDown);
+    let failures = Calls::failures(view, load).into_iter();
+    alarms.extend(failures.filter(|alarm| !is_down || alarm.kind() != AlarmKind::CallsFail));
     let mass_expiries = details.mass_expiries.iter();
     alarms.extend(mass_expiries.map(|expiry| mass_expiry::of_service(expiry, now_ms)));
     alarms.extend(stored.too_small.iter().map(instances::too_small));
@@ -54,5 +61,12 @@ pub(in crate::admin) fn alarms(
     if !is_gone {
         alarms.extend(route::failing_rules(view));
     }
+    alarms.extend(callers::rejections(&view.service, callers));
+    alarms.extend(callers::late(
+        &view.service,
+        callers,
+        &stored.changes,
+        now_ms,
+    ));
     alarms
 }

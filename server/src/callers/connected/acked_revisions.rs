@@ -4,13 +4,32 @@ use std::collections::{BTreeSet, HashMap};
 
 use trimtab_registry::name::ServiceName;
 
-use crate::callers::connected::ConnectionId;
+use crate::callers::connected::{ConnectionId, DNS};
 
 /// The callers of one service.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct CallerCount {
     pub callers: usize,
     pub confirmed: usize,
+    /// The xDS callers that reject updates.
+    pub rejecting: usize,
+    /// The lowest revision that a caller behind has confirmed, apart from DNS.
+    pub lowest_behind: Option<u64>,
+    /// The same for DNS, whose answers are cached.
+    pub lowest_behind_by_dns: Option<u64>,
+}
+
+impl CallerCount {
+    /// Records a caller of this kind that is behind. One that has confirmed nothing is only new.
+    pub(crate) fn add_behind(&mut self, kind: &str, confirmed: u64) {
+        let lowest = match kind {
+            DNS => &mut self.lowest_behind_by_dns,
+            _ => &mut self.lowest_behind,
+        };
+        if confirmed > 0 && lowest.is_none_or(|lowest| confirmed < lowest) {
+            *lowest = Some(confirmed);
+        }
+    }
 }
 
 /// The callers of each service by their acknowledged revision, the lowest first.
@@ -35,6 +54,7 @@ impl AckedRevisions {
         CallerCount {
             callers,
             confirmed: callers - behind.count(),
+            ..CallerCount::default()
         }
     }
 
