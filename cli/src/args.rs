@@ -115,7 +115,7 @@ impl GlobalArgs {
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, CliError> {
         let load = |directory| Credentials::load(directory, GRACE_MAX);
         let credentials = self.tls_dir().map(load).transpose();
-        Ok(credentials.map_err(|error| Error::Invalid(error.to_string()))?)
+        Ok(credentials.map_err(|error| Error::Invalid(error.to_string().into()))?)
     }
 
     /// A client of the registry, for a process that calls services or is an instance.

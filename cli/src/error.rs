@@ -6,6 +6,7 @@ use std::process;
 use serde::Serialize;
 use serde_json::{Value, json};
 use trimtab_client::Error;
+use trimtab_proto::error_details::{ErrorDetails, Reason};
 
 /// The exit codes that `trimtab --help` documents. Scripts depend on numbers and names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +155,22 @@ impl CliError {
         self
     }
 
+    /// Names the flags for the fields of the request that a refusal names.
+    fn name_flags(&mut self, details: &ErrorDetails) {
+        let mut flags = FLAGS.iter();
+        if let Some((field, flag)) =
+            flags.find(|(field, _)| details.field.as_deref() == Some(field))
+        {
+            self.message = self.message.replacen(field, flag, 1);
+        }
+        let flag = |field: &String| format!("--{}", field.replace('_', "-"));
+        let overrides: Vec<String> = details.overrides.iter().map(flag).collect();
+        if !overrides.is_empty() {
+            self.hints
+                .push(format!("to do it anyway, use {}", overrides.join(" or ")));
+        }
+    }
+
     pub(crate) fn exit(&self) -> ExitCode {
         self.exit
     }
@@ -191,8 +208,10 @@ pub(crate) fn no_quorum(error: &Error) -> Option<String> {
     let Error::Unavailable { errors, .. } = error else {
         return None;
     };
-    let mut errors = errors.0.iter().map(|attempt| &attempt.error);
-    let cause = errors.find(|error| error.starts_with("no quorum"))?;
+    let mut attempts = errors.0.iter();
+    let cause = &attempts
+        .find(|attempt| attempt.reason == Some(Reason::NoQuorum))?
+        .error;
     Some(format!("nothing was changed: {cause}"))
 }
 
@@ -207,7 +226,7 @@ impl From<Error> for CliError {
             Error::PermissionDenied(_) => (ExitCode::PermissionDenied, None),
             // The error names the flags.
             Error::Unauthenticated { errors, .. }
-                if (errors.0.iter()).any(|failure| failure.error.contains("needs TLS")) =>
+                if (errors.0.iter()).any(|failure| failure.reason == Some(Reason::TlsRequired)) =>
             {
                 (ExitCode::Unauthenticated, None)
             }
@@ -230,15 +249,13 @@ impl From<Error> for CliError {
             _ => (ExitCode::Failed, None),
         };
         let message = no_quorum(&error).unwrap_or_else(|| error.to_string());
-        let flag = FLAGS.iter().find_map(|(field, flag)| {
-            let rest = message.strip_prefix(field)?.strip_prefix(' ')?;
-            Some(format!("{flag} {rest}"))
-        });
-        let failure = Self::new(exit, flag.unwrap_or(message));
-        match hint {
-            Some(hint) => failure.hint(hint),
-            None => failure,
+        let mut failure = Self::new(exit, message);
+        failure.hints.extend(hint.map(str::to_owned));
+        if let Error::Invalid(refusal) | Error::Refused(refusal) | Error::NotReady(refusal) = error
+        {
+            failure.name_flags(&refusal.details);
         }
+        failure
     }
 }
 

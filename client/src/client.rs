@@ -217,7 +217,7 @@ impl ClientBuilder {
             Some(directory) => Credentials::load(&directory, GRACE_MAX).map(Some),
             None => Credentials::from_env(),
         };
-        let credentials = credentials.map_err(|error| Error::Invalid(error.to_string()))?;
+        let credentials = credentials.map_err(|error| Error::Invalid(error.to_string().into()))?;
         let replicas = match &credentials {
             Some(credentials) => replicas.with_tls(credentials),
             None => replicas,

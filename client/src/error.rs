@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use tonic::{Code, Status};
+pub use trimtab_proto::error_details::{ErrorDetails, Reason};
 
 /// Why a request to the registry, or a call to a service, failed.
 ///
@@ -13,7 +14,7 @@ use tonic::{Code, Status};
 pub enum Error {
     /// A name, number or address is not valid. Nothing changed. The same request fails again.
     #[error("{0}")]
-    Invalid(String),
+    Invalid(Refusal),
 
     /// The service, instance or revision does not exist.
     #[error("{0}")]
@@ -21,12 +22,12 @@ pub enum Error {
 
     /// A safety check refused the change. Nothing changed. The message has the numbers.
     #[error("{0}")]
-    Refused(String),
+    Refused(Refusal),
 
     /// A safety check refused the change, because too few instances are ready, a group is still in
     /// use, or a replica is behind. Nothing changed. The same request can succeed later.
     #[error("{0}")]
-    NotReady(String),
+    NotReady(Refusal),
 
     /// Another request changed the route or the instance first. This request changed nothing. The
     /// message names the other request.
@@ -140,6 +141,25 @@ fn why_none(known: usize, without_free_stream: usize, last_error: &Option<String
     format!("can be reached: {known} known, none connected{last_error}")
 }
 
+/// Why a request was refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Refusal {
+    /// The text for people. It may change with any release.
+    pub message: String,
+    /// The reason, the field and the possible overrides, for programs.
+    pub details: ErrorDetails,
+}
+
+impl From<String> for Refusal {
+    fn from(message: String) -> Self {
+        Self {
+            message,
+            details: ErrorDetails::default(),
+        }
+    }
+}
+
 /// The last error of each replica that was tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttemptErrors(pub Vec<AttemptError>);
@@ -151,6 +171,8 @@ pub struct AttemptError {
     pub endpoint: String,
     /// The error.
     pub error: String,
+    /// Its cause, if a program can act on it.
+    pub reason: Option<Reason>,
 }
 
 // === impl Error ===
@@ -159,13 +181,15 @@ impl Error {
     /// Converts the status of a replica's response to `request`.
     pub fn from_status(request: &'static str, status: Status) -> Self {
         let message = status.message().to_owned();
-        let reason = status.metadata().get(trimtab_proto::REASON);
-        let is_not_ready = reason.is_some_and(|reason| reason == trimtab_proto::NOT_READY);
+        let details = ErrorDetails::of(&status);
+        let is_not_ready = details.reason == Some(Reason::NotReady);
         match status.code() {
-            Code::FailedPrecondition if is_not_ready => Self::NotReady(message),
-            Code::InvalidArgument | Code::OutOfRange => Self::Invalid(message),
+            Code::FailedPrecondition if is_not_ready => {
+                Self::NotReady(Refusal { message, details })
+            }
+            Code::InvalidArgument | Code::OutOfRange => Self::Invalid(Refusal { message, details }),
             Code::NotFound => Self::NotFound(message),
-            Code::FailedPrecondition => Self::Refused(message),
+            Code::FailedPrecondition => Self::Refused(Refusal { message, details }),
             Code::Aborted => Self::Conflict(message),
             Code::PermissionDenied => Self::PermissionDenied(message),
             Code::Unknown => Self::UnknownOutcome {
@@ -197,7 +221,7 @@ impl Error {
 impl From<trimtab_client_core::error::Error> for Error {
     fn from(error: trimtab_client_core::error::Error) -> Self {
         match error {
-            trimtab_client_core::error::Error::Invalid(message) => Self::Invalid(message),
+            trimtab_client_core::error::Error::Invalid(message) => Self::Invalid(message.into()),
             trimtab_client_core::error::Error::Malformed(message) => Self::Malformed(message),
         }
     }
@@ -272,10 +296,12 @@ mod tests {
                 AttemptError {
                     endpoint: "127.0.0.1:7070".into(),
                     error: "connection refused".into(),
+                    reason: None,
                 },
                 AttemptError {
                     endpoint: "127.0.0.1:7071".into(),
                     error: "no quorum".into(),
+                    reason: None,
                 },
             ]),
         };

@@ -200,7 +200,7 @@ impl RegistrationBuilder {
         let ttl = self.ttl.map(prost_types::Duration::try_from).transpose();
         self.request.ttl = ttl.map_err(|_| {
             let given = self.ttl.unwrap_or_default();
-            Error::Invalid(format!("ttl {given:?} must be 3 seconds to 10 minutes"))
+            Error::Invalid(format!("ttl {given:?} must be 3 seconds to 10 minutes").into())
         })?;
         let lease = Arc::new(Lease::new(Key {
             service: self.request.service.clone(),

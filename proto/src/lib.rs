@@ -12,6 +12,8 @@ mod status;
 
 pub mod digest;
 pub mod duration;
+#[cfg(feature = "grpc")]
+pub mod error_details;
 pub mod json;
 pub mod latency;
 pub mod timestamp;
@@ -77,13 +79,6 @@ pub const HIDDEN_AFTER: std::time::Duration = std::time::Duration::from_secs(24 
 
 /// Header of HTTP responses from a replica without a leader. Another replica may have newer data.
 pub const STALE_HEADER: &str = "trimtab-possibly-stale";
-
-/// Trailer with a machine-readable reason, for errors whose status code is not precise enough.
-pub const REASON: &str = "trimtab-reason";
-
-/// Value of [`REASON`] with FAILED_PRECONDITION: too few instances are ready, or a replica has not
-/// caught up. The same request can succeed later.
-pub const NOT_READY: &str = "not-ready";
 
 /// Checksum of an encoded view or snapshot: XXH3-64, seed 0.
 pub fn checksum(bytes: &[u8]) -> u64 {

@@ -128,7 +128,7 @@ async fn send_when_unused(
         }
         if !std::mem::replace(&mut is_told, true) {
             // The advice after the first sentence is for a command that does not wait.
-            let cause = reason.split(". ").next().unwrap_or_default();
+            let cause = reason.message.split(". ").next().unwrap_or_default();
             context.output.note(&format!("waiting: {cause}"));
         }
         sleep(RETRY_INTERVAL).await;

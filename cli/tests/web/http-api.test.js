@@ -38,6 +38,20 @@ async function assertSame(command, read, ignored = []) {
   assert.deepEqual(api, cli);
 }
 
+const errorOf = async (path, json) => (await request(`${origin}/api/v1/services/${path}`, { json })).body.error;
+
+test('a request to a rollout can name the release and the checked step', async () => {
+  assert.match((await errorOf('cart/rollout/promote', { group: 'v41', all: true })).message, /is v42, not v41/);
+  assert.equal((await errorOf('cart/rollout/resume', { checked_step: 0 })).code, 'conflict');
+});
+
+test('a refusal has a reason, a field and the overrides', async () => {
+  const { reason, overrides } = await errorOf('catalog/switch', { group: 'v42' });
+  assert.deepEqual([reason, overrides], ['NOT_READY', ['min_ready', 'force']]);
+  const invalid = await errorOf('cart/rollout/abort', { group: '' });
+  assert.deepEqual([invalid.reason, invalid.field, invalid.overrides], ['INVALID_FIELD', 'group', []]);
+});
+
 test('the API returns the JSON of the command line', async () => {
   for (const service of ['cart', 'catalog']) {
     await assertSame(['status', service], () => get(`services/${service}`));

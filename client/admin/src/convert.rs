@@ -109,7 +109,7 @@ pub(crate) fn duration_to_wire(
     duration: Option<Duration>,
 ) -> Result<Option<prost_types::Duration>, Error> {
     let duration = duration.map(prost_types::Duration::try_from).transpose();
-    duration.map_err(|_| Error::Invalid(format!("{name} is too long")))
+    duration.map_err(|_| Error::Invalid(format!("{name} is too long").into()))
 }
 
 #[cfg(test)]

@@ -55,13 +55,14 @@ impl InstanceTls {
         match proof {
             None => {}
             Some(Proof::OwnCa { file, server_name }) => {
-                let ca = CaFile::load(file).map_err(|error| Error::Invalid(error.to_string()))?;
+                let ca =
+                    CaFile::load(file).map_err(|error| Error::Invalid(error.to_string().into()))?;
                 tls.own_ca = Some((ca, server_name.clone()));
             }
             Some(Proof::Identity(identity)) if tls.credentials.is_none() => {
                 return Err(Error::Invalid(format!(
                     "instances must prove {identity}, but this client has no certificate: set TRIMTAB_TLS"
-                )));
+                ).into()));
             }
             Some(Proof::Identity(identity)) => tls.identity = Some(Arc::clone(identity)),
         }

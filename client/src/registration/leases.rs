@@ -92,15 +92,18 @@ impl Leases {
                 service,
                 instance_id,
             } = &lease.key;
-            return Err(Error::Invalid(format!(
-                "instance {instance_id:?} of {service:?} is registered by this process already"
-            )));
+            return Err(Error::Invalid(
+                format!(
+                    "instance {instance_id:?} of {service:?} is registered by this process already"
+                )
+                .into(),
+            ));
         }
         if leases.len() >= LEASES_MAX {
             return Err(Error::Invalid(format!(
                 "this client has {LEASES_MAX} registrations, which is the maximum; use a second \
                  client"
-            )));
+            ).into()));
         }
         leases.insert(lease.key.clone(), Arc::clone(lease));
         drop(leases);

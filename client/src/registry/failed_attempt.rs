@@ -7,6 +7,8 @@ use std::time::Duration;
 use tonic::{Code, ConnectError, Status};
 use trimtab_tls::connect::{ConnectError as TlsConnectError, error_text};
 
+use crate::error::{AttemptError, ErrorDetails, Reason};
+
 /// The trailer in which an overloaded server sets the wait before a retry, in milliseconds.
 pub(crate) const PUSHBACK: &str = "grpc-retry-pushback-ms";
 
@@ -123,6 +125,16 @@ fn has_cause(status: &Status, matches: impl Fn(&(dyn StdError + 'static)) -> boo
         source = error.source();
     }
     false
+}
+
+/// The error of an attempt at this endpoint.
+pub(crate) fn attempt_error(endpoint: &str, status: &Status) -> AttemptError {
+    let tls_required = has_cause(status, needs_tls).then_some(Reason::TlsRequired);
+    AttemptError {
+        endpoint: endpoint.to_owned(),
+        error: describe(status),
+        reason: tls_required.or(ErrorDetails::of(status).reason),
+    }
 }
 
 /// A short description of a status: its innermost cause.

@@ -15,7 +15,8 @@ use trimtab_tls::Credentials;
 use crate::connect_timeout::ConnectTimeout;
 use crate::error::{AttemptError, AttemptErrors, Error};
 use crate::registry::failed_attempt::{
-    Disposition, Retry, classify, describe, has_timed_out, is_unauthenticated, was_not_processed,
+    Disposition, Retry, attempt_error, classify, describe, has_timed_out, is_unauthenticated,
+    was_not_processed,
 };
 use crate::registry::replica::Replica;
 use crate::registry::replica_channel::ReplicaChannel;
@@ -97,7 +98,7 @@ struct Request {
     started: Instant,
     deadline: Duration,
     /// The last error of each replica.
-    errors: Vec<Option<String>>,
+    errors: Vec<Option<AttemptError>>,
     /// Whether a replica and this process did not accept each other's certificates.
     is_unauthenticated: bool,
     may_be_processed: bool,
@@ -137,15 +138,18 @@ impl Replicas {
             replicas.push(Replica::parse(endpoint, &connect_timeout).map_err(|rule| {
                 Error::Invalid(format!(
                     "endpoint {endpoint:?} {rule}; write host:port, for example {DEFAULT_ENDPOINT}"
-                ))
+                ).into())
             })?);
         }
         if replicas.is_empty() || replicas.len() > ENDPOINTS_MAX {
-            return Err(Error::Invalid(format!(
-                "{} endpoints given; give 1 to {ENDPOINTS_MAX}, separated by commas, \
+            return Err(Error::Invalid(
+                format!(
+                    "{} endpoints given; give 1 to {ENDPOINTS_MAX}, separated by commas, \
                  for example {DEFAULT_ENDPOINT}",
-                replicas.len()
-            )));
+                    replicas.len()
+                )
+                .into(),
+            ));
         }
         Ok(Self {
             inner: Arc::new(Inner {
@@ -335,7 +339,7 @@ impl Replicas {
                 }
                 // Keep the earlier error, because it is more useful than a timeout.
                 if !is_repeated || status.code() != Code::DeadlineExceeded {
-                    request.errors[position] = Some(error);
+                    request.errors[position] = Some(attempt_error(endpoint, &status));
                 }
                 match disposition {
                     // The connection is good, and new handshakes would add to the load.
@@ -460,12 +464,7 @@ impl Replicas {
     }
 
     fn unavailable(&self, request: &Request) -> Error {
-        let errors = self.endpoints().zip(&request.errors);
-        let errors = errors.filter_map(|(endpoint, error)| {
-            let (endpoint, error) = (endpoint.to_owned(), error.clone()?);
-            Some(AttemptError { endpoint, error })
-        });
-        let errors = AttemptErrors(errors.collect());
+        let errors = AttemptErrors(request.errors.iter().flatten().cloned().collect());
         if request.may_be_processed {
             return Error::UnknownOutcome {
                 request: request.name,

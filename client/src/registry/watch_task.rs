@@ -13,7 +13,7 @@ use trimtab_client_core::watch::reconnect::Reconnect;
 use trimtab_client_core::watch::subscriptions::Subscriptions;
 
 use crate::error::{AttemptError, AttemptErrors};
-use crate::registry::failed_attempt::{describe, is_unauthenticated};
+use crate::registry::failed_attempt::{attempt_error, describe, is_unauthenticated};
 use crate::registry::replicas::Replicas;
 use crate::registry::subscriptions::SharedSubscriptions;
 use crate::registry::watch_stream;
@@ -77,10 +77,7 @@ impl FailedConnections {
         self.count += 1;
         if is_unauthenticated(status) {
             self.untrusted.retain(|known| known.endpoint != endpoint);
-            self.untrusted.push(AttemptError {
-                endpoint: endpoint.to_owned(),
-                error: describe(status),
-            });
+            self.untrusted.push(attempt_error(endpoint, status));
         }
     }
 

@@ -155,7 +155,7 @@ impl FakeService {
             return Err(Error::Invalid(format!(
                 "the weights of {} sum to {sum}; they must sum to {WHOLE}, or there must be none",
                 self.name
-            )));
+            ).into()));
         }
         let is_same_route = before.is_some_and(|before| {
             before.weights == self.weights

@@ -166,7 +166,7 @@ async fn instances_register_renew_lose_their_lease_and_leave() {
         .start()
         .await;
     assert!(
-        matches!(&refused, Err(Error::Refused(why)) if why.contains("torn down")),
+        matches!(&refused, Err(Error::Refused(why)) if why.message.contains("torn down")),
         "{refused:?}"
     );
 }

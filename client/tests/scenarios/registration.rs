@@ -80,7 +80,7 @@ async fn refused_registration_is_not_retried_and_an_id_is_free_after_deregistrat
     registry.refuse_registrations(Some("group v1 is being torn down"));
     let refused = instance(&client, "a").start().await;
     assert!(
-        matches!(&refused, Err(Error::Refused(reason)) if reason.contains("torn down")),
+        matches!(&refused, Err(Error::Refused(reason)) if reason.message.contains("torn down")),
         "{refused:?}"
     );
     registry.refuse_registrations(None);

@@ -292,6 +292,12 @@ pub struct CallerCount {
     pub callers: u32,
     #[prost(uint32, tag = "3")]
     pub confirmed: u32,
+    #[prost(uint32, tag = "4")]
+    pub rejecting: u32,
+    #[prost(uint64, tag = "5")]
+    pub lowest_behind: u64,
+    #[prost(uint64, tag = "6")]
+    pub lowest_behind_by_dns: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallsInFlight {
@@ -375,7 +381,22 @@ pub struct ReplicaStatusResponse {
     pub status: ::core::option::Option<super::super::v1::ReplicaStatus>,
     #[prost(message, repeated, tag = "2")]
     pub alarms: ::prost::alloc::vec::Vec<super::super::v1::Alarm>,
+    #[prost(uint64, optional, tag = "3")]
+    pub leader_if_current: ::core::option::Option<u64>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportFailureRequest {
+    #[prost(fixed64, tag = "1")]
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub from_replica: u64,
+    #[prost(fixed64, tag = "3")]
+    pub run: u64,
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportFailureResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOwnClientsRequest {
     #[prost(fixed64, tag = "1")]
@@ -677,6 +698,30 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "Alarms"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn report_failure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReportFailureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportFailureResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.internal.v1.Peer/ReportFailure",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.internal.v1.Peer", "ReportFailure"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn rollout_checkpoints(
             &mut self,
             request: impl tonic::IntoRequest<super::RolloutCheckpointsRequest>,
@@ -825,6 +870,13 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::AlarmsRequest>,
         ) -> std::result::Result<tonic::Response<super::AlarmsResponse>, tonic::Status>;
+        async fn report_failure(
+            &self,
+            request: tonic::Request<super::ReportFailureRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReportFailureResponse>,
+            tonic::Status,
+        >;
         async fn rollout_checkpoints(
             &self,
             request: tonic::Request<super::RolloutCheckpointsRequest>,
@@ -1225,6 +1277,51 @@ pub mod peer_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AlarmsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.internal.v1.Peer/ReportFailure" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReportFailureSvc<T: Peer>(pub Arc<T>);
+                    impl<
+                        T: Peer,
+                    > tonic::server::UnaryService<super::ReportFailureRequest>
+                    for ReportFailureSvc<T> {
+                        type Response = super::ReportFailureResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReportFailureRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Peer>::report_failure(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReportFailureSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -184,8 +184,6 @@ pub struct Route {
     pub weights: ::prost::alloc::vec::Vec<GroupWeight>,
     #[prost(message, optional, tag = "2")]
     pub policy: ::core::option::Option<RoutePolicy>,
-    #[prost(fixed64, tag = "3")]
-    pub salt: u64,
     #[prost(message, repeated, tag = "4")]
     pub rules: ::prost::alloc::vec::Vec<Rule>,
     #[prost(string, repeated, tag = "5")]
@@ -332,9 +330,6 @@ pub struct ViewDelta {
     pub weights: ::prost::alloc::vec::Vec<GroupWeight>,
     #[prost(message, optional, tag = "6")]
     pub policy: ::core::option::Option<RoutePolicy>,
-    #[prost(fixed64, optional, tag = "7")]
-    #[serde(serialize_with = "crate::json::hexadecimal")]
-    pub salt: ::core::option::Option<u64>,
     #[prost(uint64, tag = "8")]
     pub route_revision: u64,
     #[prost(message, repeated, tag = "9")]
@@ -2051,6 +2046,7 @@ pub enum AlarmKind {
     ControlTooSmall = 18,
     RouteGuessed = 19,
     SourceSilent = 20,
+    RecoveredSplit = 21,
     NoLeader = 32,
     ReplicaDown = 33,
     ReplicaHalted = 34,
@@ -2067,6 +2063,7 @@ pub enum AlarmKind {
     CertificateInvalid = 45,
     DifferentCas = 46,
     PlainText = 47,
+    DiskSlow = 48,
 }
 impl AlarmKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2096,6 +2093,7 @@ impl AlarmKind {
             Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::RouteGuessed => "ALARM_KIND_ROUTE_GUESSED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
+            Self::RecoveredSplit => "ALARM_KIND_RECOVERED_SPLIT",
             Self::NoLeader => "ALARM_KIND_NO_LEADER",
             Self::ReplicaDown => "ALARM_KIND_REPLICA_DOWN",
             Self::ReplicaHalted => "ALARM_KIND_REPLICA_HALTED",
@@ -2112,6 +2110,7 @@ impl AlarmKind {
             Self::CertificateInvalid => "ALARM_KIND_CERTIFICATE_INVALID",
             Self::DifferentCas => "ALARM_KIND_DIFFERENT_CAS",
             Self::PlainText => "ALARM_KIND_PLAIN_TEXT",
+            Self::DiskSlow => "ALARM_KIND_DISK_SLOW",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2138,6 +2137,7 @@ impl AlarmKind {
             "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_ROUTE_GUESSED" => Some(Self::RouteGuessed),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
+            "ALARM_KIND_RECOVERED_SPLIT" => Some(Self::RecoveredSplit),
             "ALARM_KIND_NO_LEADER" => Some(Self::NoLeader),
             "ALARM_KIND_REPLICA_DOWN" => Some(Self::ReplicaDown),
             "ALARM_KIND_REPLICA_HALTED" => Some(Self::ReplicaHalted),
@@ -2154,6 +2154,7 @@ impl AlarmKind {
             "ALARM_KIND_CERTIFICATE_INVALID" => Some(Self::CertificateInvalid),
             "ALARM_KIND_DIFFERENT_CAS" => Some(Self::DifferentCas),
             "ALARM_KIND_PLAIN_TEXT" => Some(Self::PlainText),
+            "ALARM_KIND_DISK_SLOW" => Some(Self::DiskSlow),
             _ => None,
         }
     }
@@ -4309,6 +4310,8 @@ pub struct SteerRolloutRequest {
     pub expected_id: u64,
     #[prost(uint32, optional, tag = "4")]
     pub checked_step: ::core::option::Option<u32>,
+    #[prost(string, tag = "6")]
+    pub group: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
     pub options: ::core::option::Option<ChangeOptions>,
 }

@@ -4,11 +4,12 @@ const READ_TIMEOUT_MS = 15_000;
 const CHANGE_TIMEOUT_MS = 40_000;
 
 export class ApiError extends Error {
-  /** @param {{code: string, message: string, hints?: string[]}} error */
-  constructor({ code, message, hints = [] }) {
+  /** @param {{code: string, message: string, hints?: string[], overrides?: string[]}} error */
+  constructor({ code, message, hints = [], overrides = [] }) {
     super(message);
     this.code = code;
     this.hints = hints;
+    this.overrides = overrides;
   }
 
   /**

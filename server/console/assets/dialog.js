@@ -167,9 +167,7 @@ function refusal({ action, overrides }, error) {
   /** @type {(text: string, chosen: Change['overrides']) => Child} */
   const choice = (text, chosen) =>
     h('button.button', { key: text, type: 'button', onclick: () => preview(action, chosen) }, text);
-  // The server names an override if it can help. One in a quoted command belongs to another change.
-  const said = [error.message, ...error.hints].join(' ').replace(/`trimtab [^`]*`/g, '');
-  const offered = OVERRIDES.filter((name) => said.includes(`--${name}`) && !overrides.includes(name));
+  const offered = OVERRIDES.filter((name) => error.overrides.includes(name) && !overrides.includes(name));
   return notice('bad', h('strong', {}, 'Nothing was changed.'), errorText(error),
     h('div.actions', {},
       choice('Preview again', overrides),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tonic::Status;
+use trimtab_proto::error_details::Reason;
 use trimtab_proto::v1::{
     AdjustInstanceRequest, AdjustInstanceResponse, ChangeOptions, ForgetRequest, ForgetResponse,
     RollbackRequest, RollbackResponse, RouteChange, ShiftRequest, ShiftResponse, TeardownRequest,
@@ -17,7 +18,7 @@ use crate::admin::teardown_guard::{InUse, QUIET_DEFAULT, TeardownCheck};
 use crate::admin::{Admin, error_rate_guard, unsupported_settings};
 use crate::convert;
 use crate::raft::transport::requests::ASK_TIMEOUT;
-use crate::replica::errors::{from_invalid, not_ready, unexpected_outcome};
+use crate::replica::errors::{from_invalid, unexpected_outcome, unless_forced};
 
 /// How long a shift waits for the load reported to other replicas.
 const LOADS_WITHIN: Duration = Duration::from_millis(500);
@@ -34,8 +35,7 @@ impl Admin {
             .map_err(from_invalid)?;
         let (failures, notes) = self.find_failures(&client, &command).await?;
         if let (Some(failures), false) = (&failures, command.change.force) {
-            let hint = "To change the route anyway, use --force";
-            return Err(Status::failed_precondition(format!("{failures}. {hint}")));
+            return Err(unless_forced(Reason::Refused, failures.clone()));
         }
         match self
             .decide_for(&client, Command::Shift(command), dry_run)
@@ -280,10 +280,10 @@ impl Admin {
             InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
                 let list = format!("`trimtab route {}` lists", teardown.service);
                 let message = format!("{reason}. Rules still send calls to it: {list} them");
-                not_ready(Status::failed_precondition(message))
+                unless_forced(Reason::NotReady, message)
             }
-            InUse::ForNow(reason) => not_ready(Status::failed_precondition(reason)),
-            InUse::ByName(reason) => Status::failed_precondition(reason),
+            InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
+            InUse::ByName(reason) => unless_forced(Reason::Refused, reason),
         })
     }
 }

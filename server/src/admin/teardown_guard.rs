@@ -47,7 +47,7 @@ impl TeardownCheck<'_> {
         let acks = callers.acks_by(Returned::ByTime, services, self.route_revision);
         if let Some(laggard) = acks.laggards.first() {
             return Err(InUse::ForNow(format!(
-                "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them, or use --force",
+                "{} of {} callers of service {service} have not confirmed its route of revision {}, and may still call group {group}. One is {} on replica {}, at revision {}. Wait for them",
                 acks.laggards.len(),
                 acks.callers,
                 self.route_revision,
@@ -58,7 +58,7 @@ impl TeardownCheck<'_> {
         }
         if !acks.complete() {
             return Err(InUse::ForNow(format!(
-                "callers of service {service} that are not connected now may still call group {group}: {}. Try again later, or use --force",
+                "callers of service {service} that are not connected now may still call group {group}: {}. Try again later",
                 acks.doubts.join("; ")
             )));
         }
@@ -67,7 +67,7 @@ impl TeardownCheck<'_> {
         let by_name: Vec<_> = by_name.collect();
         if let Some(caller) = by_name.first() {
             return Err(InUse::ByName(format!(
-                "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them, or use --force",
+                "{} callers use group {group} by its name, {group}.{service}. One is {} on replica {}. Stop them",
                 by_name.len(),
                 quoted(&caller.name),
                 caller.replica,
@@ -83,7 +83,7 @@ impl TeardownCheck<'_> {
         }
         if let Some(replica) = (load.unreachable.iter()).find(|id| !acks.written_off.contains(id)) {
             return Err(InUse::ForNow(format!(
-                "replica {replica} did not say when group {group} of service {service} was last called. Try again, or use --force"
+                "replica {replica} did not say when group {group} of service {service} was last called. Try again"
             )));
         }
         let load = load.of(service).groups.get(&Some(group.clone()));
@@ -91,7 +91,7 @@ impl TeardownCheck<'_> {
             && age < self.quiet
         {
             return Err(InUse::ForNow(format!(
-                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Use --wait, --quiet or --force",
+                "group {group} of service {service} was called {:.1} s ago, and must get no calls for {:.1} s. Use --wait, or a shorter --quiet",
                 age.as_secs_f64(),
                 self.quiet.as_secs_f64(),
             )));

@@ -6,6 +6,7 @@ use http::header::{ALLOW, RETRY_AFTER};
 use http::{HeaderValue, StatusCode};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
+use trimtab_proto::error_details::{ErrorDetails, Reason};
 
 use crate::replica::errors::PUSHBACK;
 
@@ -24,7 +25,15 @@ impl HttpError {
     }
 
     pub(crate) fn to_json(&self) -> Value {
-        json!({"error": {"code": self.code, "message": self.status.message(), "hints": []}})
+        let details = ErrorDetails::of(&self.status);
+        json!({"error": {
+            "code": self.code,
+            "message": self.status.message(),
+            "hints": [],
+            "reason": details.reason.map_or("", Reason::name),
+            "field": details.field.unwrap_or_default(),
+            "overrides": details.overrides,
+        }})
     }
 
     /// Uses an HTTP status that is more precise than the code.
@@ -46,7 +55,9 @@ impl From<Status> for HttpError {
             Code::NotFound | Code::Unimplemented => (StatusCode::NOT_FOUND, "not_found"),
             Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "unauthenticated"),
             Code::PermissionDenied => (StatusCode::FORBIDDEN, "permission_denied"),
-            Code::FailedPrecondition if has(trimtab_proto::REASON) => {
+            Code::FailedPrecondition
+                if ErrorDetails::of(&status).reason == Some(Reason::NotReady) =>
+            {
                 (StatusCode::CONFLICT, "not_ready")
             }
             Code::FailedPrecondition => (StatusCode::CONFLICT, "refused"),

@@ -128,7 +128,7 @@ pub enum ChangeError {
     #[error("replica {id} is the leader; run `trimtab cluster transfer` first")]
     Leads { id: u64 },
     #[error(
-        "only {reachable} of the {voters} remaining replicas with a vote can be reached, and {needed} are needed; start {} or remove them first, or use --force to leave the cluster without a quorum",
+        "only {reachable} of the {voters} remaining replicas with a vote can be reached, and {needed} are needed; start {} or remove them first, or the cluster is left without a quorum",
         list(unreachable)
     )]
     LosesQuorum {
@@ -360,6 +360,5 @@ mod tests {
             text.contains("start replicas 2, 3 or remove them first"),
             "{text}"
         );
-        assert!(text.contains("--force"), "{text}");
     }
 }

@@ -2,6 +2,7 @@
 
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
+use trimtab_proto::error_details::{ErrorDetails, Reason};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::{Invalid, RefusalKind, Rejection};
 
@@ -17,31 +18,36 @@ const RETRY_AFTER_MS: &str = "200";
 
 /// The status for a value that is not allowed.
 pub(crate) fn from_invalid(invalid: Invalid) -> Status {
-    Status::invalid_argument(invalid.to_string())
+    let details = ErrorDetails {
+        field: Some(invalid.field.clone()),
+        ..ErrorDetails::new(Reason::InvalidField, &[])
+    };
+    details.into_status(Code::InvalidArgument, invalid.to_string())
 }
 
 /// The status for a command that the state machine refused.
 pub(crate) fn from_rejection(rejection: Rejection) -> Status {
-    let kind = rejection.kind();
-    let code = match kind {
-        RefusalKind::Invalid => Code::InvalidArgument,
-        RefusalKind::NotFound => Code::NotFound,
-        RefusalKind::Full => Code::ResourceExhausted,
-        RefusalKind::Outdated => Code::Aborted,
-        RefusalKind::Refused | RefusalKind::NotReady => Code::FailedPrecondition,
-    };
-    let status = Status::new(code, rejection.to_string());
-    match kind {
-        RefusalKind::NotReady => not_ready(status),
-        _ => status,
+    if let Rejection::Invalid(invalid) = rejection {
+        return from_invalid(invalid);
+    }
+    let (message, overrides) = (rejection.to_string(), rejection.overrides());
+    match rejection.kind() {
+        RefusalKind::Invalid => Status::invalid_argument(message),
+        RefusalKind::NotFound => Status::not_found(message),
+        RefusalKind::Full => Status::resource_exhausted(message),
+        RefusalKind::Outdated => Status::aborted(message),
+        RefusalKind::Refused => refusal(Reason::Refused, message, &overrides),
+        RefusalKind::NotReady => refusal(Reason::NotReady, message, &overrides),
     }
 }
 
-/// Adds the trailer that tells the client that the same request can succeed later.
-pub(crate) fn not_ready(mut status: Status) -> Status {
-    let reason = MetadataValue::from_static(trimtab_proto::NOT_READY);
-    status.metadata_mut().insert(trimtab_proto::REASON, reason);
-    status
+/// The status of a check that `force` overrules.
+pub(crate) fn unless_forced(reason: Reason, message: String) -> Status {
+    refusal(reason, message, &["force"])
+}
+
+fn refusal(reason: Reason, message: String, overrides: &[&str]) -> Status {
+    ErrorDetails::new(reason, overrides).into_status(Code::FailedPrecondition, message)
 }
 
 /// Adds the trailer that tells the client when to try again.
@@ -66,11 +72,19 @@ impl From<ProposeError> for Status {
             ProposeError::Unreadable(_) => Code::Internal,
             ProposeError::Members(refused) => from_change_error(refused),
         };
-        let status = Status::new(code, error.to_string());
+        let message = error.to_string();
         match error {
-            ProposeError::Overloaded { .. } => with_pushback(status),
-            ProposeError::Members(ChangeError::Behind { .. }) => not_ready(status),
-            _ => status,
+            ProposeError::Overloaded { .. } => with_pushback(Status::new(code, message)),
+            ProposeError::Unavailable { .. } => {
+                ErrorDetails::new(Reason::NoQuorum, &[]).into_status(code, message)
+            }
+            ProposeError::Members(ChangeError::Behind { .. }) => {
+                refusal(Reason::NotReady, message, &[])
+            }
+            ProposeError::Members(ChangeError::LosesQuorum { .. }) => {
+                unless_forced(Reason::Refused, message)
+            }
+            _ => Status::new(code, message),
         }
     }
 }

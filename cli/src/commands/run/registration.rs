@@ -173,8 +173,8 @@ impl RegistrationTask {
 
     async fn not_registered(&self, error: Error) -> bool {
         let rejection = match error {
-            Error::Refused(reason) => Rejection::Refused(reason),
-            Error::Invalid(reason) => Rejection::Invalid(reason),
+            Error::Refused(reason) => Rejection::Refused(reason.message),
+            Error::Invalid(reason) => Rejection::Invalid(reason.message),
             error => {
                 self.send(RegistryEvent::Unregistered(error.to_string()))
                     .await;

@@ -44,7 +44,7 @@ async fn refusal_of_a_replica_is_final() {
         })
         .await
         .unwrap_err();
-    assert!(matches!(&error, Error::Refused(text) if text == "2 ready, 10 needed"));
+    assert!(matches!(&error, Error::Refused(text) if text.message == "2 ready, 10 needed"));
     assert_eq!(replicas.current(), 0);
 }
 

@@ -217,6 +217,7 @@ message!(AnsweredRequest {
 message!(Refusal {
     1 kind: u32 = [uint32],
     2 reason: String = [string],
+    3 overrides: Vec<String> = [string, repeated],
 });
 
 enumeration!(RefusalKind {

@@ -49,13 +49,13 @@ pub enum Rejection {
 
     /// A group that gains weight has too few ready instances or too little
     /// ready capacity.
-    #[error("{0}. Start more instances, or use --min-ready or --force")]
+    #[error("{0}. Start more instances")]
     TooFewReady(Box<TooFewReady>),
 
     /// The group of a new rule has no ready instance.
     #[error(
         "group {group} of service {service} has no ready instance, so it cannot take the calls of a rule. \
-         Start an instance, or use --force"
+         Start an instance"
     )]
     RuleWithoutInstance {
         /// The service.
@@ -91,10 +91,7 @@ pub enum Rejection {
     },
 
     /// The group was rolled back, and the change is not a retry.
-    #[error(
-        "group {group} of service {service} was taken back by {by}. Nothing was changed. \
-         To give it calls again, repeat the command with --retry"
-    )]
+    #[error("group {group} of service {service} was taken back by {by}. Nothing was changed")]
     RolledBack {
         /// The service.
         service: ServiceName,
@@ -108,7 +105,7 @@ pub enum Rejection {
     #[error(
         "group {group} of service {service} still gets {}% of the calls: {}",
         percent(*.weight),
-        if *.only { "give them to another group first, or end the service with --force" } else { "give them to another group first" }
+        if *.only { "it is the only group, so its teardown ends the service" } else { "give them to another group first" }
     )]
     GroupHasWeight {
         /// The service.
@@ -124,8 +121,7 @@ pub enum Rejection {
 
     /// The change would leave the service without a ready instance.
     #[error(
-        "without {what}, service {service} has no ready instance, and all its calls fail. Start other instances first, \
-         or add `--force`"
+        "without {what}, service {service} has no ready instance, and all its calls fail. Start other instances first"
     )]
     LastReady {
         /// The service.
@@ -322,9 +318,32 @@ pub struct Refusal {
     pub kind: RefusalKind,
     /// The text of the rejection.
     pub reason: String,
+    /// See [`Rejection::overrides`].
+    pub overrides: Vec<String>,
 }
 
 impl Rejection {
+    /// The fields of the request that overrule this rejection. One of them is enough.
+    pub fn overrides(&self) -> Vec<&str> {
+        match self {
+            Self::TooFewReady(_) => vec!["min_ready", "force"],
+            Self::RuleWithoutInstance { .. }
+            | Self::GroupHasWeight { only: true, .. }
+            | Self::LastReady { .. }
+            | Self::NoWayBack {
+                why: NoWayBack::NoneReady { .. } | NoWayBack::NewerRelease { .. },
+                ..
+            }
+            | Self::Rollout(RolloutRefusal::RaisesCanary { .. } | RolloutRefusal::NotReady(_)) => {
+                vec!["force"]
+            }
+            Self::RolledBack { .. } => vec!["retry"],
+            Self::Rollout(RolloutRefusal::Other { .. }) => vec!["replace"],
+            Self::Repeated(refusal) => refusal.overrides.iter().map(String::as_str).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// What a client can do about it.
     pub fn kind(&self) -> RefusalKind {
         match self {
@@ -367,6 +386,11 @@ impl From<&Rejection> for Refusal {
         Self {
             kind: rejection.kind(),
             reason: rejection.to_string(),
+            overrides: rejection
+                .overrides()
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
         }
     }
 }
@@ -424,7 +448,8 @@ pub enum NoWayBack {
     },
     /// Only a newer release is left to take the calls. It may be the bad one.
     #[error(
-        "{group} is a newer release of service {service}, and this would give it {}% of the calls",
+        "{group} is a newer release of service {service}, and this would give it {}% of the calls. \
+         If {group} is the bad one, use `trimtab rollback {service} {group}`",
         percent(*.weight)
     )]
     NewerRelease {
@@ -437,7 +462,7 @@ pub enum NoWayBack {
     },
     /// The earlier route has no ready instance.
     #[error(
-        "the calls of service {service} would go to {}, where no instance is ready: start instances, or use --force",
+        "the calls of service {service} would go to {}, where no instance is ready: start instances",
         list(.groups)
     )]
     NoneReady {

@@ -153,7 +153,7 @@ fn steps_wait_for_the_capacity_of_the_canary() {
     world.moved(Move::Advance);
     assert_eq!(world.stage(), "progressing: v1=5000 v2=5000");
     let refusal = world.refused(&steer(Action::Promote)).to_string();
-    assert!(refusal.ends_with("or use --force"), "{refusal}");
+    assert!(refusal.ends_with("Start more instances"), "{refusal}");
 }
 
 #[test]
@@ -189,7 +189,7 @@ fn second_start_joins_the_same_group_and_replaces_another_only_if_asked() {
     let joined = world.ask(&start(&[("s", "v2")])).unwrap();
     assert!(matches!(joined, Outcome::Rollout { joined: true, rollout, .. } if rollout == first));
     let refusal = world.refused(&start(&[("s", "v3")])).to_string();
-    assert!(refusal.contains("--replace"), "{refusal}");
+    assert!(refusal.contains("another live rollout"), "{refusal}");
 
     let replacing = |name| StartRollout {
         replace: true,
@@ -222,10 +222,7 @@ fn group_that_was_rolled_back_needs_a_retry() {
     let mut world = World::rolling_out();
     world.moved(Move::RollBack);
     let refusal = world.refused(&start(&[("s", "v2")])).to_string();
-    assert!(
-        refusal.contains("(a reason)") && refusal.contains("--retry"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("(a reason)"), "{refusal}");
     let asked = StartRollout {
         change: retried(),
         ..asked(&[("s", "v2")])

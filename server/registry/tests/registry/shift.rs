@@ -157,7 +157,7 @@ fn a_switch_needs_as_much_ready_capacity_as_carries_the_traffic() {
     let rejection = world.refused(&command);
     assert_eq!(
         rejection.to_string(),
-        "group v2 of service s is not ready for 100% of the calls: 4 of its 4 instances are ready, with capacity 400, and it needs capacity 500 (capacity 500 gets the calls now). Start more instances, or use --min-ready or --force"
+        "group v2 of service s is not ready for 100% of the calls: 4 of its 4 instances are ready, with capacity 400, and it needs capacity 500 (capacity 500 gets the calls now). Start more instances"
     );
     let numbers = too_few(rejection);
     assert_eq!((numbers.ready, numbers.ready_capacity), (4, 400));

@@ -89,7 +89,7 @@ fn the_only_group_goes_by_force_and_the_service_with_it() {
     assert!(
         rejection
             .to_string()
-            .contains("end the service with --force")
+            .contains("its teardown ends the service")
     );
 
     assert_eq!(told(world.ask(&teardown("s", "v1", forced()))), 1);

@@ -130,10 +130,10 @@ impl Registry {
     ) -> Result<Done<Routed>, Rejection> {
         let from = percent(rollout.share());
         let done = self.go_to_step(at, rollout, step, change);
-        // The usual advice names `--min-ready`, which a rollout does not have.
+        // The usual rejection offers `min_ready`, which a rollout does not have.
         let done = done.map_err(|rejection| match rejection {
             Rejection::TooFewReady(shortage) => {
-                let message = format!("{shortage}. Start more instances, or use --force");
+                let message = format!("{shortage}. Start more instances");
                 RolloutRefusal::NotReady(message).into()
             }
             other => other,

@@ -24,7 +24,7 @@ pub enum RolloutRefusal {
     /// A new rollout names a service that has another live rollout.
     #[error(
         "service {service} has another live rollout, of {canary}. Nothing was changed. Wait for it \
-         with `trimtab rollout wait {service} {canary}`, or roll it back with --replace"
+         with `trimtab rollout wait {service} {canary}`"
     )]
     Other {
         /// The service.
@@ -35,7 +35,7 @@ pub enum RolloutRefusal {
     /// A rollback would give the canary of a live rollout more calls.
     #[error(
         "this would give {canary} of service {service} more calls, and end its rollout. Nothing was \
-         changed. To take {canary} back: `trimtab rollback {service} {canary}`. To do it anyway, add --force"
+         changed. To take {canary} back: `trimtab rollback {service} {canary}`"
     )]
     RaisesCanary {
         /// The service.

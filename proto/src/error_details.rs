@@ -1,0 +1,104 @@
+//! The parts of an error that programs read. The message is for people, and may change.
+//!
+//! A gRPC status has them in a `google.rpc.ErrorInfo` with the domain `trimtab`. Its metadata has
+//! the keys `field` and `overrides`. The overrides are separated by commas.
+
+use std::collections::HashMap;
+
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+const DOMAIN: &str = "trimtab";
+const FIELD: &str = "field";
+const OVERRIDES: &str = "overrides";
+
+/// Why a request failed, and how it can be changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ErrorDetails {
+    /// `None`: the status code says all, or the reason is one of a later release.
+    pub reason: Option<Reason>,
+    /// The field of the request that is not valid, such as `canary.basis_points`.
+    pub field: Option<String>,
+    /// The fields of the request that overrule the refusal: `force`, `retry`, `replace` or
+    /// `min_ready`. One of them is enough.
+    pub overrides: Vec<String>,
+}
+
+/// A cause that is more precise than the status code.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Reason {
+    /// A value breaks a rule.
+    InvalidField,
+    /// A check refused the change.
+    Refused,
+    /// Too few instances are ready, a group is in use, or a replica is behind. The same request can
+    /// succeed later.
+    NotReady,
+    /// The replica reaches no leader.
+    NoQuorum,
+    /// The replica accepts only connections with TLS. The client finds that itself.
+    TlsRequired,
+}
+
+impl Reason {
+    const ALL: [Self; 5] = [
+        Self::InvalidField,
+        Self::Refused,
+        Self::NotReady,
+        Self::NoQuorum,
+        Self::TlsRequired,
+    ];
+
+    /// The name in `ErrorInfo` and in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::InvalidField => "INVALID_FIELD",
+            Self::Refused => "REFUSED",
+            Self::NotReady => "NOT_READY",
+            Self::NoQuorum => "NO_QUORUM",
+            Self::TlsRequired => "TLS_REQUIRED",
+        }
+    }
+}
+
+impl ErrorDetails {
+    /// Creates details without a field.
+    pub fn new(reason: Reason, overrides: &[&str]) -> Self {
+        Self {
+            reason: Some(reason),
+            field: None,
+            overrides: overrides.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    /// Reads the details of a status. They are empty if it has none, or they cannot be read.
+    pub fn of(status: &Status) -> Self {
+        let info = status.get_details_error_info();
+        let Some(mut info) = info.filter(|info| info.domain == DOMAIN) else {
+            return Self::default();
+        };
+        let overrides = info.metadata.remove(OVERRIDES).unwrap_or_default();
+        Self {
+            reason: Reason::ALL
+                .into_iter()
+                .find(|reason| reason.name() == info.reason),
+            field: info.metadata.remove(FIELD),
+            overrides: overrides.split_terminator(',').map(str::to_owned).collect(),
+        }
+    }
+
+    /// Creates a status with these details. Without a reason, it has none.
+    pub fn into_status(self, code: Code, message: String) -> Status {
+        let Some(reason) = self.reason else {
+            return Status::new(code, message);
+        };
+        let mut metadata = HashMap::new();
+        metadata.extend(self.field.map(|field| (FIELD.to_owned(), field)));
+        if !self.overrides.is_empty() {
+            metadata.insert(OVERRIDES.to_owned(), self.overrides.join(","));
+        }
+        let details = tonic_types::ErrorDetails::with_error_info(reason.name(), DOMAIN, metadata);
+        Status::with_error_details(code, message, details)
+    }
+}
