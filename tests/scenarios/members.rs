@@ -327,7 +327,7 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
     let Err(Error::Refused(words)) = refused else {
         panic!("{refused:?}");
     };
-    assert!(words.contains("replica 3"), "{words}");
+    assert!(words.message.contains("replica 3"), "{words}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,7 @@ use trimtab_registry::command::Command;
 use trimtab_registry::history::ChangeKind;
 use trimtab_registry::outcome::{Applied, Effect, Outcome};
 use trimtab_registry::revision::Position;
-use trimtab_registry::route::{Route, WHOLE};
+use trimtab_registry::route::WHOLE;
 use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 

@@ -377,8 +377,8 @@ fn release_is_taken_back_whole_and_once() {
     assert!(back.stderr.contains(said), "{}", back.stderr);
     let refused = registry.run(&["rollback", "catalog", "v41"]);
     assert_eq!(refused.code, Some(5));
-    let choice = "`trimtab switch catalog v42 --retry`";
-    assert!(refused.stderr.contains(choice), "{}", refused.stderr);
+    // It does not offer the release that was rolled back.
+    assert!(!refused.stderr.contains("v42"), "{}", refused.stderr);
     let usage = registry.run(&["rollback", "catalog", "v42", "--step"]);
     assert_eq!(usage.code, Some(2));
 

@@ -8,7 +8,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_at_most;
 
 use crate::process::{TRIMTAB, bare, run};
@@ -74,21 +73,24 @@ fn variables_in_deployment_files_exist() {
 /// script started.
 fn run_script(page: &str, script: &str) {
     let directory = tempfile::tempdir().unwrap();
-    // The pages have fixed ports.
-    let script = &script.replace("127.0.0.1", &unused_address().ip().to_string());
+    // The pages have fixed ports, so the script gets a network of its own.
+    let script = &format!("ip link set lo up\n{script}");
     let output = tempfile::NamedTempFile::new().unwrap();
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
-    let mut shell = bare("sh", &["-euc", script])
-        .env(
-            "PATH",
-            format!("{programs}:{}", std::env::var("PATH").unwrap()),
-        )
-        .current_dir(&directory)
-        .stdout(output.reopen().unwrap())
-        .stderr(output.as_file().try_clone().unwrap())
-        .process_group(0)
-        .spawn()
-        .unwrap();
+    let mut shell = bare(
+        "unshare",
+        &["--map-root-user", "--net", "sh", "-euc", script],
+    )
+    .env(
+        "PATH",
+        format!("{programs}:{}", std::env::var("PATH").unwrap()),
+    )
+    .current_dir(&directory)
+    .stdout(output.reopen().unwrap())
+    .stderr(output.as_file().try_clone().unwrap())
+    .process_group(0)
+    .spawn()
+    .unwrap();
     let status = wait_at_most(SCRIPT_TIMEOUT, || shell.try_wait().unwrap());
     // This fails if all processes of the group have ended.
     let _ = kill_process_group(Pid::from_child(&shell), Signal::KILL);

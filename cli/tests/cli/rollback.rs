@@ -104,5 +104,5 @@ fn rollback_keeps_the_canary_of_another_release() {
     registry.json(&["canary", "catalog", "v2", "--share", "10"]);
     registry.json(&["canary", "catalog", "v3", "--share", "10"]);
     registry.json(&["rollback", "catalog", "v2"]);
-    assert_eq!(weights(&registry), json!({"v1": 8_901, "v3": 1_099}));
+    assert_eq!(weights(&registry), json!({"v1": 9_000, "v3": 1_000}));
 }

@@ -68,7 +68,11 @@ catalog  path-prefix /beta/ to v2                   1      -
     }
     let retried = run("route catalog --header x-beta --to v2 --retry");
     assert_eq!(retried.code, Some(0), "{}", retried.stderr);
-    assert!(retried.stderr.contains("no longer"), "{}", retried.stderr);
+    assert!(
+        retried.stderr.contains("fallback calls"),
+        "{}",
+        retried.stderr
+    );
     print("rollback catalog v2");
     assert_eq!(run("switch catalog v2").code, Some(5));
 }

@@ -40,6 +40,8 @@ impl World {
         let (service, group) = release(service, GROUPS[self.chance.index(GROUPS.len())]);
         let live = self.ledger.registry().rollouts().live(&service);
         let state = live.map(|rollout| rollout.state);
+        let newest = self.ledger.registry().rollouts().of(&service).next();
+        let canary = newest.and_then(|rollout| Some(rollout.canary(&service)?.group.clone()));
         let change = Change {
             at_ms: self.now,
             force: self.chance.per_mille(200),
@@ -50,7 +52,7 @@ impl World {
                 service: service.clone(),
                 action,
                 expected_id: None,
-                group: None,
+                group: canary.clone(),
                 checked_step: None,
                 change: change.clone(),
             })

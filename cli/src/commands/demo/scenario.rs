@@ -7,11 +7,11 @@ use trimtab_admin::AdminClient;
 use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
 use trimtab_proto::v1::DescribeResponse;
 
-use super::SERVICE;
 use super::calls::ClientCalls;
 use super::processes::Processes;
 use super::report::{ChangeRecord, Check, Phase, Report};
 use super::screen::Screen;
+use super::{OLD, SERVICE};
 use crate::change::RouteOutcome;
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_count;

@@ -225,6 +225,12 @@ fn without_group(
 fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
     // A group with weight may be the bad release, so no choice gives one more calls by a switch.
     let mut choices = match why {
+        NoWayBack::NewerRelease { .. } => {
+            return Rejection::NoWayBack {
+                why,
+                choices: Vec::new(),
+            };
+        }
         NoWayBack::NoneReady { .. } => Vec::new(),
         _ => rollbacks(service, current),
     };

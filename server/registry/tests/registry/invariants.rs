@@ -5,11 +5,9 @@ use std::sync::Arc;
 
 use trimtab_registry::command::Command;
 use trimtab_registry::event::Event;
-use trimtab_registry::history::RouteChange;
 use trimtab_registry::instance::{Instance, LeaseKey, Status};
 use trimtab_registry::outcome::{Effect, Outcome};
-use trimtab_registry::revision::Revision;
-use trimtab_registry::route::{Route, WHOLE};
+use trimtab_registry::route::WHOLE;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 

@@ -173,7 +173,7 @@ proptest! {
 
     /// The rollback of a group restores the weights of the last route in which the group had no
     /// weight. If other groups were changed since, those with weight keep their proportions. The
-    /// policy stays the same.
+    /// policy stays the same. No newer release gets more weight.
     #[test]
     fn rollback_of_a_group_restores_the_last_weights_without_it(
         moves in vec((targets(), prop::option::of(policies())), 1..40),
@@ -193,23 +193,33 @@ proptest! {
             let mut world = World { registry: world.registry.clone(), ..World::default() };
             let rolled_back = world.routed(&rollback("s", Undo::Group(Some(name.clone()))));
             let without = earlier.iter().rev().find(|route| route.weights.get(&name) == 0);
-            prop_assert_eq!(rolled_back.is_ok(), without.is_some());
             let after = route(&world);
+            let stored = world.registry.service(&service("s")).unwrap();
+            let first_weight = |name: &_| stored.group(name).unwrap().first_weight;
+            let is_newer = |other: &_| first_weight(other) > first_weight(&name);
+            for (other, weight) in after.weights.iter().filter(|(other, _)| is_newer(other)) {
+                prop_assert!(weight <= now.weights.get(other));
+            }
+            prop_assert_eq!(after.policy, now.policy);
+            prop_assert_eq!(rolled_back.is_ok(), after.weights.get(&name) == 0);
+            // Only a newer release or the lack of an earlier route can prevent the exact result.
+            if without.is_none() || GROUPS.map(group).iter().any(is_newer) {
+                continue;
+            }
             let since: Vec<_> = earlier.iter().rev().take_while(|route| route.weights.get(&name) > 0).collect();
             let only_steps = since.windows(2).all(|pair| {
                 let share = BasisPoints::new(pair[0].weights.get(&name)).unwrap();
                 pair[1].weights.with_share(&name, share).as_ref() == Some(&pair[0].weights)
             });
             let rest = WHOLE - now.weights.get(&name);
-            if only_steps || without.is_none() {
-                prop_assert_eq!(&after.weights, &without.unwrap_or(&now).weights);
+            if only_steps {
+                prop_assert_eq!(&after.weights, &without.unwrap().weights);
             } else {
                 prop_assert_eq!(after.weights.get(&name), 0);
                 for (other, weight) in now.weights.iter().filter(|(other, _)| **other != name) {
                     prop_assert!(after.weights.get(other).abs_diff(weight * WHOLE / rest) <= 1);
                 }
             }
-            prop_assert_eq!(route(&world).policy, now.policy);
         }
         if world.rollback().is_ok() {
             let once = route(&world);

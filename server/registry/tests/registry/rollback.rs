@@ -335,7 +335,9 @@ fn return_to_an_older_release_is_not_undone_if_the_older_one_was_taken_back_befo
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v1", 1_000)).unwrap();
-    world.routed(&rollback("s", group_of("v1"))).unwrap();
+    world
+        .routed(&rollback_all(&["s"], group_of("v1"), forced()))
+        .unwrap();
     assert_eq!(world.weights("s"), "v2=10000");
     world.retry(switch("v1")).unwrap();
 

@@ -1,12 +1,19 @@
 //! What other commands do to a rollout, and what a rollout forbids.
 
-use trimtab_registry::command::{Change, Command, StartRollout};
+use trimtab_registry::command::{Change, Command, StartRollout, SteerRollout};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Cause, Move, Plan, State};
 
-use crate::rollout::{asked, start, steer};
+use crate::rollout::{asked, start, steer, steering};
 use crate::world::*;
+
+fn abort_v2() -> Command {
+    Command::SteerRollout(SteerRollout {
+        group: Some(group("v2")),
+        ..steering("s", Action::Abort, change())
+    })
+}
 
 /// A rollout of v2 in each state in which it can be rolled back. v1 has replaced v0 before.
 fn in_each_state() -> Vec<World> {
@@ -57,11 +64,7 @@ fn two_services() -> World {
 #[test]
 fn rollback_and_abort_work_in_each_state() {
     let by_name = rollback("s", Undo::Group(Some(group("v2"))));
-    for command in [
-        rollback("s", Undo::Group(None)),
-        by_name,
-        steer(Action::Abort),
-    ] {
+    for command in [rollback("s", Undo::Group(None)), by_name, abort_v2()] {
         for mut world in in_each_state() {
             let late_move = world.move_to(Move::Advance);
             world.ask(&command).unwrap();
@@ -69,7 +72,7 @@ fn rollback_and_abort_work_in_each_state() {
             assert_eq!(world.groups("s"), "v0:STANDBY v1:ACTIVE v2:ROLLED_BACK");
             world.refused(&late_move);
             world.refused(&steer(Action::Promote));
-            world.ask(&steer(Action::Abort)).unwrap();
+            world.ask(&abort_v2()).unwrap();
         }
     }
 }
@@ -103,7 +106,7 @@ fn abort_says_that_a_replaced_canary_stays_a_standby_group() {
     let mut world = two_services();
     world.grow("s", "v3", 4);
     world.shift(switch("v3")).unwrap();
-    let Ok(Outcome::Rollout { routed, .. }) = world.ask(&steer(Action::Abort)) else {
+    let Ok(Outcome::Rollout { routed, .. }) = world.ask(&abort_v2()) else {
         panic!("the abort was refused");
     };
     let warnings = routed.warnings.join("\n");
@@ -119,7 +122,7 @@ fn rollback_of_the_last_step_takes_the_rollout_over() {
     let warnings = world.step_back().unwrap().warnings.join("\n");
     assert!(warnings.contains("is not judged any more"), "{warnings}");
     assert_eq!(world.stage(), "taken over: v1=9900 v2=100");
-    world.ask(&steer(Action::Abort)).unwrap();
+    world.ask(&abort_v2()).unwrap();
     assert_eq!(world.stage(), "rolled back: v1=10000");
 }
 
@@ -226,7 +229,7 @@ fn rollback_that_names_the_control_gives_the_canary_no_calls_without_force() {
     world.ask(&start(&[("s", "v2")])).unwrap();
     let undo = || Undo::Group(Some(group("v1")));
     let refusal = world.refused(&rollback("s", undo())).to_string();
-    assert!(refusal.contains("would give v2"), "{refusal}");
+    assert!(refusal.contains("v2 is a newer release"), "{refusal}");
     world.ask(&rollback_all(&["s"], undo(), forced())).unwrap();
     assert_eq!(world.stage(), "taken over: v2=10000");
 }
@@ -237,7 +240,7 @@ fn rollback_of_one_service_after_the_end_names_the_others() {
     world.ask(&steer(Action::PromoteAll)).unwrap();
     let warnings = world.rollback().unwrap().warnings.join("\n");
     assert!(warnings.contains("trimtab rollback t v2"), "{warnings}");
-    world.ask(&steer(Action::Abort)).unwrap();
+    world.ask(&abort_v2()).unwrap();
     assert_eq!(world.weights("t"), "v1=10000");
     assert_eq!(world.rollout().share(), 10_000, "the share that it reached");
 }

@@ -157,7 +157,7 @@ fn rollback_removes_the_rules_of_a_group_with_or_without_weight() {
     world
         .ask(&set_rules("s", &["v1", "v2"], retried()))
         .unwrap();
-    world.shift(switch("v2")).unwrap();
+    world.retry(switch("v2")).unwrap();
     world.ask(&take_back("v1")).unwrap();
     assert_eq!(world.groups("s"), "v1:STANDBY v2:ACTIVE v3:ROLLED_BACK");
     assert_eq!(world.rules(), "v2");
