@@ -230,6 +230,10 @@ fn calls_needed(share: f64) -> usize {
 fn enough(caller: &Caller, since: f64, share: f64) -> Vec<Call> {
     let needed = calls_needed(share);
     let what = format!("{needed} calls of {}", caller.kind);
+    // The time limit is for progress: a busy machine makes few calls a second.
+    for part in (100..needed).step_by(100) {
+        wait_until(&what, || caller.calls.newest(part, since));
+    }
     wait_until(&what, || caller.calls.newest(needed, since))
 }
 
