@@ -125,8 +125,9 @@ async fn reflection_describes_the_public_services_with_all_their_imports() {
     ];
     assert_eq!(services, expected);
 
-    let services = services.into_iter();
-    let mut requests: Vec<_> = services.map(MessageRequest::FileContainingSymbol).collect();
+    let error_details = "google.rpc.ErrorInfo".to_owned();
+    let symbols = services.into_iter().chain([error_details]);
+    let mut requests: Vec<_> = symbols.map(MessageRequest::FileContainingSymbol).collect();
     while let Some(request) = requests.pop() {
         let MessageResponse::FileDescriptorResponse(found) = reflect(&channel, request).await
         else {

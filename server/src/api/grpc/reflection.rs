@@ -16,6 +16,7 @@ pub(crate) fn add_to(routes: Routes) -> Routes {
         Builder::configure()
             .register_encoded_file_descriptor_set(trimtab_proto::v1::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let v1 = builder().build_v1().expect("valid descriptors");
     let v1alpha = builder().build_v1alpha().expect("valid descriptors");
