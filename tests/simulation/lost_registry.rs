@@ -76,6 +76,8 @@ impl Former {
             rules: view.route.rules.clone(),
             bucket_order: view.route.bucket_order.clone(),
             rolled_back: Vec::new(),
+            release_order: view.release_order.clone(),
+            baseline: view.baseline,
             first_registration_at_ms: view.first_registration_at_ms,
         }))
     }

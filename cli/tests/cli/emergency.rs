@@ -48,6 +48,16 @@ impl Catalog {
         self.status()["route"]["weights"].take()
     }
 
+    /// Returns the status after the recovery.
+    fn lose_data(&mut self) -> Value {
+        // A replica that stops tells the instances the newest route.
+        self.registry.stop();
+        self.registry.lose_data();
+        self.registry.serve();
+        let is_back = |status: &Value| status["totals"]["ready"] == 3;
+        self.registry.until(&["status", "catalog"], is_back)
+    }
+
     fn ship(&self, group: &str) {
         self.expect(0, &format!("rollout start catalog {group}"));
         self.expect(0, "rollout promote catalog --all");
@@ -66,7 +76,8 @@ fn rollback_gives_a_newer_release_no_more_calls_without_force() {
     catalog.expect(0, "canary catalog v3 --share 10%");
     let refused = catalog.expect(REFUSED, "rollback catalog v2").stderr;
     assert!(
-        refused.contains("`trimtab rollback catalog v3`"),
+        refused.contains("`trimtab rollback catalog v3`")
+            && refused.contains("`trimtab switch catalog v1`"),
         "{refused}"
     );
     assert_eq!(catalog.weights(), json!({"v2": 9_000, "v3": 1_000}));
@@ -92,6 +103,7 @@ fn rollback_to_suspect_instances_succeeds_with_a_warning() {
     catalog.registry.until(&["status", "catalog"], is_suspect);
     let warned = catalog.expect(0, "rollback catalog v2").stderr;
     assert!(warned.contains("0 of its 1 instances"), "{warned}");
+    assert!(warned.contains("v1 are suspect"), "{warned}");
 }
 
 #[test]
@@ -107,20 +119,41 @@ fn refused_rollback_does_not_offer_the_canary() {
 fn canary_has_an_alarm_and_can_be_taken_back_after_the_loss_of_all_data() {
     let mut catalog = Catalog::start();
     catalog.expect(0, "rollout start catalog v2 --steps 25%");
-    // A replica that stops tells the instances the newest route.
-    catalog.registry.stop();
-    catalog.registry.lose_data();
-    catalog.registry.serve();
-    let status = catalog.registry.until(&["status", "catalog"], |status| {
-        status["totals"]["ready"] == 3
-    });
+    let status = catalog.lose_data();
     assert_eq!(catalog.weights(), json!({"v1": 7_500, "v2": 2_500}));
     catalog.expect(REFUSED, "rollback catalog v1");
-    catalog.expect(0, "rollout start catalog v2 --steps 25% --dry-run");
+    catalog.expect(0, "rollout start catalog v2 --dry-run");
     catalog.expect(0, "rollback catalog v2");
     assert_eq!(catalog.weights(), json!({"v1": 10_000}));
     assert!(has_alarm(&status, "recovered_split"), "{status:#}");
     assert!(!has_alarm(&catalog.status(), "recovered_split"));
+}
+
+#[test]
+fn order_of_releases_outlasts_the_loss_of_all_data() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "switch catalog v2");
+    catalog.expect(0, "canary catalog v1 --share 90%");
+    catalog.lose_data();
+    catalog.expect(REFUSED, "rollback catalog v1");
+    catalog.expect(0, "rollback catalog v2");
+}
+
+#[test]
+fn rollout_of_the_stable_release_gives_a_canary_no_more_calls() {
+    let catalog = Catalog::start();
+    catalog.expect(0, "canary catalog v2 --share 10%");
+    catalog.expect(REFUSED, "rollout start catalog v1");
+    assert_eq!(catalog.weights(), json!({"v1": 9_000, "v2": 1_000}));
+}
+
+#[test]
+fn rollback_to_a_group_without_instances_does_not_leave_all_calls_to_a_newer_release() {
+    let mut catalog = Catalog::start();
+    catalog.expect(0, "canary catalog v2 --share 50%");
+    catalog.expect(0, "canary catalog v3 --share 10%");
+    catalog.instances.remove(0).terminate();
+    catalog.expect(REFUSED, "rollback catalog v2");
 }
 
 #[test]

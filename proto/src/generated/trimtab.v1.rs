@@ -1156,6 +1156,10 @@ pub struct KnownRoute {
     pub first_registration: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, repeated, tag = "7")]
     pub rolled_back_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, repeated, tag = "8")]
+    pub release_order: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, optional, tag = "9")]
+    pub baseline_capacity: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

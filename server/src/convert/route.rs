@@ -47,6 +47,8 @@ pub(crate) fn known_route(cluster_id: u64, view: &ServiceView) -> v1::KnownRoute
         revision: view.route_revision.0,
         route: Some(route(&view.route)),
         told_ago: None,
+        release_order: view.release_order.iter().map(ToString::to_string).collect(),
+        baseline_capacity: view.baseline,
         first_registration: view.first_registration_at_ms.map(timestamp),
     }
 }
@@ -57,13 +59,18 @@ pub(super) fn reported_route(known: v1::KnownRoute, at_ms: u64) -> Result<KnownR
     let told_ago = known.told_ago.as_ref();
     let told_ago = told_ago.and_then(trimtab_proto::duration::parse);
     let told_ago_ms = told_ago.unwrap_or_default().as_millis();
-    let order = route.bucket_order.iter().take(route.weights.len());
-    let order = order.map(|group| GroupName::parse(group));
-    let rolled_back = known.rolled_back_groups.iter().take(GROUPS_MAX);
-    let rolled_back = rolled_back.map(|group| GroupName::parse(group));
+    let groups = |names: &[String], limit| -> Result<Vec<_>, _> {
+        names
+            .iter()
+            .take(limit)
+            .map(|name| GroupName::parse(name))
+            .collect()
+    };
     Ok(KnownRoute {
-        rolled_back: rolled_back.collect::<Result<_, _>>()?,
-        bucket_order: order.collect::<Result<_, _>>()?,
+        rolled_back: groups(&known.rolled_back_groups, GROUPS_MAX)?,
+        bucket_order: groups(&route.bucket_order, route.weights.len())?,
+        release_order: groups(&known.release_order, route.weights.len())?,
+        baseline: known.baseline_capacity,
         rules: rule::parse(route.rules)?,
         cluster: known.cluster_id,
         revision: Revision(known.revision),

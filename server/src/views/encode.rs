@@ -150,6 +150,8 @@ mod tests {
             fallback_route: None,
             route_revision: Revision(299),
             first_registration_at_ms: None,
+            release_order: vec![group.clone()],
+            baseline: None,
             groups: vec![(group, GroupState::Active)],
             instances: Default::default(),
             address_reuse: Revision(0),

@@ -126,6 +126,8 @@ async fn report_route_of_v1(cluster: &Cluster) {
             ..Instance::default()
         }),
         known_route: Some(KnownRoute {
+            release_order: Vec::new(),
+            baseline_capacity: None,
             service: "catalog".to_owned(),
             cluster_id: 7,
             revision: 900,

@@ -90,7 +90,7 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
     service.route = None;
     for group in service.groups.values_mut() {
         group.had_weight = false;
-        group.first_weight = Revision::default();
+        group.release_number = 0;
         group.rolled_back_by = None;
     }
     service.removed_rollbacks.clear();
@@ -110,10 +110,11 @@ pub(crate) fn recover(service: &mut Service, at: Revision, at_ms: u64, known: &K
         restored: None,
     };
     let recovery = service.set_route(at, new, &change);
-    // The history is lost, but the group that got weight last has the first buckets.
-    let newest = route.bucket_order.first();
-    if let Some(group) = newest.and_then(|name| service.groups.get_mut(name)) {
-        group.first_weight = at;
+    service.baseline = known.baseline;
+    for (name, number) in known.release_order.iter().zip(1..) {
+        if let Some(group) = service.groups.get_mut(name) {
+            group.release_number = number;
+        }
     }
     // Remove groups without instances that only an older report named.
     let is_named = |name: &GroupName| route.groups().any(|named| named == name);
@@ -187,6 +188,8 @@ impl Service {
                 rules: route.rules.clone(),
                 bucket_order: route.bucket_order.clone(),
                 rolled_back: Vec::new(),
+                release_order: self.release_order(route),
+                baseline: self.baseline,
             }));
         }
     }

@@ -78,6 +78,14 @@ pub(crate) fn plan(
     }
     let min_ready = (*route == *current).then_some(1);
     earlier.warnings.extend(shortages(&route, min_ready));
+    if takes_calls(&route, &tallies) && check_ready(service, current, &route).is_err() {
+        earlier.warnings.push(format!(
+            "the instances of {} are suspect. If they are down, calls fail or go to other groups, also \
+             dark ones. Check `trimtab status {}`",
+            list(groups(&route).iter()),
+            service.name()
+        ));
+    }
     let stays = |name: &GroupName| Some(name) != named && !rolled_back.contains(name);
     let route = Arc::new(route.keep_rules(stays));
     Ok(Planned {
@@ -144,7 +152,7 @@ fn check_no_newer_rule(
     let mut choices = vec![format!(
         "`trimtab rollback {name} {group}` (removes its rules)"
     )];
-    choices.extend(rollbacks(service, current));
+    choices.extend(rollbacks(service, current, false));
     let why = NoWayBack::NewerRule {
         service: name.clone(),
         group: group.clone(),
@@ -176,7 +184,7 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     };
     let since = by.map_or_else(String::new, |by| format!(" since {by}"));
     let name = service.name();
-    let others = rollbacks(service, current);
+    let others = rollbacks(service, current, false);
     let stays = match group.and_then(|group| service.group_state(group)) {
         Some(GroupState::Standby) => ", and it stays a standby group",
         _ => "",
@@ -223,60 +231,61 @@ fn without_group(
 // === what to do instead ===
 
 fn no_way_back(service: &Service, current: &Route, why: NoWayBack) -> Rejection {
-    // A group with weight may be the bad release, so no choice gives one more calls by a switch.
     let mut choices = match why {
-        NoWayBack::NewerRelease { .. } => {
-            return Rejection::NoWayBack {
-                why,
-                choices: Vec::new(),
-            };
-        }
-        NoWayBack::NoneReady { .. } => Vec::new(),
-        _ => rollbacks(service, current),
+        NoWayBack::NewerRelease { .. } | NoWayBack::NoneReady { .. } => Vec::new(),
+        // After a return, the older release may be the bad one too.
+        NoWayBack::Returned { .. } => rollbacks(service, current, true),
+        _ => rollbacks(service, current, false),
     };
     if choices.is_empty() {
-        let tallies = service.tally();
-        let is_ready = |group: &&Group| {
-            tallies
-                .get(&group.name)
-                .is_some_and(|tally| tally.ready > 0)
-        };
-        let others = service
-            .groups()
-            .filter(|group| !group.retiring && group.rollback().is_none());
-        let others = others.filter(|group| current.weights.get(&group.name) == 0);
-        let switch = |group: &Group| {
-            let note = note_taken_back(group.was_undone);
-            format!("`trimtab switch {} {}`{note}", service.name(), group.name)
-        };
-        choices.extend(others.filter(is_ready).map(switch).take(CHOICES_MAX));
+        choices = switches(service, current);
     }
     Rejection::NoWayBack { why, choices }
 }
 
-/// The note for a group that was taken back before, and so may be broken.
-fn note_taken_back(was_taken_back: bool) -> &'static str {
-    if was_taken_back {
-        ", taken back before"
-    } else {
-        ""
-    }
+/// The commands that give all calls to a ready group. A group that has weight or was taken back may
+/// be the bad release, so it is left out.
+fn switches(service: &Service, current: &Route) -> Vec<String> {
+    let tallies = service.tally();
+    let is_choice = |group: &&Group| {
+        !group.retiring
+            && !group.was_undone
+            && group.rollback().is_none()
+            && current.weights.get(&group.name) == 0
+            && tallies
+                .get(&group.name)
+                .is_some_and(|tally| tally.ready > 0)
+    };
+    let switch = |group: &Group| format!("`trimtab switch {} {}`", service.name(), group.name);
+    let choices = service.groups().filter(is_choice).map(switch);
+    choices.take(CHOICES_MAX).collect()
 }
 
-/// The commands that take one group back, each with the resulting weights.
-fn rollbacks(service: &Service, current: &Route) -> Vec<String> {
+/// The commands that take one group back, each with the resulting weights. With `may_force`, also
+/// those that give a newer release more calls.
+fn rollbacks(service: &Service, current: &Route, may_force: bool) -> Vec<String> {
     let tallies = service.tally();
     let rollback = |name: &GroupName| {
         let raise = service.group(name)?.raise.as_deref();
-        let route = without(service, current, raise, &[name], false).ok()?.route;
+        let plan = |force| without(service, current, raise, &[name], force).ok();
+        let route = plan(may_force)?.route;
+        let flag = if plan(false).is_some() {
+            ""
+        } else {
+            " --force"
+        };
         let weights = shares(&route.weights);
         let mut groups = route
             .weights
             .iter()
             .filter_map(|weight| service.group(weight.0));
-        let note = note_taken_back(groups.any(|group| group.was_undone));
+        let note = if groups.any(|group| group.was_undone) {
+            ", taken back before"
+        } else {
+            ""
+        };
         let command = format!(
-            "`trimtab rollback {} {name}` ({weights}{note})",
+            "`trimtab rollback {} {name}{flag}` ({weights}{note})",
             service.name()
         );
         takes_calls(&route, &tallies).then_some(command)

@@ -15,7 +15,7 @@ use crate::model::history::ChangeKind;
 use crate::model::name::ServiceName;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::Rejection;
-use crate::model::revision::{Position, Revision};
+use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::{BasisPoints, WHOLE};
 use crate::model::state::Registry;
@@ -51,6 +51,7 @@ impl Registry {
         if rollout.step.is_none() {
             for canary in &mut rollout.canaries {
                 canary.control_capacity = self.control_capacity(canary);
+                self.make_newest(canary);
             }
         }
         let done = self.commit_plans(at, rollout, plans, change);
@@ -122,21 +123,18 @@ impl Registry {
 
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
-        for canary in &rollout.canaries {
-            self.make_newest(canary, rollout.id);
-        }
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
         rollout
     }
 
-    /// A canary with weight is newer than its controls, also if it was shipped before them.
-    fn make_newest(&mut self, canary: &Canary, started: Revision) {
-        if self.canary_weight(canary) > 0
-            && let Some(service) = self.service_mut(&canary.service)
-            && let Some(group) = service.groups.get_mut(&canary.group)
-        {
-            group.first_weight = group.first_weight.max(started);
+    /// A canary is newer than its controls, also if it was shipped before them.
+    fn make_newest(&mut self, canary: &Canary) {
+        if let Some(service) = self.service_mut(&canary.service) {
+            let number = service.next_release_number();
+            if let Some(group) = service.groups.get_mut(&canary.group) {
+                group.release_number = number;
+            }
         }
     }
 

@@ -53,6 +53,8 @@ message!(KnownRoute {
     7 rules: Vec<Wire<Rule>> = [message, repeated],
     8 bucket_order: Vec<String> = [string, repeated],
     9 rolled_back: Vec<String> = [string, repeated],
+    10 release_order: Vec<String> = [string, repeated],
+    11 baseline: Option<u64> = [uint64, optional],
 });
 
 message!(InstanceSpec {

@@ -135,7 +135,7 @@ message!(Group {
     10 was_replaced: bool = [bool],
     11 were_others_changed: bool = [bool],
     12 rolled_back_by: Option<Wire<RouteChange>> = [message, optional],
-    13 first_weight: u64 = [uint64],
+    13 release_number: u64 = [uint64],
     14 suspended_rollback: Option<Wire<RouteChange>> = [message, optional],
 });
 

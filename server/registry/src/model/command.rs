@@ -131,6 +131,10 @@ pub struct KnownRoute {
     pub bucket_order: Vec<GroupName>,
     /// The groups that were rolled back.
     pub rolled_back: Vec<GroupName>,
+    /// See [`crate::model::view::ServiceView::release_order`].
+    pub release_order: Vec<GroupName>,
+    /// See [`crate::model::view::ServiceView::baseline`].
+    pub baseline: Option<u64>,
 }
 
 impl KnownRoute {

@@ -19,9 +19,9 @@ pub struct Group {
     pub created: Revision,
     /// Whether the group has or had weight.
     pub had_weight: bool,
-    /// The revision of its first weight. A release with a later one is *newer*. A rollout of the
-    /// group, and a retry after it was taken back, count as a first weight too.
-    pub first_weight: Revision,
+    /// Counts up in the order of the groups' first weights. A release with a higher number is
+    /// *newer*. A rollout of the group, and a retry, count as a first weight too.
+    pub release_number: u64,
     /// Whether the group lost its traffic to a rollback, or to another change
     /// that undid the last raise. Such a group counts as new when it gets
     /// traffic again.
@@ -55,7 +55,7 @@ impl Group {
             name,
             created,
             had_weight: false,
-            first_weight: Revision::default(),
+            release_number: 0,
             was_undone: false,
             was_replaced: false,
             raise: None,

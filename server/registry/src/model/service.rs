@@ -188,6 +188,8 @@ impl Service {
             service: self.name.clone(),
             group_of: None,
             revision: self.revision,
+            release_order: self.release_order(&route),
+            baseline: self.baseline,
             route,
             fallback_route: self.fallback_route(),
             route_revision: self.route_revision,

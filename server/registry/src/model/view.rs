@@ -33,6 +33,10 @@ pub struct ServiceView {
     /// epoch. Set if `route` still has the weights from a first registration,
     /// here or in a lost cluster.
     pub first_registration_at_ms: Option<u64>,
+    /// The groups with weight in the service, from the oldest release to the newest.
+    pub release_order: Vec<GroupName>,
+    /// While the calls are split: the ready capacity of the last group that had all of them.
+    pub baseline: Option<u64>,
     /// Every group, sorted by name.
     pub groups: Vec<(GroupName, GroupState)>,
     /// Every instance, sorted by id.

@@ -195,8 +195,8 @@ proptest! {
             let without = earlier.iter().rev().find(|route| route.weights.get(&name) == 0);
             let after = route(&world);
             let stored = world.registry.service(&service("s")).unwrap();
-            let first_weight = |name: &_| stored.group(name).unwrap().first_weight;
-            let is_newer = |other: &_| first_weight(other) > first_weight(&name);
+            let release_number = |name: &_| stored.group(name).unwrap().release_number;
+            let is_newer = |other: &_| release_number(other) > release_number(&name);
             for (other, weight) in after.weights.iter().filter(|(other, _)| is_newer(other)) {
                 prop_assert!(weight <= now.weights.get(other));
             }

@@ -361,6 +361,8 @@ pub(crate) fn known(cluster: u64, revision: u64, pairs: &[(&str, u32)]) -> Known
         first_registration_at_ms: None,
         rules: Default::default(),
         bucket_order: Vec::new(),
+        release_order: Vec::new(),
+        baseline: None,
         rolled_back: Vec::new(),
     }
 }

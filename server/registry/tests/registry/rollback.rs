@@ -97,14 +97,23 @@ fn return_to_an_older_release_is_not_undone() {
     world.shift(switch("v1")).unwrap();
     let (why, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
     assert!(matches!(why, NoWayBack::Returned { .. }), "{why}");
-    assert_eq!(choices, ["`trimtab switch s v2`, taken back before"]);
+    assert_eq!(
+        choices,
+        ["`trimtab rollback s v1 --force` (v2 100%, taken back before)"]
+    );
 
     // While both groups have weight, it is not clear which release is bad.
     let mut world = World::with(&[("v1", 2), ("v2", 2)]);
     world.shift(switch("v2")).unwrap();
     world.shift(canary("v1", 5_000)).unwrap();
     let (_, choices) = no_way_back(world.refused(&rollback("s", Undo::Group(None))));
-    assert_eq!(choices, ["`trimtab rollback s v2` (v1 100%)"]);
+    assert_eq!(
+        choices,
+        [
+            "`trimtab rollback s v1 --force` (v2 100%)",
+            "`trimtab rollback s v2` (v1 100%)"
+        ]
+    );
 }
 
 #[test]

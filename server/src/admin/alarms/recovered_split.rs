@@ -8,7 +8,7 @@ use trimtab_registry::view::ServiceView;
 use super::{alarm, group_ref};
 
 pub(super) fn alarm_of(view: &ServiceView) -> Option<Alarm> {
-    let (service, newest) = (&view.service, view.route.bucket_order.first()?);
+    let (service, newest) = (&view.service, view.release_order.last()?);
     let message = format!(
         "the route was recovered after a loss of data, and is split: {newest} has {}% of the \
          calls, and no rollout judges it",

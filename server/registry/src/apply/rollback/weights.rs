@@ -25,9 +25,23 @@ pub(super) fn without(
 ) -> Result<Earlier, NoWayBack> {
     let weighted = taken.iter().filter(|name| current.weights.get(name) > 0);
     let mut weighted = weighted.filter_map(|name| service.group(name));
-    let first_weight = weighted.clone().map(|group| group.first_weight).max();
+    let release_number = weighted.clone().map(|group| group.release_number).max();
+    let is_newer =
+        |name: &GroupName| service.group(name).map(|group| group.release_number) > release_number;
+    let has_instances =
+        |name: &GroupName| service.group(name).is_some_and(|group| group.instances > 0);
+    let can_take_calls = |name: &GroupName| match service.group_state(name) {
+        Some(GroupState::Active) => !taken.contains(&name),
+        Some(GroupState::Standby) => {
+            !taken.contains(&name) && has_instances(name) && !is_newer(name)
+        }
+        _ => false,
+    };
+    let last_with_calls = service
+        .history()
+        .find_map(|change| change.after.weights.keep(can_take_calls));
     let before = raise.and_then(|raise| before_raise(service, current, raise));
-    let earlier = match (before, last_with_calls(service, taken)) {
+    let earlier = match (before, last_with_calls) {
         (Some(before), _) if !weighted.any(|group| group.were_others_changed) => before,
         (Some(before), Some(last)) if before.route.weights == last => before,
         (Some(before), None) => before,
@@ -41,14 +55,17 @@ pub(super) fn without(
     };
 
     let weights = &earlier.route.weights;
-    let is_newer =
-        |name: &GroupName| service.group(name).map(|group| group.first_weight) > first_weight;
     let rises =
         |(name, weight): &(&GroupName, u32)| is_newer(name) && *weight > current.weights.get(name);
     let Some((group, weight)) = weights.iter().find(rises) else {
         return Ok(earlier);
     };
-    match weights.with_fixed(&current.weights, is_newer) {
+    // Callers would send the share of a group without instances to the newer release.
+    let has_older = weights
+        .iter()
+        .any(|(name, _)| !is_newer(name) && has_instances(name));
+    let fixed = weights.with_fixed(&current.weights, is_newer);
+    match fixed.filter(|_| has_older) {
         Some(weights) => {
             let warning = format!("{group} is a newer release, so it keeps its share");
             Ok(with_weights(current, weights, Some(warning)))
@@ -60,16 +77,6 @@ pub(super) fn without(
             weight,
         }),
     }
-}
-
-/// The weights of the other active and standby groups, by the newest route that has any.
-fn last_with_calls(service: &Service, taken: &[&GroupName]) -> Option<Weights> {
-    let can_take_calls = |name: &GroupName| {
-        let state = service.group_state(name);
-        !taken.contains(&name) && matches!(state, Some(GroupState::Active | GroupState::Standby))
-    };
-    let mut routes = service.history().map(|change| &change.after);
-    routes.find_map(|route| route.weights.keep(can_take_calls))
 }
 
 fn with_weights(current: &Route, weights: Weights, warning: Option<String>) -> Earlier {

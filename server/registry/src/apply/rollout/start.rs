@@ -148,6 +148,20 @@ impl Registry {
             let NewCanary { service, group } = asked.clone();
             return Err(RolloutRefusal::HasAllCalls { service, group }.into());
         }
+        // The first step would give most calls of this group to a release that was never judged.
+        let number = |name| service.group(name).map(|group| group.release_number);
+        let newer = controls
+            .iter()
+            .find(|name| number(name) > number(&asked.group));
+        if let Some(newer) = newer.filter(|_| route.weights.get(&asked.group) > 0) {
+            let (NewCanary { service, group }, newer) = (asked.clone(), newer.clone());
+            return Err(RolloutRefusal::NewerControl {
+                service,
+                group,
+                newer,
+            }
+            .into());
+        }
         let canary = Canary {
             service: asked.service.clone(),
             group: asked.group.clone(),

@@ -46,7 +46,8 @@ pub enum RolloutRefusal {
     /// The request names a group that is not the canary.
     #[error(
         "the canary of the newest rollout of service {service} is {canary}, not {named}. Nothing \
-         was changed. `trimtab rollout status {service} --list` lists the rollouts"
+         was changed. `trimtab rollout status {service} --list` lists the rollouts. To take {named} \
+         back: `trimtab rollback {service} {named}`"
     )]
     OtherCanary {
         /// The service.
@@ -80,8 +81,25 @@ pub enum RolloutRefusal {
         /// The group.
         group: GroupName,
     },
+    /// The canary shares the calls with a newer release.
+    #[error(
+        "{newer} is a newer release of service {service}, and a rollout of {group} could give it \
+         more calls. Nothing was changed. First give all calls to the release that works: \
+         trimtab switch {service} GROUP"
+    )]
+    NewerControl {
+        /// The service.
+        service: ServiceName,
+        /// The group in the request.
+        group: GroupName,
+        /// The newer release.
+        newer: GroupName,
+    },
     /// The service has no rollout.
-    #[error("service {0} has no rollout. To start one: trimtab rollout start {0} GROUP")]
+    #[error(
+        "service {0} has no rollout. To take a release back: `trimtab rollback {0} GROUP`. To start \
+         a rollout: `trimtab rollout start {0} GROUP`"
+    )]
     NoneOfService(ServiceName),
     /// No rollout has the id.
     #[error("there is no rollout {0}. `trimtab rollout status` lists the rollouts")]
@@ -120,6 +138,7 @@ impl RolloutRefusal {
             | Self::OtherCanary { .. }
             | Self::NoneLive { .. }
             | Self::HasAllCalls { .. }
+            | Self::NewerControl { .. }
             | Self::WrongState { .. } => RefusalKind::Refused,
             Self::NoneOfService(_) | Self::Unknown(_) => RefusalKind::NotFound,
             Self::Changed => RefusalKind::Outdated,

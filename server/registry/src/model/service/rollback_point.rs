@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use crate::model::history::{ChangeKind, RouteChange};
-use crate::model::route::BasisPoints;
+use crate::model::name::GroupName;
+use crate::model::route::{BasisPoints, Route};
 use crate::model::service::Service;
 
 /// The last canary, shift or switch that raised groups from 0.
@@ -21,12 +22,26 @@ pub(crate) struct LastRaise {
 }
 
 impl Service {
+    /// The number for a release that is newer than all others.
+    pub(crate) fn next_release_number(&self) -> u64 {
+        let newest = self.groups().map(|group| group.release_number).max();
+        newest.unwrap_or(0).saturating_add(1)
+    }
+
+    /// The groups with weight, from the oldest release to the newest.
+    pub(crate) fn release_order(&self, route: &Route) -> Vec<GroupName> {
+        let mut groups = Vec::from_iter(route.bucket_order.iter().rev().cloned());
+        groups.sort_by_key(|name| self.group(name).map(|group| group.release_number));
+        groups
+    }
+
     /// Records what later rollbacks need to know about a change of the route.
     pub(crate) fn note_raise(&mut self, change: &Arc<RouteChange>) {
         let is_rollback = change.kind == ChangeKind::Rollback;
         let before = change.before.iter().flat_map(|route| route.weights.iter());
         let before = before.filter_map(|(name, _)| Some(self.groups.get(name)?.created));
         let oldest_before = before.min();
+        let release_number = self.next_release_number();
         let mut has_new = false;
         let mut undoes_rollback = false;
         for name in change.raised() {
@@ -38,7 +53,7 @@ impl Service {
                 let is_new = !group.had_weight || (group.was_undone && !is_known_good);
                 has_new |= is_new;
                 if is_new && !is_rollback {
-                    group.first_weight = change.revision;
+                    group.release_number = release_number;
                 }
                 group.was_undone = false;
                 undoes_rollback |= is_rollback && group.rolled_back_by.is_some();
