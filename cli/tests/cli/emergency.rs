@@ -181,7 +181,10 @@ fn late_command_for_a_replaced_release_changes_nothing() {
     let catalog = Catalog::start();
     catalog.expect(0, "rollout start catalog v2");
     catalog.expect(0, "rollout start catalog v3 --replace");
-    let before = catalog.weights();
+    // After a replacement, the leader makes the first step.
+    let before = json!({"v1": 9_900, "v3": 100});
+    let has_begun = |status: &Value| status["route"]["weights"] == before;
+    catalog.registry.until(&["status", "catalog"], has_begun);
     for verb in [
         "promote --all",
         "promote",
