@@ -1,6 +1,7 @@
 //! Sends requests to the replicas of the registry, with failover. Repeats only requests that are
 //! safe to repeat.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -75,6 +76,8 @@ struct Inner {
     replicas: Box<[Replica]>,
     current: AtomicUsize,
     connect_timeout: Arc<ConnectTimeout>,
+    /// The positions of the endpoints that timed out since the last response of any replica.
+    timed_out: Mutex<BTreeSet<usize>>,
     /// Whether all endpoints refused connections for the last request. The next request then gives
     /// up after one round, because instances and callers repeat their requests with a backoff.
     is_away: AtomicBool,
@@ -156,6 +159,7 @@ impl Replicas {
                 replicas: replicas.into(),
                 current: AtomicUsize::new(0),
                 connect_timeout,
+                timed_out: Mutex::default(),
                 is_away: AtomicBool::new(false),
                 credentials: None,
                 away_since: Mutex::default(),
@@ -213,6 +217,7 @@ impl Replicas {
                 replicas: replicas.collect(),
                 current: AtomicUsize::new(self.current()),
                 connect_timeout,
+                timed_out: Mutex::default(),
                 is_away: AtomicBool::new(false),
                 credentials: credentials.cloned(),
                 away_since: Mutex::default(),
@@ -370,8 +375,9 @@ impl Replicas {
         }
     }
 
-    /// Waits for the response to a request that may have to connect first. The time limit is
-    /// `usual`. After attempts that timed out it is longer, but at most `max`.
+    /// Waits for the response of the current replica, which may need a connection first. The time
+    /// limit is `usual`, so the first round passes silent replicas fast. For a replica that timed
+    /// out before it is longer, but at most `max`.
     pub(crate) async fn attempt<T>(
         &self,
         usual: Duration,
@@ -380,8 +386,8 @@ impl Replicas {
     ) -> Result<T, Status> {
         let connect_timeout = &self.inner.connect_timeout;
         let to_connect = connect_timeout.get();
-        let has_grown = to_connect > ConnectTimeout::FIRST;
-        let limit = if has_grown {
+        let (position, timed_out) = (self.current(), &self.inner.timed_out);
+        let limit = if timed_out.lock().contains(&position) {
             usual.max(to_connect)
         } else {
             usual
@@ -395,8 +401,14 @@ impl Replicas {
         let response = tokio::time::timeout(limit, response).await;
         let response = response.unwrap_or_else(late);
         match &response {
-            Ok(_) => connect_timeout.record(Duration::ZERO),
-            Err(status) if has_timed_out(status) => connect_timeout.record(to_connect),
+            Ok(_) => {
+                connect_timeout.record(Duration::ZERO);
+                timed_out.lock().clear();
+            }
+            Err(status) if has_timed_out(status) => {
+                connect_timeout.record(to_connect);
+                timed_out.lock().insert(position);
+            }
             Err(_) => {}
         }
         response

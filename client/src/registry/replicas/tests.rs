@@ -171,3 +171,24 @@ async fn revoked_identities_are_forgotten_when_no_replica_answers_for_long() {
     replicas.fail_over(replicas.channel().0);
     assert!(!is_revoked());
 }
+
+#[tokio::test(start_paused = true)]
+async fn silent_replica_does_not_prolong_the_first_attempt_at_the_next_one() {
+    let replicas = Replicas::parse("127.0.0.1:1,127.0.0.1:2").unwrap();
+    let usual = Duration::from_secs(1);
+    let seconds_until_failover = async || {
+        let (connection, started) = (replicas.channel().0, Instant::now());
+        let attempt = replicas.attempt::<()>(usual, Duration::MAX, std::future::pending());
+        attempt.await.unwrap_err();
+        replicas.fail_over(connection);
+        started.elapsed().as_secs()
+    };
+    for expected in [1, 1, 4, 5] {
+        assert_eq!(seconds_until_failover().await, expected);
+    }
+    let answered = replicas.attempt(usual, Duration::MAX, async { Ok(()) });
+    answered.await.unwrap();
+    for expected in [1, 1] {
+        assert_eq!(seconds_until_failover().await, expected);
+    }
+}
