@@ -206,6 +206,15 @@ impl Leases {
     pub(super) fn route_received(&self, route: wire::KnownRoute, restored_from: u64) {
         let mut known_routes = self.known_routes();
         let service = route.service.clone();
+        // In a cluster that started empty, a dark instance may have registered first. The report
+        // that corrects this must not be lost.
+        let awaits_report = known_routes.get(&service).is_some_and(|known| {
+            ![route.cluster_id, restored_from].contains(&known.route.cluster_id)
+                && known.reported_to != route.cluster_id
+        });
+        if awaits_report && route.first_registration.is_some() {
+            return;
+        }
         let is_outdated = known_routes.get(&service).is_some_and(|known| {
             known.route.cluster_id == restored_from
                 && known.route.revision > route.revision
@@ -301,5 +310,30 @@ impl Lease {
 
     pub(super) fn grant(&self) -> MutexGuard<'_, Grant> {
         self.grant.lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_route_of_a_new_cluster_does_not_replace_a_route_that_is_not_reported_yet() {
+        let leases = Leases::default();
+        let receive_first_route_of = |cluster_id| {
+            let route = wire::KnownRoute {
+                service: "catalog".to_owned(),
+                cluster_id,
+                first_registration: Some(std::time::UNIX_EPOCH.into()),
+                ..wire::KnownRoute::default()
+            };
+            leases.set_cluster(cluster_id);
+            leases.route_received(route, 0);
+            leases.known_route("catalog").unwrap().cluster_id
+        };
+        assert_eq!(receive_first_route_of(1), 1);
+        assert_eq!(receive_first_route_of(2), 1);
+        leases.route_reported("catalog", 2);
+        assert_eq!(receive_first_route_of(2), 2);
     }
 }

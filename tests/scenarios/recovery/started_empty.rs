@@ -156,6 +156,9 @@ async fn live_groups_keep_their_weight(mut cluster: Cluster, endpoints: &str, lo
     let (first, second) = (client(), client());
     let _first = register_all(&first, "v1").await;
     let _second = register_all(&second, "v2").await;
+    // Instances get their routes on these streams.
+    let streams = async || cluster.status(1).await[0].keepalive_streams;
+    eventually("keepalives", streams, |streams| *streams >= 2).await;
     let operator = cluster.operator();
     let odd = (0..SERVICES).filter(|number| live_group(*number) == "v2");
     let to_v2 = |number| ServiceShift::new(name(number), ShiftTarget::SwitchTo("v2".to_owned()));
