@@ -23,8 +23,8 @@ const WITH_TLS: &str = "with-tls";
 const CALL_WITH_TLS: [Kind; 4] = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
 /// The time until a certificate expires. The instance and its first callers must start in this
-/// time.
-const VALID_FOR: Duration = Duration::from_secs(30);
+/// time, also on a busy machine. A wait may take at most 60 seconds.
+const VALID_FOR: Duration = Duration::from_secs(55);
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let registry = Registry::start_secure(directory);
