@@ -280,13 +280,16 @@ async fn address_reused_without_proof_raises_an_alarm_whose_command_ends_the_con
         }
     }
 
-    // The stream ends at once, as after the death of the process.
+    // The stream ends as after the death of the process. That counts only for a renewed lease, so
+    // the answer must come first.
     let keepalive = v1::KeepaliveRequest {
         leases: vec![dead],
         ..Default::default()
     };
     let mut client = RegistrationClient::new(cluster.channel_as(1, "service/catalog"));
-    drop(client.keepalive(tokio_stream::iter([keepalive])).await);
+    let answers = client.keepalive(tokio_stream::iter([keepalive])).await;
+    let answer = answers.expect("a stream").into_inner().message().await;
+    assert_eq!(answer.expect("renewed").expect("an answer").lost, []);
     let names_the_dead = |alarm: &String| alarm.ends_with("instance drain catalog a --for 600s");
     for service in ["catalog", "cart"] {
         eventually("an alarm", async || alarms(service).await, names_the_dead).await;
