@@ -113,7 +113,7 @@ impl Setting {
         let program = Program::of(&caller.kind);
         let unless = |feature, reason| (!program.has(feature)).then_some(reason);
         match (self, program.family) {
-            (Setting::MaxEjected, Family::Dns) => None,
+            (Setting::MaxEjected, Family::Dns | Family::GrpcJava) => None,
             (_, Family::Dns) => Some("DNS answers follow only the weights and the fallback"),
             // The zone of a caller without an id is not known.
             (Setting::PreferZone, _) => (caller.zone.is_empty() && !caller.caller_id.is_empty())
@@ -128,6 +128,9 @@ impl Setting {
                 unless(Feature::RingHash, reason)
             }
             (Setting::Subset, _) => Some("xDS clients connect to all instances"),
+            (Setting::EjectAfter, Family::GrpcJava) => Some(
+                "its outlier detection loses calls, so it is off. An instance that fails keeps its calls",
+            ),
             (Setting::EjectAfter, _) => {
                 let reason = "no outlier detection, so an instance that fails keeps its calls";
                 unless(Feature::OutlierDetection, reason)

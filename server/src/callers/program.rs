@@ -40,6 +40,8 @@ pub enum Family {
 pub enum Feature {
     LeastRequest,
     RingHash,
+    /// grpc-java has it, but must not get it. A call that picks an endpoint during its removal then
+    /// throws a `NullPointerException`, and never ends.
     OutlierDetection,
     /// The filter that counts client errors.
     ClientErrors,
@@ -74,6 +76,12 @@ impl Program {
         self.family == Family::Envoy
     }
 
+    /// Whether a route must name a cluster before another route sends calls to it. grpc-go before
+    /// 1.86 uses a route before its balancer knows the clusters, and fails these calls.
+    pub fn needs_announcement(self) -> bool {
+        self.family == Family::GrpcGo && self.version < (1, 86)
+    }
+
     /// Whether this is an xDS client with the feature.
     pub fn has(self, feature: Feature) -> bool {
         let since = match (self.family, feature) {
@@ -83,7 +91,7 @@ impl Program {
             (Family::GrpcCore, Feature::OutlierDetection) => (29, 0),
             (Family::GrpcGo, Feature::LeastRequest) => (1, 73),
             (Family::GrpcGo | Family::GrpcJava, Feature::RingHash) => (1, 41),
-            (Family::GrpcGo | Family::GrpcJava, Feature::OutlierDetection) => (1, 50),
+            (Family::GrpcGo, Feature::OutlierDetection) => (1, 50),
             (Family::GrpcNode, Feature::RingHash) => (1, 10),
             (Family::GrpcNode, Feature::OutlierDetection) => (1, 7),
             _ => return false,
@@ -113,7 +121,7 @@ mod tests {
             ("gRPC C-core linux Python C-core 27.0.0 Python 1.49.1", 1),
             ("gRPC C-core linux C-core 15.0.0", 0),
             ("gRPC Node Pure JS 1.14.1", 2),
-            ("gRPC Java 1.70.0", 2),
+            ("gRPC Java 1.86.0", 1),
             ("gRPC Java", 0),
             ("xDS client", 0),
         ] {

@@ -68,8 +68,9 @@ impl ClusterPolicy {
     /// A cluster with only the fields of this policy. A client that lacks the balancer gets round
     /// robin.
     pub(super) fn fields(self, program: Program) -> Cluster {
+        let ejects = program.has(Feature::OutlierDetection);
         let mut cluster = Cluster {
-            outlier_detection: Some(self.outlier_detection(program)),
+            outlier_detection: ejects.then(|| self.outlier_detection(program)),
             ..Cluster::default()
         };
         match self.balancing {
@@ -104,8 +105,7 @@ impl ClusterPolicy {
             enforcing_local_origin_success_rate: Some(0),
             ..OutlierDetection::default()
         };
-        let outliers = (self.outliers).filter(|_| program.has(Feature::OutlierDetection));
-        let Some(outliers) = outliers else {
+        let Some(outliers) = self.outliers else {
             return unreachable;
         };
         let first = Duration::from_millis(outliers.base_ejection.as_millis());

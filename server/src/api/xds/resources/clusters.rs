@@ -26,6 +26,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// use up all its files.
 const CONNECTIONS_MAX: u32 = 4_096;
 
+/// grpc-java before 1.70 reads a larger limit as a negative one, and fails all calls.
+const UNLIMITED: u32 = i32::MAX.unsigned_abs();
+
 /// How long Envoy waits for the endpoints of a cluster that has changed, before it uses those that
 /// it had. It takes no other cluster meanwhile. A replica cannot send the endpoints of a group that
 /// ended before the client connected to it.
@@ -57,9 +60,9 @@ pub fn cluster(
     // Without this, clients fail calls above 1,024 in flight, and Envoy retries 3 at a time.
     let thresholds = Thresholds {
         max_connections: Some(CONNECTIONS_MAX),
-        max_pending_requests: Some(u32::MAX),
-        max_requests: Some(u32::MAX),
-        max_retries: Some(u32::MAX),
+        max_pending_requests: Some(UNLIMITED),
+        max_requests: Some(UNLIMITED),
+        max_retries: Some(UNLIMITED),
     };
     Resource::new(
         Type::Cluster,
