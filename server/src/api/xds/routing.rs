@@ -20,7 +20,7 @@ pub type Shares<'a> = BTreeMap<&'a GroupName, Vec<(Transport<'a>, u64)>>;
 
 /// The content of the route of a service. The first of rules, buckets and weights that matches a
 /// call decides.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Routing {
     /// The rules that apply now, in order.
     pub rules: Vec<(Condition, Split)>,
@@ -29,6 +29,8 @@ pub struct Routing {
     pub weights: Split,
     /// The name `GROUP.SERVICE` of each group, for an Envoy that serves these names.
     pub group_names: Vec<(ServiceName, Split)>,
+    /// Clusters that get no calls yet. The route names them so that the client subscribes to them.
+    pub announced: Split,
     /// All clusters of the other fields.
     clusters: BTreeSet<String>,
 }
@@ -67,22 +69,68 @@ impl Routing {
         let group_names = (shares.keys().copied())
             .filter(|_| has_group_names && view.group_of.is_none())
             .filter_map(|group| Some((view.service.of_group(group)?, by_name(group))));
-        let mut routing = Routing {
+        let routing = Routing {
             rules: rules.collect(),
             buckets: buckets.collect(),
             weights: split(&weights, Chosen::ByWeight),
             group_names: group_names.collect(),
+            announced: Split::new(),
             clusters: BTreeSet::new(),
         };
-        // Buckets have the same clusters as the weights.
-        let splits = (routing.rules.iter().map(|(_, split)| split))
-            .chain(routing.group_names.iter().map(|(_, split)| split))
-            .chain([&routing.weights]);
-        routing.clusters = splits.flatten().map(|(name, _)| name.clone()).collect();
-        routing
+        routing.with_clusters()
     }
 
-    /// The clusters that can get calls.
+    fn with_clusters(mut self) -> Routing {
+        let announced = self.announced.iter().map(|(name, _)| name);
+        self.clusters = self.called().chain(announced).cloned().collect();
+        self
+    }
+
+    /// The clusters that can get calls. Buckets have the same clusters as the weights.
+    fn called(&self) -> impl Iterator<Item = &String> {
+        let splits = (self.rules.iter().map(|(_, split)| split))
+            .chain(self.group_names.iter().map(|(_, split)| split))
+            .chain([&self.weights]);
+        splits.flatten().map(|(name, _)| name)
+    }
+
+    /// This routing, with the new clusters of `next` announced. `None` if `next` has none.
+    pub(super) fn announcing(&self, next: &Routing) -> Option<Routing> {
+        let called: BTreeSet<&String> = self.called().collect();
+        let new = next.clusters.iter().filter(|name| !called.contains(name));
+        let announced: Split = new.map(|name| (name.clone(), 1)).collect();
+        (!announced.is_empty()).then(|| {
+            Routing {
+                announced,
+                ..self.clone()
+            }
+            .with_clusters()
+        })
+    }
+
+    /// The most similar routing that calls only these clusters. If none of them has weight, the
+    /// only one for weighted calls gets all calls. `None` if there is not exactly one.
+    pub(super) fn restricted_to(&self, clusters: &BTreeSet<&String>) -> Option<Routing> {
+        let restrict = |split: &mut Split| {
+            split.retain(|(name, _)| clusters.contains(name));
+            !split.is_empty()
+        };
+        let mut routing = self.clone();
+        routing.rules.retain_mut(|(_, split)| restrict(split));
+        routing.buckets.retain_mut(|(_, split)| restrict(split));
+        if !restrict(&mut routing.weights) {
+            let mut weighted = clusters
+                .iter()
+                .filter(|name| names::chosen(name) == Chosen::ByWeight);
+            let (Some(&only), None) = (weighted.next(), weighted.next()) else {
+                return None;
+            };
+            routing.weights.push((only.clone(), 1));
+        }
+        Some(routing.with_clusters())
+    }
+
+    /// The clusters that the route names.
     pub fn clusters(&self) -> &BTreeSet<String> {
         &self.clusters
     }

@@ -264,9 +264,42 @@ impl ServiceState {
         }
     }
 
-    /// Allows the newest route to be sent. Returns whether it changed.
-    pub(super) fn release_route(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.sendable, self.snapshot.as_deref().map(Route::of));
+    /// The route to send before the newest one, to a client that needs new clusters announced. It
+    /// routes calls as before, and so keeps the old revision. `None` if no cluster is new.
+    pub(super) fn announcement(
+        &self,
+        routes: &TypeSubscription,
+        endpoints: &TypeSubscription,
+    ) -> Option<Route> {
+        let newest = self.snapshot.as_ref()?;
+        let service = &newest.service;
+        let (routing, revision) = match &self.last_sent {
+            Some(sent) if routes.was_sent(service.as_str()) => {
+                (sent.routing.announcing(&newest.routing)?, sent.revision)
+            }
+            // The client may have a route from another stream. Only its clusters are known here.
+            _ => {
+                let prefix = format!("{service}/");
+                let names = endpoints.names.range::<String, _>(&prefix..);
+                let clusters = names.take_while(|name| name.starts_with(&prefix)).collect();
+                let assumed = newest.routing.restricted_to(&clusters)?;
+                (assumed.announcing(&newest.routing)?, 0)
+            }
+        };
+        let routing = Arc::new(routing);
+        Some(Route { routing, revision })
+    }
+
+    /// Whether the client has acknowledged this route, and no other one is on its way.
+    pub(super) fn uses(&self, route: &Route) -> bool {
+        let both = [&self.last_sent, &self.acked];
+        both.iter()
+            .all(|own| own.as_ref().is_some_and(|own| own.routing == route.routing))
+    }
+
+    /// Allows a route to be sent. Returns whether it changed.
+    pub(super) fn release_route(&mut self, route: Option<Route>) -> bool {
+        let before = std::mem::replace(&mut self.sendable, route);
         match (&before, &self.sendable) {
             (Some(before), Some(now)) => before.routing != now.routing,
             (before, now) => before.is_some() != now.is_some(),

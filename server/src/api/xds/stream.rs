@@ -5,7 +5,8 @@
 //!
 //! 1. A client that subscribes to all clusters (Envoy) gets a route after it has accepted the
 //!    clusters in it and their endpoints. A client that subscribes by name (gRPC) learns the names
-//!    from the route, so it gets the route at once.
+//!    from the route, so it gets the route at once. grpc-go waits as Envoy does. It learns the
+//!    names from an announcement: its old route, with an entry that no call reaches.
 //! 2. A cluster that is gone or empty stays unchanged until the client has accepted a route without
 //!    it, or unsubscribes.
 //! 3. An update without any callable endpoint is applied after a minute (`OUTAGE_DELAY`).
@@ -235,6 +236,11 @@ impl Stream {
         &self.subscriptions[kind as usize]
     }
 
+    fn needs_announcement(&self) -> bool {
+        let client = self.client.as_ref();
+        client.is_some_and(|client| client.program.needs_announcement())
+    }
+
     fn wants_edge(&self) -> bool {
         self.subscription(Type::Cluster).is_wildcard
             || self.subscription(Type::Listener).is_wildcard
@@ -336,6 +342,12 @@ impl Stream {
                 Type::Listener | Type::Route => self.routed_by(name),
             })
             .collect();
+        for service in refused.iter().filter(|_| kind == Type::Route) {
+            if let Some(state) = self.services.get_mut(service) {
+                // The client keeps its route. An announcement must not repeat the rejected one.
+                state.last_sent = state.acked.clone();
+            }
+        }
         let refusals = refused.into_iter();
         self.actions
             .extend(refusals.map(|service| Action::Nack(service, ack.reason.clone())));
@@ -353,6 +365,7 @@ impl Stream {
     /// used, and reports acks.
     fn advance(&mut self) {
         self.has_updates = false;
+        let announces = self.needs_announcement();
         let [clusters, endpoints, listeners, routes] = &mut self.subscriptions;
         for (service, state) in &mut self.services {
             let changes = std::mem::take(&mut state.changes);
@@ -374,11 +387,15 @@ impl Stream {
                         && has_endpoints.is_some_and(|has_endpoints| has_endpoints || is_empty)
                 })
             };
-            let may_release =
-                !clusters.is_wildcard || state.snapshot.as_deref().is_none_or(is_there);
-            if may_release && state.release_route() {
-                routes.is_due = true;
-            }
+            let announcement = announces.then(|| state.announcement(routes, endpoints));
+            let newest = state.snapshot.as_deref();
+            let has_clusters = || newest.is_none_or(is_there);
+            let route = match announcement.flatten() {
+                Some(route) if !(state.uses(&route) && has_clusters()) => Some(route),
+                None if clusters.is_wildcard && !has_clusters() => state.sendable.clone(),
+                _ => newest.map(Route::of),
+            };
+            routes.is_due |= state.release_route(route);
             if state.drop_unused(|name| clusters.names.contains(name)) {
                 clusters.is_due = true;
                 endpoints.is_due = true;
@@ -395,8 +412,13 @@ impl Stream {
     fn delayed_until(&self, kind: Type) -> Option<Duration> {
         let subscription = self.subscription(kind);
         let requested_at = subscription.requested_at.filter(|_| subscription.is_due)?;
+        let needs_names = match kind {
+            Type::Cluster => subscription.is_wildcard,
+            Type::Route => self.needs_announcement(),
+            Type::Endpoints | Type::Listener => false,
+        };
         match kind {
-            Type::Cluster if subscription.is_wildcard && subscription.is_resumed => {
+            _ if needs_names && subscription.is_resumed => {
                 let is_named = self.subscription(Type::Endpoints).requested_at.is_some();
                 (!is_named).then(|| requested_at + NAMES_WITHIN)
             }

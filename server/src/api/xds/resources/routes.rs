@@ -94,8 +94,12 @@ fn service_host(host: Host<'_>) -> VirtualHost {
     let routing = host.routing;
     let rules = (routing.rules.iter()).map(|(rule, split)| (matchers::condition(rule), split));
     let buckets = (routing.buckets.iter()).map(|(range, split)| (matchers::buckets(range), split));
-    let routes = (rules.chain(buckets))
-        .chain([(matchers::any_request(), &routing.weights)])
+    // The weights match all calls, so none reaches the announced clusters.
+    let last = [&routing.weights, &routing.announced].into_iter();
+    let last = last.filter(|split| !split.is_empty());
+    // Higher buckets come first, because grpc-java includes the end of a range.
+    let routes = (rules.chain(buckets.rev()))
+        .chain(last.map(|split| (matchers::any_request(), split)))
         .map(|(matcher, split)| forward(matcher, split));
     virtual_host(host.service, routes.collect())
 }

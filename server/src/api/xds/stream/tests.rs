@@ -22,9 +22,10 @@ use crate::api::xds::snapshot::ServiceSnapshot;
 use crate::api::xds::snapshot::{Audience, Preferences};
 use crate::views::fallback::testing::Catalog;
 
+mod announcement;
 mod caller;
 
-const CLIENT_KINDS: [ClientKind; 2] = [ClientKind::Envoy, ClientKind::Grpc];
+const CLIENT_KINDS: [ClientKind; 3] = [ClientKind::Envoy, ClientKind::Grpc, ClientKind::Go];
 const START: Duration = Duration::ZERO;
 
 fn snapshot(catalog: &Catalog) -> ServiceSnapshot {
@@ -419,10 +420,9 @@ proptest! {
     #[test]
     fn route_never_names_a_missing_or_empty_cluster(
         steps in steps(),
-        is_envoy in any::<bool>(),
+        client_kind in proptest::sample::select(&CLIENT_KINDS),
         breaks_at in 0..400_usize,
     ) {
-        let client_kind = if is_envoy { ClientKind::Envoy } else { ClientKind::Grpc };
         let mut scenario = Scenario::new();
         let mut caller = synced_client(client_kind, &scenario.catalog);
         prop_assert!(!caller.route.is_empty());
@@ -445,6 +445,7 @@ proptest! {
                 _ => false,
             };
             prop_assert!(caller.can_call(), "{:?} {:?}", caller.route, caller.clusters);
+            prop_assert!(!(is_whole && caller.has_failed_calls));
         }
         caller.settle(START);
         prop_assert!(caller.can_call());

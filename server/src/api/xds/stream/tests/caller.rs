@@ -22,6 +22,8 @@ pub(super) enum ClientKind {
     Envoy,
     /// Subscribes to the clusters in a route, and uses the route when it has them.
     Grpc,
+    /// As `Grpc`. But calls fail if they go to a cluster that the route before did not name.
+    Go,
 }
 
 /// A client, its stream, and the messages between them.
@@ -35,6 +37,11 @@ pub(super) struct Caller {
     /// Its clusters, with the addresses in them.
     pub(super) clusters: BTreeMap<String, Option<BTreeSet<u32>>>,
     pending_route: BTreeMap<String, u32>,
+    /// The announced clusters of the pending route.
+    pending_announced: BTreeSet<String>,
+    /// All clusters that the route in use names.
+    named: BTreeSet<String>,
+    pub(super) has_failed_calls: bool,
     /// Clusters with calls that wait for a connection.
     waiting: BTreeSet<String>,
     /// The route in use.
@@ -55,6 +62,9 @@ impl Caller {
             requested: BTreeMap::new(),
             clusters: BTreeMap::new(),
             pending_route: BTreeMap::new(),
+            pending_announced: BTreeSet::new(),
+            named: BTreeSet::new(),
+            has_failed_calls: false,
             waiting: BTreeSet::new(),
             route: BTreeMap::new(),
             acked_revision: 0,
@@ -65,7 +75,9 @@ impl Caller {
                 caller.ask(Type::Cluster, BTreeSet::new());
                 caller.ask(Type::Listener, BTreeSet::new());
             }
-            ClientKind::Grpc => caller.ask(Type::Listener, BTreeSet::from(["catalog".to_owned()])),
+            ClientKind::Grpc | ClientKind::Go => {
+                caller.ask(Type::Listener, BTreeSet::from(["catalog".to_owned()]))
+            }
         }
         caller
     }
@@ -79,7 +91,12 @@ impl Caller {
         for (_, nonce) in self.last_response.values_mut() {
             nonce.clear();
         }
-        for (kind, names) in self.requested.clone() {
+        let mut requested = Vec::from_iter(self.requested.clone());
+        // grpc-go uses any order. This is the worst one.
+        if self.client_kind == ClientKind::Go {
+            requested.reverse();
+        }
+        for (kind, names) in requested {
             self.ask(kind, names);
         }
     }
@@ -179,7 +196,7 @@ impl Caller {
         self.requested.insert(kind, names.clone());
         self.requests.push_back(DiscoveryRequest {
             version_info,
-            node: Some(node()),
+            node: Some(node(self.client_kind)),
             resource_names: names.into_iter().collect(),
             type_url: kind.url().to_owned(),
             response_nonce,
@@ -254,11 +271,14 @@ impl Caller {
                 .virtual_hosts
                 .into_iter()
                 .flat_map(|host| host.routes);
-            let weighted = routes.filter_map(|route| route.route?.weighted_clusters);
-            let clusters = weighted.flat_map(|weighted| weighted.clusters);
-            let weights =
-                clusters.map(|cluster| (cluster.name, cluster.weight.unwrap_or_default()));
-            self.pending_route = weights.collect();
+            let mut splits = routes.filter_map(|route| {
+                let clusters = route.route?.weighted_clusters?.clusters.into_iter();
+                let weights =
+                    clusters.map(|cluster| (cluster.name, cluster.weight.unwrap_or_default()));
+                route.r#match?.headers.is_empty().then_some(weights)
+            });
+            self.pending_route = splits.next().into_iter().flatten().collect();
+            self.pending_announced = splits.flatten().map(|(name, _)| name).collect();
         }
     }
 
@@ -269,10 +289,18 @@ impl Caller {
             return;
         }
         let is_there = |name: &String| self.clusters.get(name).is_some_and(Option::is_some);
-        if self.pending_route.keys().all(is_there) {
+        let pending = self.pending_route.keys().chain(&self.pending_announced);
+        if pending.clone().all(is_there) {
+            let is_new = self
+                .pending_route
+                .keys()
+                .any(|name| !self.named.contains(name));
+            self.has_failed_calls |=
+                self.client_kind == ClientKind::Go && is_new && !self.route.is_empty();
             self.route = self.pending_route.clone();
+            self.named = pending.clone().cloned().collect();
         }
-        let names = self.route.keys().chain(self.pending_route.keys());
+        let names = self.named.iter().chain(pending);
         let names: BTreeSet<String> = names.chain(&self.waiting).cloned().collect();
         if !names.is_empty() {
             self.clusters.retain(|name, _| names.contains(name));
@@ -284,13 +312,19 @@ impl Caller {
 }
 
 /// The node of an Envoy at the edge. gRPC clients ignore the metadata.
-fn node() -> Node {
+fn node(client_kind: ClientKind) -> Node {
     let said = |kind| Value { kind: Some(kind) };
     let listen = said(Kind::StringValue("127.0.0.1:8080".to_owned()));
     let edge = Struct {
         fields: [("listen".to_owned(), listen)].into(),
     };
+    let program = if client_kind == ClientKind::Go {
+        "gRPC Go"
+    } else {
+        ""
+    };
     Node {
+        user_agent_name: program.to_owned(),
         id: "caller".to_owned(),
         metadata: Some(Struct {
             fields: [("trimtab".to_owned(), said(Kind::StructValue(edge)))].into(),
