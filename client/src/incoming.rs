@@ -44,8 +44,8 @@ use crate::open_files::{FILES, is_exhausted};
 
 mod open_connections;
 
-/// The time limit of a handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time limit of a handshake, as in gRPC clients. A JVM that has just started needs seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The maximum number of unfinished handshakes. They also use at most an eighth of the open files.
 /// Beyond it, the oldest handshake ends: it needs no certificate to begin.

@@ -113,7 +113,15 @@ pub(crate) async fn run(
                 in their certificates it must be a host";
             return Err(CliError::new(ExitCode::Refused, cause).hint(hint));
         }
-        Reader::Grpc => grpc::bootstrap(&node, &servers.target().await?, tls.as_ref()),
+        Reader::Grpc => {
+            if servers.0.len() > 1 {
+                context.output.warn(
+                    "gRPC in Go and Java cannot use several addresses, and fails all calls with this file. \
+                    For them, give one name for all replicas: --servers NAME:PORT",
+                );
+            }
+            grpc::bootstrap(&node, &servers.target().await?, tls.as_ref())
+        }
         Reader::Envoy => {
             tls.as_ref().map(Files::write_secrets).transpose()?;
             envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)

@@ -89,7 +89,7 @@ fn silent_connections_are_closed_to_admit_others() {
     let services = |timeout: &str| run(&["services", "--timeout", timeout, "--endpoints", address]);
     let refused = services("200ms");
     assert_eq!(refused.code, Some(6), "{}", refused.stderr);
-    let told = services("20s");
+    let told = services("60s");
     assert_eq!(told.code, Some(0), "{}", told.stderr);
     drop(silent);
 }
@@ -109,7 +109,7 @@ fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() 
     let _silent: Vec<TcpStream> = (0..96)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
-    // The timeout is shorter than the 5 seconds that a replica allows for a TLS handshake.
+    // The timeout is shorter than the 20 seconds that a replica allows for a TLS handshake.
     let flags = ["--tls", caller, "--endpoints", address, "--timeout", "3s"];
     let told = run(&[&["services"], &flags[..]].concat());
     assert_eq!(told.code, Some(0), "{}", told.stderr);

@@ -410,6 +410,10 @@ fn a_bootstrap_names_where_replicas_answer_xds() {
     );
 
     let edge = ["--for", "envoy", "--listen", "127.0.0.1:8080", "catalog"];
+    let warns = |line: &[&str]| registry.run(line).stderr.contains("Go and Java");
+    assert!(warns(&named));
+    assert!(!warns(&[&named[..], &edge].concat()));
+    assert!(!warns(&["xds", "bootstrap", "--servers", "registry:7080"]));
     let envoy = of(&edge);
     let wanted = json!({"services": ["catalog"], "listen": "127.0.0.1:8080"});
     assert_eq!(envoy["node"]["metadata"]["trimtab"], wanted);

@@ -34,7 +34,7 @@ const HANDSHAKE_BYTES: usize = 128 << 10;
 pub(crate) const HANDSHAKES_MIN: usize = 128;
 const HANDSHAKES_MAX: usize = 4_096;
 
-pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = GREETING_TIMEOUT;
 
 /// How long a new connection waits for the permit of an evicted one, whose task must run first.
 pub(crate) const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
@@ -68,8 +68,9 @@ pub(crate) fn handshakes_max(memory_limit: Option<usize>) -> usize {
 
 // === One connection ===
 
-/// Time for the HTTP/2 preface, or for the head of an HTTP/1.1 request.
-pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for the HTTP/2 preface, or for the head of an HTTP/1.1 request. gRPC clients allow a
+/// connection the same time. A JVM loads classes after it has connected, which can take seconds.
+pub(crate) const GREETING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Time between two HTTP/1.1 requests. Longer than the usual interval of Prometheus.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
