@@ -76,8 +76,8 @@ async fn accept(
         };
         targets.rotate_left(1);
         tokio::spawn(async move {
-            sleep(slowness.handshake).await;
             let mut server = TcpStream::connect(target).await?;
+            sleep(slowness.handshake).await;
             server.set_nodelay(true)?;
             let (from_client, to_client) = client.split();
             let (from_server, to_server) = server.split();

@@ -3,11 +3,11 @@
 
 mod dns;
 pub(crate) mod edge;
-pub(crate) mod grpcurl;
 mod ours;
 pub(crate) mod plain;
 pub(crate) mod probe;
 pub(crate) mod program;
+mod steady;
 
 use std::fmt;
 use std::path::Path;
@@ -36,8 +36,8 @@ pub(crate) enum Kind {
     Grpcio,
     /// gRPC for Node.js, written in JavaScript.
     GrpcJs,
-    /// gRPC for Go, in `grpcurl`. It has only a probe.
     GrpcGo,
+    GrpcJava,
     /// gRPC and HTTP/1.1 calls through an Envoy.
     Envoy,
     /// HTTP/1.1 calls to the addresses that `dig` returns.
@@ -60,19 +60,21 @@ pub(crate) struct Ground<'a> {
 
 impl Kind {
     /// The kinds that have a probe.
-    pub(crate) const CLIENTS: [Kind; 5] = [
+    pub(crate) const CLIENTS: [Kind; 6] = [
         Kind::Crate,
         Kind::Grpcio,
         Kind::GrpcJs,
         Kind::GrpcGo,
+        Kind::GrpcJava,
         Kind::Envoy,
     ];
 
-    pub(crate) const ALL: [Kind; 6] = [
+    pub(crate) const ALL: [Kind; 7] = [
         Kind::Crate,
         Kind::Grpcio,
         Kind::GrpcJs,
         Kind::GrpcGo,
+        Kind::GrpcJava,
         Kind::Envoy,
         Kind::Dns,
     ];
@@ -85,6 +87,7 @@ impl fmt::Display for Kind {
             Kind::Grpcio => "grpcio",
             Kind::GrpcJs => "grpc-js",
             Kind::GrpcGo => "grpc-go",
+            Kind::GrpcJava => "grpc-java",
             Kind::Envoy => "Envoy",
             Kind::Dns => "DNS",
         })
@@ -98,7 +101,7 @@ impl Caller {
             Kind::Crate => vec![Box::new(ours::start(&ground.registry.endpoints(), &calls))],
             Kind::Grpcio => vec![Box::new(program::grpcio(ground, &calls))],
             Kind::GrpcJs => vec![Box::new(program::grpc_js(ground, GRPC_JS_XDS, &calls))],
-            Kind::GrpcGo => panic!("grpc-go has only a probe"),
+            Kind::GrpcGo | Kind::GrpcJava => vec![Box::new(steady::start(kind, ground, &calls))],
             Kind::Envoy => {
                 let edge = Edge::start(ground, "edge");
                 // Each protocol gets half of the calls.

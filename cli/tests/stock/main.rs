@@ -1,5 +1,5 @@
-//! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, Envoy and `dig`. The
-//! client crate of Trimtab runs beside them.
+//! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy and
+//! `dig`. The client crate of Trimtab runs beside them.
 //!
 //! `cli/tests/stock/install` installs the clients. Scenarios add rows to the table in docs/xds.md.
 //! `TRIMTAB_BLESS=1` writes it.

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use trimtab_tests::address::unused_address;
 use trimtab_tests::process::{command, log_file};
+use trimtab_tests::proxy::{Proxy, Slowness};
 use trimtab_tests::replica_processes::ReplicaProcesses;
 use trimtab_tls::Role;
 use trimtab_tls::issue::Authority;
@@ -14,11 +15,12 @@ use trimtab_tls::issue::Authority;
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
 /// The replicas of one registry. Each replica also serves xDS and DNS.
-#[derive(Debug)]
 pub(crate) struct Registry {
     processes: ReplicaProcesses,
     running: BTreeSet<u64>,
     xds: BTreeMap<u64, String>,
+    /// A TCP load balancer for the xDS ports.
+    front: Option<Proxy>,
     dns: BTreeMap<u64, String>,
     directory: PathBuf,
     /// The directory with the certificate of the replicas. All commands use it too. Empty without
@@ -31,6 +33,9 @@ impl Registry {
     pub(crate) fn start(count: usize, directory: &Path) -> Self {
         let mut registry = Registry::new(count, directory);
         registry.start_those(&registry.ids());
+        if count > 1 {
+            registry.set_xds_front(Slowness::default());
+        }
         registry
     }
 
@@ -83,6 +88,7 @@ impl Registry {
             processes,
             running: BTreeSet::new(),
             xds: addresses(),
+            front: None,
             dns: addresses(),
             directory: directory.to_owned(),
             tls: PathBuf::new(),
@@ -129,6 +135,19 @@ impl Registry {
     /// The xDS address of the first running replica.
     pub(crate) fn xds(&self) -> String {
         self.xds[self.running.first().expect("a running replica")].clone()
+    }
+
+    /// Starts a load balancer for [`Registry::xds_front`].
+    pub(crate) fn set_xds_front(&mut self, slowness: Slowness) {
+        let replicas: Vec<&str> = self.xds.values().map(String::as_str).collect();
+        self.front = Some(Proxy::start_slow(&replicas, slowness));
+    }
+
+    /// One xDS address for all replicas. gRPC in Go and Java accepts no list.
+    pub(crate) fn xds_front(&self) -> String {
+        self.front
+            .as_ref()
+            .map_or_else(|| self.xds(), Proxy::address)
     }
 
     /// Runs a command of `trimtab`, and returns its stdout.

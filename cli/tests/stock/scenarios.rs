@@ -4,6 +4,7 @@ mod by_name;
 mod conformance;
 mod edge_hosts;
 mod faults;
+mod go_and_java;
 mod older;
 mod over_tls;
 mod plain_http;
@@ -47,6 +48,18 @@ pub(crate) const ALONE: &[Scenario] = &[
 /// Scenarios that wait more than they compute. They start in this order, so long ones come first.
 pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
+        name: "go_and_java_lose_no_call",
+        play: go_and_java::without_tls,
+    },
+    Scenario {
+        name: "go_and_java_use_a_renewed_certificate",
+        play: over_tls::renewal,
+    },
+    Scenario {
+        name: "tutorial_for_java_and_spring_boot",
+        play: tutorials::java,
+    },
+    Scenario {
         name: "official_protos_know_every_field_of_ours",
         play: protos::play,
     },
@@ -65,6 +78,18 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "expired_certificate_fails_new_connections_of_stock_clients",
         play: over_tls::expiry,
+    },
+    Scenario {
+        name: "go_and_java_lose_no_call_with_tls",
+        play: go_and_java::with_tls,
+    },
+    Scenario {
+        name: "java_that_is_slow_to_greet_connects",
+        play: go_and_java::slow_start,
+    },
+    Scenario {
+        name: "tutorial_for_go",
+        play: tutorials::go,
     },
     Scenario {
         name: "dark_release_is_called_by_its_name",

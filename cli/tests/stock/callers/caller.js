@@ -16,7 +16,7 @@ const BEHIND_MILLIS_MAX = 100;
 
 const [target, rate, xdsClient] = process.argv.slice(2);
 require(xdsClient).register();
-const client = new grpc.Client(target, grpc.credentials.createInsecure());
+const client = new grpc.Client(target, grpc.credentials.createInsecure(), { "grpc.client_idle_timeout_ms": 2 ** 31 - 1 });
 const bytes = (value) => value;
 
 let inFlight = 0;

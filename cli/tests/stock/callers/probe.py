@@ -18,7 +18,8 @@ target, *authority = sys.argv[1:]
 credentials = grpc.experimental.insecure_channel_credentials()
 if target.startswith("xds:"):
     credentials = grpc.xds_channel_credentials(credentials)
-channel = grpc.secure_channel(target, credentials, [("grpc.default_authority", name) for name in authority])
+options = [("grpc.client_idle_timeout_ms", 2**31 - 1)] + [("grpc.default_authority", name) for name in authority]
+channel = grpc.secure_channel(target, credentials, options)
 
 
 def begin(request):

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use serde::Serialize;
 use trimtab_tests::process::{Process, command, log_file};
 
-use crate::callers::grpcurl::Grpcurl;
 use crate::callers::ours::OnDemand;
-use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap};
+use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap, compiled_probe};
 use crate::callers::{Edge, Ground, Kind};
 use crate::calls::Call;
 use crate::instances::SERVICE;
@@ -50,7 +49,6 @@ enum Client {
     Ours(OnDemand),
     /// Reads a line of JSON for each request, and prints one for each completed call.
     Program(Process),
-    Grpcurl(Grpcurl),
 }
 
 impl Default for Setup<'_> {
@@ -98,9 +96,8 @@ impl Probe {
                 node.env("NODE_PATH", &ground.installs.node_path);
                 start(node, Some(bootstrap(ground, &name, &zone)))
             }
-            Kind::GrpcGo => {
-                let program = &ground.installs.grpcurl;
-                Client::Grpcurl(Grpcurl::new(program, ground, &name, setup))
+            Kind::GrpcGo | Kind::GrpcJava => {
+                start(compiled_probe(kind, ground, &name, setup), None)
             }
             Kind::Envoy => {
                 let flags = [&zone, setup.envoy_flags].concat();
@@ -159,7 +156,6 @@ impl Probe {
                 program.send_line(&serde_json::to_string(request).expect("JSON"));
                 Box::new(|| serde_json::from_str(&program.line()).expect("a call"))
             }
-            Client::Grpcurl(grpcurl) => Box::new(|| grpcurl.call(request)),
         }
     }
 }

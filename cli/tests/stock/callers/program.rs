@@ -1,15 +1,13 @@
-//! Callers that run as separate programs. Those in Python and JavaScript print a line of JSON for
-//! each call.
+//! Callers that run as separate programs. They print a line of JSON for each call.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use trimtab_tests::process::{Process, command};
 
-use crate::callers::grpcurl::Grpcurl;
-use crate::callers::probe::{Request, Setup};
-use crate::callers::{Ground, RATE};
-use crate::calls::{Call, Calls};
+use crate::callers::probe::Setup;
+use crate::callers::{Ground, Kind, RATE};
+use crate::calls::Calls;
 use crate::instances::SERVICE;
 
 /// The Python caller of `trimtab demo`.
@@ -19,6 +17,9 @@ const IMPATIENT: &str = concat!(
     "/tests/stock/callers/impatient.py"
 );
 const JAVA_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.js");
+
+/// With these options, a JVM that runs for a minute needs less CPU time.
+pub(crate) const JVM_OPTIONS: [&str; 2] = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"];
 
 /// The environment variable with the path of gRPC's bootstrap file.
 pub(super) const BOOTSTRAP_VARIABLE: &str = "GRPC_XDS_BOOTSTRAP";
@@ -38,10 +39,31 @@ pub(crate) fn grpc_js(ground: &Ground<'_>, xds_client: &str, calls: &Calls) -> P
     start(ground, &xds_client.replace('/', "-"), node, calls)
 }
 
-/// Makes one call through grpc-go 1.44.
-pub(crate) fn old_grpc_go(ground: &Ground<'_>) -> Call {
-    let program = &ground.installs.old_grpcurl;
-    Grpcurl::new(program, ground, "old-grpc-go", &Setup::default()).call(&Request::default())
+/// The probe for Go or Java.
+pub(super) fn compiled_probe(
+    kind: Kind,
+    ground: &Ground<'_>,
+    name: &str,
+    setup: &Setup<'_>,
+) -> Command {
+    let mut probe = if kind == Kind::GrpcGo {
+        command(ground.installs.go.join("probe"))
+    } else {
+        let mut java = command("java");
+        java.current_dir(&ground.installs.java);
+        java.args(JVM_OPTIONS)
+            .args(["-cp", "classes:lib/*", "Probe"]);
+        java
+    };
+    let flags = [
+        "--servers",
+        &ground.registry.xds_front(),
+        "--zone",
+        setup.zone,
+    ];
+    probe.arg(format!("xds:///{}", setup.target));
+    probe.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &flags));
+    probe
 }
 
 /// Starts the Python caller. `target` is an `xds:` name, an address for gRPC, or a URL for

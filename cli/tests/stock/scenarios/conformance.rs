@@ -16,15 +16,6 @@ use crate::installs::Installs;
 use crate::stage::{Stage, soon};
 use crate::table::{self, Cell};
 
-/// The kinds that can call at a steady rate.
-const STEADY: [Kind; 5] = [
-    Kind::Crate,
-    Kind::Grpcio,
-    Kind::GrpcJs,
-    Kind::Envoy,
-    Kind::Dns,
-];
-
 /// The number of switches, and the number of releases that are added and torn down.
 const TIMES: usize = 20;
 
@@ -41,7 +32,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     ] {
         stage.add(group, id);
     }
-    stage.call(&STEADY, installs);
+    stage.call(&Kind::ALL, installs);
     shares(&stage);
     // Stop the DNS caller. With it, the drain of each release would wait 5 seconds for the TTL of
     // earlier answers.
@@ -86,7 +77,11 @@ fn switches(stage: &Stage) {
             *latest = latest.max(last);
         }
     }
-    failures(&format!("failed in {TIMES} switches"), stage, began);
+    failures(
+        &format!("failed in {TIMES} switches"),
+        &stage.callers,
+        began,
+    );
     // A client may apply a change after its ack. There is no limit for this delay, so the check
     // always passes.
     let what = "last call to the old release after all have confirmed, at worst";
@@ -113,7 +108,7 @@ fn releases_come_and_go(stage: &mut Stage) {
     }
     failures(
         &format!("failed while {TIMES} releases came and went"),
-        stage,
+        &stage.callers,
         began,
     );
 }
@@ -143,7 +138,7 @@ fn draining(stage: &Stage) {
             call.instance.as_deref() == Some("v1-2")
         });
     }
-    failures("failed while an instance drained", stage, began);
+    failures("failed while an instance drained", &stage.callers, began);
     stage.console.adjust("v1-1", Adjustment::Undrain);
 }
 
@@ -179,7 +174,7 @@ fn replicas_die(stage: &mut Stage) {
     follow(stage, "v2");
     failures(
         "failed when the leader was killed and a release switched",
-        stage,
+        &stage.callers,
         began,
     );
 
@@ -190,7 +185,7 @@ fn replicas_die(stage: &mut Stage) {
         .expect("three replicas");
     stage.registry.kill(second);
     sleep(WITHOUT);
-    failures("failed without a quorum", stage, began);
+    failures("failed without a quorum", &stage.callers, began);
 
     let began = now();
     for id in &all {
@@ -202,7 +197,7 @@ fn replicas_die(stage: &mut Stage) {
     follow(stage, "v1");
     failures(
         "failed when the whole registry was gone, came back and switched",
-        stage,
+        &stage.callers,
         began,
     );
 }
@@ -247,8 +242,8 @@ fn share_cell(calls: &[Call], share: f64, is_hit: impl Fn(&Call) -> bool) -> Cel
 }
 
 /// Checks that no call has failed since `began`. The cells contain the number of failed calls.
-fn failures(what: &str, stage: &Stage, began: f64) {
-    table::row(what, &stage.callers, |caller| {
+pub(super) fn failures(what: &str, callers: &[Caller], began: f64) {
+    table::row(what, callers, |caller| {
         let failed = caller.calls.failures_since(began);
         let all = caller.calls.since(began).len();
         let first = failed.iter().find_map(|call| call.error.as_ref());

@@ -1,5 +1,4 @@
-//! Older gRPC clients also follow the weights: grpc-go 1.44 in `grpcurl`, and two versions of
-//! grpc-js-xds.
+//! Both versions of grpc-js-xds follow the weights.
 
 use std::path::Path;
 
@@ -13,10 +12,6 @@ use crate::stage::Stage;
 
 /// The number of calls that are checked for each version of the Node.js client.
 const CALLS: usize = 1_000;
-
-/// The number of calls through grpc-go. Each call starts a process, so the number is small. It is
-/// enough to detect that a release with 50% gets no call.
-const CALLS_OF_GO: u64 = 30;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let mut stage = Stage::new(directory);
@@ -38,9 +33,4 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         println!("  {client}: {hits} of {CALLS} to v2");
         assert!(is_plausible(hits as u64, CALLS as u64, 0.5), "{client}");
     }
-    let answers = (0..CALLS_OF_GO).map(|_| program::old_grpc_go(&ground));
-    let answers = answers.inspect(|answer| assert_eq!(answer.error, None));
-    let hits = answers.filter(|answer| answer.is_to("v2")).count() as u64;
-    println!("  grpc-go: {hits} of {CALLS_OF_GO} to v2");
-    assert!(is_plausible(hits, CALLS_OF_GO, 0.5));
 }

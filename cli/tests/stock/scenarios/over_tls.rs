@@ -3,9 +3,11 @@
 
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, thread};
 
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command, log_file};
+use trimtab_tls::credentials::{CERTIFICATE_FILE, KEY_FILE};
 
 use crate::callers::probe::{Probe, Request, Setup};
 use crate::callers::{Ground, Kind};
@@ -18,9 +20,6 @@ use crate::table::{self, Cell};
 const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py");
 const CALLS: usize = 20;
 const WITH_TLS: &str = "with-tls";
-
-/// `grpcurl` does not use the xDS credentials of grpc-go, so it cannot call instances with TLS.
-const CALL_WITH_TLS: [Kind; 4] = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
 /// The time until a certificate expires. The instance and its first callers must start in this
 /// time, also on a busy machine. A wait may take at most 60 seconds.
@@ -35,16 +34,16 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     };
     let catalog = registry.certificate("service/catalog");
     let _without_tls = start_server(&ground, "v1", &catalog, None);
-    let mut probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
     table::row("TLS to the registry", &probes, |probe| {
         let has_answer = probe.call(&Request::default()).error.is_none();
         let text = match probe.kind {
             Kind::GrpcJs => "with [one file](xds/node.md#use-tls)",
+            Kind::GrpcJava => "with [one file](xds/java.md#use-tls)",
             _ => "yes",
         };
         Cell::judged(text.to_owned(), has_answer)
     });
-    probes.retain(|probe| CALL_WITH_TLS.contains(&probe.kind));
 
     // While a service changes to TLS, a release has instances with TLS and without TLS.
     let _with_tls = start_instance(&ground, SERVICE, &catalog);
@@ -69,7 +68,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         envoy_flags: &["--group-names"],
         ..Setup::default()
     };
-    let by_name = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    let by_name = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
     let what = "TLS: a call to an instance with another identity";
     table::row(what, &by_name, |probe| {
         let is_refused = probe.call(&Request::default()).error.is_some();
@@ -101,7 +100,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         target: "cart",
         ..Setup::default()
     };
-    let connected = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    let connected = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
     for probe in &connected {
         assert_eq!(probe.call(&Request::default()).error, None);
     }
@@ -117,7 +116,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         failed(&calls, expected)
     });
     drop(connected);
-    let probes = Probe::start_each(&CALL_WITH_TLS, &ground, &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
     table::row("TLS: the same, of a new caller", &probes, |probe| {
         let expected = if probe.kind == Kind::Crate { 0 } else { CALLS };
         let calls = probe.concurrent_calls(CALLS, CALLS, &Request::default());
@@ -131,9 +130,47 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         registry: &registry,
         directory,
     };
-    let probes = Probe::start_each(&CALL_WITH_TLS, &ground, &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
     let what =
         "TLS: failed after a start with an expired certificate, if the instance uses the crate";
+    table::row(what, &probes, |probe| {
+        failed(&probe.calls(CALLS, &Request::default()), 0)
+    });
+}
+
+/// The certificate of the callers is replaced. The new one has another identity, so the status shows
+/// which one a caller uses.
+pub(crate) fn renewal(installs: &Installs, directory: &Path) {
+    let mut registry = Registry::start_secure(directory);
+    let [catalog, first, renewed] = ["service/catalog", "service/first", "service/renewed"]
+        .map(|role| registry.certificate(role));
+    let of_replica = std::mem::replace(&mut registry.tls, first.clone());
+    let ground = Ground {
+        installs,
+        registry: &registry,
+        directory,
+    };
+    let _instance = start_instance(&ground, SERVICE, &catalog);
+    let probes = Probe::start_each(&[Kind::GrpcGo, Kind::GrpcJava], &ground, &Setup::default());
+    for probe in &probes {
+        assert_eq!(probe.call(&Request::default()).error, None);
+    }
+    for file in [CERTIFICATE_FILE, KEY_FILE] {
+        fs::rename(renewed.join(file), first.join(file)).expect("renamed");
+    }
+    // The clients read the files each minute. Only a new connection shows the result.
+    thread::sleep(Duration::from_secs(60));
+    registry.tls = of_replica;
+    wait_until("both callers to use the new certificate", || {
+        registry.kill(1);
+        registry.start_those(&[1]);
+        let status = wait_until("both callers", || {
+            let status = registry.print(&["status", SERVICE, "--output", "json"]);
+            (status.contains("gRPC Go") && status.contains("gRPC Java")).then_some(status)
+        });
+        (status.contains("service/renewed") && !status.contains("service/first")).then_some(())
+    });
+    let what = "TLS: failed after the caller connected with a renewed certificate";
     table::row(what, &probes, |probe| {
         failed(&probe.calls(CALLS, &Request::default()), 0)
     });

@@ -16,9 +16,6 @@ use crate::instances::SERVICE;
 use crate::stage::Stage;
 use crate::table::{self, Cell};
 
-/// The clients that keep their state between calls.
-const LASTING: [Kind; 4] = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
-
 /// The number of calls from which a share is measured.
 const CALLS: usize = 300;
 
@@ -30,12 +27,20 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
     for id in ["v1-1", "v1-2", "v1-3"] {
         stage.add("v1", id);
     }
-    let probes = Probe::start_each(&LASTING, &stage.ground(installs), &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &Setup::default());
     for probe in &probes {
         until_called(probe, "v1-3");
     }
     stage.instances.set_faults("v1-3", "--fail 100%");
     table::row("one of 3 instances fails each call", &probes, |probe| {
+        if probe.kind == Kind::GrpcJava {
+            let policy = stage.registry.print(&["policy", SERVICE]);
+            assert!(
+                policy.contains("its outlier detection loses calls"),
+                "{policy}"
+            );
+            return Cell::cannot("[no ejection](xds/java.md#no-ejection)");
+        }
         wait_until("a failed call", || probe.call(&Request::default()).error);
         let begun = Instant::now();
         let seconds = wait_until("the ejection", || {
@@ -70,7 +75,7 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
         zone: "a",
         ..Setup::default()
     };
-    let mut probes = Probe::start_each(&LASTING, &stage.ground(installs), &setup);
+    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &setup);
     for probe in &probes {
         until_called(probe, "b-1");
     }
@@ -84,6 +89,7 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
         let name = match probe.kind {
             Kind::Grpcio => "Python",
             Kind::GrpcJs => "Node",
+            Kind::GrpcJava => "Java",
             _ => {
                 until_called(probe, "slow");
                 let calls = probe.concurrent_calls(CALLS, 8, &Request::default());
@@ -97,8 +103,6 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
     });
 
     set(&stage, "--prefer-zone on --balancing round-robin");
-    // Last, because `--wait` also waits for the processes of `grpcurl` that have ended.
-    probes.push(Probe::start(Kind::GrpcGo, &stage.ground(installs), &setup));
     zones(&probes);
 }
 
@@ -107,7 +111,7 @@ pub(crate) fn ramps(installs: &Installs, directory: &Path) {
     for (group, id) in [("v1", "v1-1"), ("v2", "v2-1"), ("v3", "v3-1")] {
         stage.add(group, id);
     }
-    let probes = Probe::start_each(&LASTING, &stage.ground(installs), &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &stage.ground(installs), &Setup::default());
     for probe in &probes {
         until_called(probe, "v1-1");
     }
@@ -153,8 +157,6 @@ fn zones(probes: &[Probe]) {
     });
 }
 
-/// `grpcurl` cannot take part. It waits for a connection before its call, but a ring hash connects
-/// only for a call.
 fn hashing(stage: &Stage, probes: &[Probe]) {
     set(stage, "--balancing consistent-hash");
     table::row(

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use trimtab_proto::v1::Rule;
 use trimtab_tests::eventually::wait_until;
 
+use crate::callers::Kind;
 use crate::callers::probe::{Probe, Request, Setup};
-use crate::callers::{Kind, program};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::stage::Stage;
@@ -36,20 +36,16 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         stage.add(group, group);
     }
     let ground = stage.ground(installs);
-    let lasting = [Kind::Crate, Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
-    let mut probes = Probe::start_each(&lasting, &ground, &Setup::default());
+    let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
     no_call_is_lost(&stage, &probes, &vectors.rules);
 
     stage.console.set_rules(vectors.rules.clone());
     let longest = format!("{}={}", "n".repeat(64), "v.".repeat(128));
     route(&stage, &["--cookie", &longest, "--to", "v2"]);
     route(&stage, &["--header", "x-spare", "--to", "v3", "--fallback"]);
-    // It comes last: after each of its processes, `--wait` waits for it to return.
-    probes.push(Probe::start(Kind::GrpcGo, &ground, &Setup::default()));
     table::row("test vectors of rules that pass", &probes, |probe| {
         judge(probe, &vectors.requests)
     });
-    assert!(program::old_grpc_go(&ground).is_to("v1"));
     wait_until("calls by rule, apart from the shares", || {
         let status = stage.console.status()?;
         let group = status.group("v3")?;
@@ -62,9 +58,6 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     table::row(what, &probes, |probe| {
         let call = |header| probe.call(&Request::with_header(header, "1"));
         wait_until("the fallback", || call("x-spare").is_to("v1").then_some(()));
-        if probe.kind == Kind::GrpcGo {
-            return Cell::cannot("1.61 fails the call only at its deadline");
-        }
         let strict = wait_until("the drain", || {
             Some(call("x-beta")).filter(|call| !call.is_to("v3"))
         });
@@ -107,10 +100,8 @@ fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {
 }
 
 fn judge(probe: &Probe, vectors: &[Vector]) -> Cell {
-    // grpcurl calls only methods that it knows.
-    let can_send = |vector: &&Vector| probe.kind != Kind::GrpcGo || vector.path == vectors[0].path;
     let (mut passed, mut all) = (0, 0);
-    for vector in vectors.iter().filter(can_send) {
+    for vector in vectors {
         let call = probe.call(&Request {
             headers: vector.headers.clone(),
             path: (vector.path != vectors[0].path).then(|| vector.path.clone()),

@@ -1,16 +1,18 @@
-//! Runs the code blocks of docs/tutorial.md and docs/xds/chain.md, for Python and for Node.js.
+//! Runs the code blocks of docs/tutorial.md, and of the tutorials in docs/xds.
 //!
 //! | first line of a block | use |
 //! |---|---|
 //! | `sh`, and `sh python` or `sh node` | runs in one shell |
 //! | `sh install` | is skipped: the packages are installed |
+//! | `sh example` | is skipped: it is no step |
 //! | `text` | the output of the block before it |
-//! | `python FILE`, `js FILE` | is saved as FILE |
+//! | `LANGUAGE FILE` | is saved as FILE |
 //!
 //! The only change is the host: each run has its own loopback address.
 
 use std::fmt::Write;
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::thread;
@@ -21,6 +23,7 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{command, log_file};
 
+use crate::callers::program::JVM_OPTIONS;
 use crate::installs::Installs;
 use crate::registry::TRIMTAB;
 
@@ -35,17 +38,31 @@ pub(crate) fn chain(installs: &Installs, directory: &Path) {
     follow_in_each_language("xds/chain.md", installs, directory);
 }
 
+pub(crate) fn go(installs: &Installs, directory: &Path) {
+    for file in ["go.mod", "go.sum"] {
+        fs::copy(installs.go.join(file), directory.join(file)).expect("copied");
+    }
+    follow("xds/go.md", "go", installs, directory);
+}
+
+pub(crate) fn java(installs: &Installs, directory: &Path) {
+    fs::create_dir(directory.join("spring")).expect("a directory");
+    for libraries in ["lib", "spring/lib"] {
+        symlink(installs.java.join(libraries), directory.join(libraries)).expect("a link");
+    }
+    follow("xds/java.md", "java", installs, directory);
+}
+
 fn follow_in_each_language(name: &str, installs: &Installs, directory: &Path) {
-    let page = &fs::read_to_string(Path::new(DOCS).join(name)).expect("a page");
     thread::scope(|scope| {
         for language in ["python", "node"] {
-            scope.spawn(move || follow(page, language, installs, &directory.join(language)));
+            scope.spawn(move || follow(name, language, installs, &directory.join(language)));
         }
     });
 }
 
-fn follow(page: &str, language: &str, installs: &Installs, directory: &Path) {
-    fs::create_dir(directory).expect("a directory");
+fn follow(name: &str, language: &str, installs: &Installs, directory: &Path) {
+    let page = fs::read_to_string(Path::new(DOCS).join(name)).expect("a page");
     let page = page.replace("127.0.0.1", &unused_address().ip().to_string());
     let mut script = String::new();
     let mut outputs = Vec::new();
@@ -59,7 +76,11 @@ fn follow(page: &str, language: &str, installs: &Installs, directory: &Path) {
             }
             ("sh", _) => {}
             ("text", _) => outputs.push((directory.join(&last_output), text)),
-            (_, file) => fs::write(directory.join(file), text).expect("written"),
+            (_, file) => {
+                let path = directory.join(file);
+                fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+                fs::write(path, text).expect("written");
+            }
         }
     }
     run(&script, installs, directory);
@@ -78,6 +99,9 @@ fn run(script: &str, installs: &Installs, directory: &Path) {
     let mut shell = command("sh");
     shell.args(["-euxc", script]).current_dir(directory);
     shell.env("PATH", format!("{trimtab}:{python}:{path}"));
+    shell.env("JAVA_TOOL_OPTIONS", JVM_OPTIONS.join(" "));
+    // The directory is in the Git tree of Trimtab.
+    shell.env("GOFLAGS", "-buildvcs=false");
     shell.env("NODE_PATH", &installs.node_path);
     shell.stderr(log_file("shell", directory)).process_group(0);
     let mut shell = shell.spawn().expect("sh starts");

@@ -10,7 +10,13 @@ use crate::calls::now;
 use crate::installs::Installs;
 use crate::stage::Stage;
 
-const STOCK: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
+const STOCK: [Kind; 5] = [
+    Kind::Grpcio,
+    Kind::GrpcJs,
+    Kind::GrpcGo,
+    Kind::GrpcJava,
+    Kind::Envoy,
+];
 
 /// The number of calls in 15 s. In this time, the remaining replica closes its xDS port and opens
 /// it again.

@@ -50,7 +50,7 @@ class Stream:
         protos = ["-import-path", ROOT / "proto", "-proto", "trimtab/v1/source_service.proto"]
         flags = [*files, *protos, "-max-time", "60", "-d", "@"]
         self.process = start(
-            "grpcurl", [ROOT / "target/clients/go/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"]
+            "grpcurl", [ROOT / "target/kubernetes/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"]
         )
         run.cleanup.callback(self.process.kill)
         self.send({"open": {"source": source, "process": "acceptance"}})

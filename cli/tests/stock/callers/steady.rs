@@ -1,0 +1,66 @@
+//! Lets the probe for Go or Java call at a steady rate.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use trimtab_tests::eventually::{PATIENCE, wait_at_most};
+use trimtab_tests::process::Process;
+
+use crate::callers::probe::{Request, Setup};
+use crate::callers::{Ground, Kind, RATE, program};
+use crate::calls::Calls;
+
+const IN_FLIGHT_MAX: usize = 256;
+
+/// A running caller. When this is dropped, it waits for its calls, and panics if one does not end.
+pub(super) struct Steady {
+    kind: Kind,
+    in_flight: Arc<AtomicUsize>,
+    stop: Sender<()>,
+    thread: Option<JoinHandle<Process>>,
+}
+
+pub(super) fn start(kind: Kind, ground: &Ground<'_>, calls: &Calls) -> Steady {
+    let name = kind.to_string();
+    let probe = program::compiled_probe(kind, ground, &name, &Setup::default());
+    let in_flight = Arc::new(AtomicUsize::new(0));
+    let (calls, count) = (calls.clone(), Arc::clone(&in_flight));
+    let probe = Process::start(&name, probe, ground.directory, move |line| {
+        calls.note(serde_json::from_str(&line).expect("a call"));
+        count.fetch_sub(1, Ordering::SeqCst);
+    });
+    let (stop, stopped) = channel();
+    let count = Arc::clone(&in_flight);
+    let thread = thread::spawn(move || {
+        let request = serde_json::to_string(&Request::default()).expect("JSON");
+        let pause = Duration::from_secs(1) / RATE;
+        while stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            if count.load(Ordering::SeqCst) < IN_FLIGHT_MAX {
+                count.fetch_add(1, Ordering::SeqCst);
+                probe.send_line(&request);
+            }
+        }
+        probe
+    });
+    Steady {
+        kind,
+        in_flight,
+        stop,
+        thread: Some(thread),
+    }
+}
+
+impl Drop for Steady {
+    fn drop(&mut self) {
+        let _has_ended = self.stop.send(());
+        let _probe = self.thread.take().map(JoinHandle::join);
+        if !thread::panicking() {
+            let in_flight = || self.in_flight.load(Ordering::SeqCst);
+            wait_at_most(PATIENCE, || (in_flight() == 0).then_some(()));
+            assert_eq!(in_flight(), 0, "calls of {} did not end", self.kind);
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Go and Java lose no call while releases change. Their faults are races, so these scenarios share
+//! the cores with others.
+
+use std::path::Path;
+use std::time::Duration;
+
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::process::{Process, command, log_file};
+use trimtab_tests::proxy::Slowness;
+
+use crate::callers::{Caller, Ground, Kind};
+use crate::calls::{Call, now};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::registry::{Registry, TRIMTAB};
+use crate::scenarios::conformance::failures;
+use crate::stage::Stage;
+
+const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
+
+/// The calls of each caller after each change. 20 releases have 140 changes.
+const CALLS: usize = 75;
+
+pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
+    let registry = Registry::start(1, directory);
+    let ground = Ground {
+        installs,
+        registry: &registry,
+        directory,
+    };
+    let what = "failed in 20 rules, canaries, switches, drains and rollbacks";
+    try_releases(what, &ground, 20, Path::new(""));
+}
+
+pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
+    let registry = Registry::start_secure(directory);
+    let ground = Ground {
+        installs,
+        registry: &registry,
+        directory,
+    };
+    let what = "TLS: failed in 5 rules, canaries, switches, drains and rollbacks";
+    try_releases(what, &ground, 5, &registry.certificate("service/catalog"));
+}
+
+/// The first bytes of a caller arrive long after it has connected, as from a JVM without CPU time.
+pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    stage.add("v1", "v1-1");
+    stage.registry.set_xds_front(Slowness {
+        handshake: Duration::from_secs(8),
+        bytes_per_second: None,
+    });
+    stage.call(&[Kind::GrpcJava], installs);
+    wait_until("the report of these calls", || {
+        (stage.console.status()?.group("v1")?.calls > 0).then_some(())
+    });
+}
+
+/// `tls`: the certificate of the instances, or an empty path.
+fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
+    let mut instances = Vec::from(start_release(ground, "v0", tls));
+    let installs = &Installs {
+        go: ground.installs.go_1_85.clone(),
+        ..ground.installs.clone()
+    };
+    let older_go = Caller::start(
+        Kind::GrpcGo,
+        &Ground {
+            installs,
+            ..*ground
+        },
+    );
+    let callers = KINDS.map(|kind| Caller::start(kind, ground));
+    let follow = |what: &str, is_wanted: &dyn Fn(&Call) -> bool| {
+        let since = now();
+        for caller in callers.iter().chain([&older_go]) {
+            wait_until(&format!("{} to follow {what}", caller.kind), || {
+                let newest = caller.calls.newest(CALLS, since)?;
+                newest.iter().all(is_wanted).then_some(())
+            });
+        }
+    };
+    let change = |line: &str, is_wanted: &dyn Fn(&Call) -> bool| {
+        ground
+            .registry
+            .print(&Vec::from_iter(line.split(' ').chain(["--wait"])));
+        follow(line, is_wanted);
+    };
+    let is_old = |call: &Call| call.is_to("v0");
+    follow("the first route", &is_old);
+    for group in (1..=releases).map(|number| format!("v{number}")) {
+        instances.extend(start_release(ground, &group, tls));
+        let is_new = |call: &Call| call.is_to(&group);
+        let is_second = |call: &Call| call.instance == Some(format!("{group}-2"));
+        change(
+            &format!("route catalog --path-prefix /trimtab --to {group}"),
+            &is_new,
+        );
+        change("route catalog --clear", &is_old);
+        change(&format!("canary catalog {group} --share 1%"), &|_| true);
+        change("switch catalog v0", &is_old);
+        change(&format!("switch catalog {group}"), &is_new);
+        change(&format!("instance drain catalog {group}-1"), &is_second);
+        change("rollback catalog", &is_old);
+    }
+    failures(what, &callers, 0.0);
+    let failed = older_go.calls.failures_since(0.0);
+    assert_eq!(failed.len(), 0, "grpc-go 1.85: {:?}", failed.first());
+}
+
+/// Starts two instances, and waits until they are registered.
+fn start_release(ground: &Ground<'_>, group: &str, tls: &Path) -> [Process; 2] {
+    [1, 2].map(|number| {
+        let id = format!("{group}-{number}");
+        let mut instance = command(TRIMTAB);
+        instance
+            .args(["demo", "server", SERVICE, group, &id, "--tls"])
+            .arg(tls);
+        instance.args(["--endpoints", &ground.registry.endpoints()]);
+        instance.stderr(log_file(&id, ground.directory));
+        let instance = Process::start_with_lines(&id, instance);
+        instance.line();
+        instance
+    })
+}
