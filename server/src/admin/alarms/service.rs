@@ -42,10 +42,11 @@ pub(in crate::admin) fn alarms(
     alarms.extend(address_conflicts::alarms(&stored.conflicts, &stored.claims));
     let contested = details.contested_ids.iter();
     alarms.extend(contested.map(|(id, registrations)| instances::contested_id(id, *registrations)));
+    // Otherwise the calls of the groups are from different seconds, and cannot be compared.
     if follows_route && details.settles_within.is_zero() {
         alarms.extend(Calls::shares(view, load));
+        alarms.extend(Calls::of(view, &load.groups).slowness());
     }
-    alarms.extend(Calls::of(view, &load.groups).slowness());
     alarms.extend(
         groups
             .iter()
