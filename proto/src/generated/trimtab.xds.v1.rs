@@ -202,6 +202,8 @@ pub struct DirectResponseAction {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RouteMatch {
+    #[prost(message, optional, tag = "4")]
+    pub case_sensitive: ::core::option::Option<bool>,
     #[prost(message, repeated, tag = "6")]
     pub headers: ::prost::alloc::vec::Vec<HeaderMatcher>,
     #[prost(oneof = "route_match::PathSpecifier", tags = "1")]

@@ -60,6 +60,7 @@ pub(super) fn header(name: &str, value: HeaderMatchSpecifier) -> RouteMatch {
 fn path_prefix(prefix: &str) -> RouteMatch {
     RouteMatch {
         path_specifier: Some(PathSpecifier::Prefix(prefix.to_owned())),
+        case_sensitive: (!prefix.is_empty()).then_some(true),
         headers: Vec::new(),
     }
 }
