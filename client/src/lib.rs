@@ -51,7 +51,8 @@
 //! # struct Items;
 //! # #[tonic::async_trait]
 //! # impl Catalog for Items {
-//! #     async fn get_item(&self, _: Request<GetItemRequest>) -> Result<Response<GetItemResponse>, Status> {
+//! #     async fn get_item(&self, _: Request<GetItemRequest>) -> Result<Response<GetItemResponse>,
+//! Status> {
 //! #         Ok(Response::new(GetItemResponse::default()))
 //! #     }
 //! # }

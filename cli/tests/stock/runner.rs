@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::LazyLock;
+use std::thread;
 use std::time::Instant;
 
 use libtest_mimic::{Arguments, Failed, Trial};
@@ -57,9 +58,16 @@ fn play(scenario: &Scenario) -> Result<(), Failed> {
     let _absent = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory)?;
     println!("{name}: logs are in {}", directory.display());
-    time_limit::restart(name);
     let begun = Instant::now();
-    (scenario.play)(installs, &directory);
+    // The time limit ends with this thread. So it does not include the wait for the next scenario.
+    let played = thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            time_limit::restart(name);
+            (scenario.play)(installs, &directory);
+        });
+        thread.join()
+    });
+    played.map_err(|_| "the scenario panicked")?;
     println!("{name}: took {:.1?}", begun.elapsed());
     Ok(())
 }

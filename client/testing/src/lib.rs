@@ -26,8 +26,8 @@
 //! assert_eq!(picker.pick().await?.instance_id(), "i1");
 //!
 //! // The caller acknowledges the revision.
-//! let acked = registry.until("the ack", |clients| clients.acknowledged("catalog") == Some(revision));
-//! assert_eq!(acked.await?.callers.len(), 1);
+//! let acked = registry.until("the ack", |clients| clients.acknowledged("catalog") ==
+//! Some(revision)); assert_eq!(acked.await?.callers.len(), 1);
 //!
 //! // Calls continue without the registry.
 //! registry.stop().await;

@@ -138,8 +138,8 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     });
 }
 
-/// The certificate of the callers is replaced. The new one has another identity, so the status shows
-/// which one a caller uses.
+/// The certificate of the callers is replaced. The new one has another identity, so the status
+/// shows which one a caller uses.
 pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     let mut registry = Registry::start_secure(directory);
     let [catalog, first, renewed] = ["service/catalog", "service/first", "service/renewed"]
@@ -164,11 +164,18 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     wait_until("both callers to use the new certificate", || {
         registry.kill(1);
         registry.start_those(&[1]);
-        let status = wait_until("both callers", || {
+        let callers = wait_until("both callers", || {
             let status = registry.print(&["status", SERVICE, "--output", "json"]);
-            (status.contains("gRPC Go") && status.contains("gRPC Java")).then_some(status)
+            let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+            status["stock_callers"]
+                .as_array()
+                .filter(|callers| callers.len() == 2)
+                .cloned()
         });
-        (status.contains("service/renewed") && !status.contains("service/first")).then_some(())
+        let mut names = callers.iter().map(|caller| caller["name"].to_string());
+        names
+            .all(|name| name.contains("service/renewed"))
+            .then_some(())
     });
     let what = "TLS: failed after the caller connected with a renewed certificate";
     table::row(what, &probes, |probe| {

@@ -34,10 +34,15 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
     stage.instances.set_faults("v1-3", "--fail 100%");
     table::row("one of 3 instances fails each call", &probes, |probe| {
         if probe.kind == Kind::GrpcJava {
-            let policy = stage.registry.print(&["policy", SERVICE]);
+            let mut unsupported = stage
+                .console
+                .status()
+                .expect("a status")
+                .unsupported
+                .into_iter();
             assert!(
-                policy.contains("its outlier detection loses calls"),
-                "{policy}"
+                unsupported
+                    .any(|found| found.setting == "eject-after" && found.kind.contains("Java"))
             );
             return Cell::cannot("[no ejection](xds/java.md#no-ejection)");
         }
@@ -82,7 +87,8 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
     hashing(&stage, &probes);
     changes_lose_no_call(&stage, &probes);
 
-    let slow = ["--latency", "300ms"];
+    // grpc-go compares only the instances of one zone.
+    let slow = ["--latency", "300ms", "--zone", "b"];
     stage.instances.start(&stage.console, "v1", "slow", &slow);
     let status = stage.console.status().expect("a status");
     table::row("least-loaded: calls to 1 slow of 5", &probes, |probe| {
