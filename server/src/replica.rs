@@ -3,6 +3,7 @@
 pub mod context;
 pub mod errors;
 pub mod event_dispatch;
+mod load_poll;
 pub mod pressure_level;
 pub mod server_state;
 pub mod size_quota;

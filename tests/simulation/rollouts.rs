@@ -6,11 +6,11 @@ mod requests;
 
 use std::time::Duration;
 
+use trimtab_load::load::Load;
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::route::WHOLE;
-use trimtab_server::load::group_load::Load;
 use trimtab_server::load::reports::Subject;
 
 pub(crate) use self::checks::RolloutLedger;

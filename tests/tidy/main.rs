@@ -111,7 +111,17 @@ fn neither_protoc_nor_rust_protobuf_is_needed() {
 fn crates_without_io_depend_on_data_alone() {
     let registry = ["arcstr", "imbl", "prost", "thiserror"];
     assert_eq!(dependencies("server/registry"), registry);
-    let rollout = ["prost", "prost-types", "trimtab-proto", "trimtab-registry"];
+    assert_eq!(
+        dependencies("server/load"),
+        ["trimtab-proto", "trimtab-registry"]
+    );
+    let rollout = [
+        "prost",
+        "prost-types",
+        "trimtab-load",
+        "trimtab-proto",
+        "trimtab-registry",
+    ];
     assert_eq!(dependencies("server/rollout"), rollout);
     let client_core = [
         "bytes",

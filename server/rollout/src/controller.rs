@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message as _;
+use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -16,7 +17,7 @@ use trimtab_registry::state::Registry;
 use crate::checkpoint::{finding_to_wire, stored_checkpoint};
 use crate::judge::Judge;
 use crate::sample::Sample;
-use crate::sampler::{Poll, Sampler};
+use crate::sampler::Sampler;
 use crate::step::{MINUTE, interval_seconds, intervals_of};
 
 /// The time between two calls of [`Controller::tick`]. It may be longer, but not shorter.

@@ -19,5 +19,4 @@ pub use checkpoint::{cause_to_wire, stored_checkpoint};
 pub use controller::{Controller, Decision, TICK};
 pub use judge::Judge;
 pub use sample::{Failures, Sample};
-pub use sampler::Poll;
 pub use step::{Step, interval};

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tonic::Status;
+use trimtab_load::load::Load;
+use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{
     DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, StockCaller,
@@ -25,10 +27,7 @@ use crate::admin::{callers_behind, health, unsupported_settings};
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
-use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
-use crate::load::group_load::Load;
 use crate::raft::transport::requests::ASK_TIMEOUT;
-use crate::replica::context::Context;
 use crate::replica::errors::from_invalid;
 
 const STOCK_CALLERS_MAX: usize = 100;
@@ -80,13 +79,10 @@ impl Admin {
 
     /// The recent calls to some services, from the replicas that answer `within` this time.
     pub(super) async fn load(&self, services: &[ServiceName], within: Duration) -> ClusterLoad {
-        let Context {
-            reports,
-            started,
-            peers,
-            ..
-        } = &self.context;
-        ClusterLoad::collect(reports, *started, peers, services, within).await
+        self.context
+            .poll_load(Some(services), within)
+            .await
+            .recent()
     }
 
     /// The parts of a service's state that are not in its view.

@@ -3,15 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_load::faulty_instances::Diagnosis;
+use trimtab_load::load::{Called, Load};
+use trimtab_load::rate::{FAILED_MIN, Fault};
+use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::view::ServiceView;
 
 use crate::admin::alarms;
-use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
-use crate::load::faulty_instances::Diagnosis;
-use crate::load::group_load::{Called, Load};
-use crate::load::release_comparison::{FAILED_MIN, Fault};
 
 /// Whether any release has enough faults for a refusal or a warning.
 pub(crate) fn has_faults(load: &ClusterLoad) -> bool {

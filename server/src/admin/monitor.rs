@@ -8,15 +8,13 @@ use arc_swap::ArcSwapOption;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
-use trimtab_proto::internal::v1::LoadRequest;
+use trimtab_load::history::History;
 use trimtab_proto::v1::{DescribeResponse, LoadHistory};
 use trimtab_registry::name::ServiceName;
 
 use self::alarm_times::AlarmTimes;
 use crate::admin::Admin;
 use crate::admin::overview::Survey;
-use crate::load::history::History;
-use crate::raft::transport::requests::Client;
 
 mod alarm_times;
 
@@ -61,25 +59,12 @@ impl Admin {
     pub(crate) async fn record_load(self) {
         let context = &self.context;
         loop {
-            let request = LoadRequest {
-                cluster_id: context.peers.own().cluster_id,
-                services: Vec::new(),
-                all_groups: true,
-            };
-            let call = |mut client: Client| {
-                let request = request.clone();
-                async move { client.load(request).await }
-            };
             let now_ms = context.now_ms();
-            let own = context.reports.active_groups(context.started.elapsed());
-            let mut answers = context.peers.ask_all(LOAD_TIMEOUT, call).await;
-            answers.retain(|(replica, answer)| {
-                answer.is_some() || context.poller.was_serving(*replica)
-            });
-            answers.push((context.id, Some(own)));
+            let mut poll = context.poll_load(None, LOAD_TIMEOUT).await;
+            poll.forget_idle_replicas(|replica| context.poller.was_serving(replica));
             let period = {
                 let mut history = self.monitor.load.lock();
-                history.add(now_ms, answers);
+                history.add(now_ms, &poll);
                 history.period()
             };
             sleep(period).await;

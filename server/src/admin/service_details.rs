@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use trimtab_load::load::LOAD_WINDOW;
 use trimtab_proto::v1::MassExpiry;
 use trimtab_registry::name::{InstanceId, ServiceName};
 
 use crate::admin::stored_state::StoredState;
-use crate::load::group_load::LOAD_WINDOW;
 use crate::replica::context::Context;
 
 /// Facts about a service that are neither in its view nor in its load.

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use trimtab_load::service_load::ClusterLoad;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::printable::quoted;
 
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::wait_after_loss::Returned;
-use crate::load::cluster_load::ClusterLoad;
 
 /// Default for `TeardownRequest.quiet`.
 pub(crate) const QUIET_DEFAULT: Duration = Duration::from_secs(30);

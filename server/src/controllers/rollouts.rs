@@ -8,18 +8,14 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::Status;
 use tracing::{debug, info};
-use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::internal::v1::LoadRequest;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
-use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
-use trimtab_rollout::{Controller, Decision, Poll, TICK};
+use trimtab_rollout::{Controller, Decision, TICK};
 
 use crate::admin::Admin;
 use crate::admin::principal::Principal;
-use crate::raft::transport::requests::Client;
 use crate::replica::context::Context;
 
 /// How long a replica has to answer a poll. Shorter than a tick, so that intervals keep their
@@ -71,7 +67,7 @@ async fn tick(context: &Context) -> Vec<Decision> {
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
     }
-    let poll = poll(context, &services).await;
+    let poll = context.poll_load(Some(&services), POLL_TIMEOUT).await;
     let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
     let judge = move || Some(controller.lock().as_mut()?.judge(&registry, &poll, now_ms));
     spawn_blocking(judge)
@@ -79,27 +75,6 @@ async fn tick(context: &Context) -> Vec<Decision> {
         .ok()
         .flatten()
         .unwrap_or_default()
-}
-
-async fn poll(context: &Context, services: &[ServiceName]) -> Poll {
-    let mut poll = Poll::default();
-    for page in services.chunks(SERVICES_PER_PAGE_MAX as usize) {
-        let request = LoadRequest {
-            cluster_id: context.handle.cluster_id(),
-            services: page.iter().map(ToString::to_string).collect(),
-            all_groups: false,
-        };
-        let call = |mut client: Client| {
-            let request = request.clone();
-            async move { client.load(request).await }
-        };
-        let own = context.reports.totals(context.started.elapsed(), page);
-        poll.add(context.id, Some(own));
-        for (replica, answer) in context.peers.ask_all(POLL_TIMEOUT, call).await {
-            poll.add(replica, answer);
-        }
-    }
-    poll
 }
 
 async fn propose(context: Context, command: MoveRollout) {

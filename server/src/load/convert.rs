@@ -2,25 +2,16 @@
 
 use std::time::Duration;
 
+use trimtab_load::load::Load;
 use trimtab_proto::latency::{BUCKETS, Latencies};
 use trimtab_proto::v1;
-use trimtab_registry::name::GroupName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::load::group_load::{Called, Load};
 use crate::load::report_limit::REPORT_INTERVAL;
 
 /// A duration that may be absent or, from a faulty sender, negative. Both mean none.
-pub(super) fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
+fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
     duration.and_then(|duration| trimtab_proto::duration::parse(&duration))
-}
-
-/// The group that a load report is about.
-pub(crate) fn called(group: &str) -> Result<Called, Invalid> {
-    match group {
-        "" => Ok(None),
-        group => GroupName::parse(group).map(Some),
-    }
 }
 
 /// The time in flight that the calls in flight of one report stand for.

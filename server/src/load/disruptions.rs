@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use trimtab_load::load::LOAD_WINDOW;
 use trimtab_registry::name::ServiceName;
 
-use crate::load::group_load::LOAD_WINDOW;
 use crate::load::report_limit::REPORT_INTERVAL;
 
 /// Time after a change of the route until the window has only newer calls.

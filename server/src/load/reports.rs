@@ -6,14 +6,14 @@ use std::hash::Hash;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use trimtab_load::load::{Called, Load};
+use trimtab_load::totals::Series;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::service::Service;
 use trimtab_registry::view::ServiceView;
 
 use crate::load::drained_groups::DrainedGroups;
-use crate::load::group_load::{Called, Load};
-use crate::load::totals::Series;
 
 /// Maximum number of instances and of identities whose failed calls are counted for a service.
 const FAILING_MAX: usize = 64;
@@ -292,10 +292,11 @@ fn make_room<K: Clone + Eq + Hash, V>(counts: &mut HashMap<K, V>, errors: impl F
 
 #[cfg(test)]
 mod tests {
+    use trimtab_load::poll::Poll;
+    use trimtab_load::service_load::ServiceLoad;
     use trimtab_proto::latency::Latencies;
 
     use super::*;
-    use crate::load::cluster_load::{ClusterLoad, ServiceLoad};
 
     fn catalog() -> ServiceName {
         ServiceName::parse("catalog").expect("valid")
@@ -330,9 +331,9 @@ mod tests {
     }
 
     fn recent(reports: &Reports, now: u64) -> ServiceLoad {
-        let mut cluster = ClusterLoad::default();
-        cluster.add_answer(reports.totals(at(now), &[catalog()]));
-        cluster.of(&catalog()).clone()
+        let mut poll = Poll::default();
+        poll.add(1, Some(reports.totals(at(now), &[catalog()])));
+        poll.recent().of(&catalog()).clone()
     }
 
     #[test]

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use trimtab_load::load::Load;
+use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
-use trimtab_rollout::{Controller, Decision, Poll, TICK};
-use trimtab_server::load::group_load::Load;
+use trimtab_rollout::{Controller, Decision, TICK};
 use trimtab_server::load::reports::Subject;
 use trimtab_server::raft::entry::encode_command;
 use trimtab_server::raft::request::Input;

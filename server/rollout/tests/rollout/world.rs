@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
 use trimtab_registry::command::Command;
 use trimtab_registry::rollout::{Plan, State};
-use trimtab_rollout::{Controller, Decision, Poll};
+use trimtab_rollout::{Controller, Decision};
 
 use crate::registry::{INSTANCES, Log};
 

@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use trimtab_load::faulty_instances::Diagnosis;
+use trimtab_load::load::{Called, Load};
+use trimtab_load::rate::{FAILED_MIN, Fault, Rate, may_be_chance, much_faster};
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::instance::Status;
@@ -11,10 +15,6 @@ use trimtab_registry::route::WHOLE;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, faulty_instances, group_ref};
-use crate::load::cluster_load::ServiceLoad;
-use crate::load::faulty_instances::Diagnosis;
-use crate::load::group_load::{Called, Load};
-use crate::load::release_comparison::{FAILED_MIN, Fault, Rate, may_be_chance, much_faster};
 
 /// A service that fails at least this part of its calls has an alarm, also without another release
 /// to compare with.

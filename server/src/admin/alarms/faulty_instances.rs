@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use trimtab_load::faulty_instances::{Diagnosis, FaultyInstance};
+use trimtab_load::rate::Fault;
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
 use trimtab_registry::instance::Status;
 use trimtab_registry::view::ServiceView;
 
 use super::alarm;
-use crate::load::cluster_load::ServiceLoad;
-use crate::load::faulty_instances::{Diagnosis, FaultyInstance};
-use crate::load::release_comparison::Fault;
 
 /// One alarm for each faulty instance that is still ready.
 pub(in crate::admin) fn alarms(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {

@@ -1,6 +1,7 @@
 //! Selects the alarms of one service from those about its route, calls, instances and callers
 //! (pure).
 
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::{Alarm, AlarmKind, GroupStatus};
 use trimtab_registry::view::ServiceView;
 
@@ -8,7 +9,6 @@ use super::callers::{self, CallerFacts};
 use super::calls::Calls;
 use super::{address_conflicts, instances, mass_expiry, recovered_split, rollout, route, sources};
 use crate::admin::service_details::ServiceDetails;
-use crate::load::cluster_load::ServiceLoad;
 
 /// All alarms of a service, causes before their effects.
 pub(in crate::admin) fn alarms(

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
+use trimtab_load::load::called;
 use trimtab_proto::v1::{
     Absent, Hello, LoadReports, Subscribe, Unchanged, WatchRequest, WatchResponse, Welcome,
     watch_request, watch_response,
@@ -287,7 +288,7 @@ impl WatchStream {
         let (mut loads, mut in_flight) = (Vec::new(), Vec::new());
         for reported in &reports.loads {
             let service = ServiceName::parse(&reported.service).map_err(from_invalid)?;
-            let called = load::convert::called(&reported.group).map_err(from_invalid)?;
+            let called = called(&reported.group).map_err(from_invalid)?;
             // Reports about unknown groups are not counted, so that a caller cannot fill the memory
             // with names.
             let latest = self.views.latest(&service);

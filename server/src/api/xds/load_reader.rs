@@ -5,6 +5,7 @@ use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
+use trimtab_load::load::Load;
 use trimtab_proto::xds::load_stats::v3::{ClusterStats, UpstreamLocalityStats};
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -16,7 +17,6 @@ use super::resources::ClusterPolicy;
 use super::{client_errors, names};
 use crate::callers::connected::in_flight::CallsByGroup;
 use crate::load::convert::time_in_flight;
-use crate::load::group_load::Load;
 use crate::load::reports::Subject;
 use crate::views::encoded_view::Published;
 

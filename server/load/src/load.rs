@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::GroupName;
+use trimtab_registry::rejection::Invalid;
 
 /// The time over which shares and error rates are measured.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
@@ -39,7 +40,7 @@ pub struct Load {
 
 impl Load {
     /// The number of calls that failed, were unreachable, or had a client error.
-    pub(super) fn faults(&self) -> u64 {
+    pub fn faults(&self) -> u64 {
         (self.errors.saturating_add(self.unreachable)).saturating_add(self.client_errors)
     }
 
@@ -53,6 +54,7 @@ impl Load {
             .then(|| self.time_in_flight / calls)
     }
 
+    /// The sum of both.
     pub fn merge(mut self, other: Load) -> Load {
         self.latencies.add(&other.latencies);
         Load {
@@ -69,5 +71,13 @@ impl Load {
                 (a, b) => a.or(b),
             },
         }
+    }
+}
+
+/// The group that a load report is about.
+pub fn called(group: &str) -> Result<Called, Invalid> {
+    match group {
+        "" => Ok(None),
+        group => GroupName::parse(group).map(Some),
     }
 }

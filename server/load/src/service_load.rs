@@ -1,27 +1,22 @@
-//! The calls of the last seconds, from the totals of all replicas.
+//! The calls to a service in a period, by group, instance and identity.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use tokio::time::Instant;
-use trimtab_proto::internal::v1::{LoadRequest, LoadResponse, LoadTotals};
+use trimtab_proto::internal::v1::LoadTotals;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
-use crate::load::group_load::{Called, Load};
-use crate::load::release_comparison::{Fault, Rate};
-use crate::load::reports::Reports;
-use crate::load::{convert, totals};
-use crate::raft::transport::Peers;
-use crate::raft::transport::requests::Client;
+use crate::load::{Called, Load, called};
+use crate::rate::{Fault, Rate};
 
-/// The load of some services within [`LOAD_WINDOW`](super::group_load::LOAD_WINDOW).
+/// The load of some services within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
 #[derive(Clone, Debug, Default)]
 pub struct ClusterLoad {
-    services: BTreeMap<String, ServiceLoad>,
+    pub(crate) services: BTreeMap<String, ServiceLoad>,
     /// Replicas that did not answer. The reports of their callers are missing.
     pub unreachable: Vec<u64>,
 }
 
+/// The calls to one service.
 #[derive(Clone, Debug, Default)]
 pub struct ServiceLoad {
     /// All calls, also those that named their group.
@@ -48,47 +43,12 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
 };
 
 impl ClusterLoad {
-    /// Asks all replicas. Those that do not answer `within` this time are left out.
-    pub async fn collect(
-        reports: &Reports,
-        started: Instant,
-        peers: &Peers,
-        services: &[ServiceName],
-        within: Duration,
-    ) -> ClusterLoad {
-        let request = LoadRequest {
-            cluster_id: peers.own().cluster_id,
-            services: services.iter().map(ToString::to_string).collect(),
-            all_groups: false,
-        };
-        let call = |mut client: Client| {
-            let request = request.clone();
-            async move { client.load(request).await }
-        };
-        let mut cluster = ClusterLoad::default();
-        for (replica, answer) in peers.ask_all(within, call).await {
-            match answer {
-                Some(answer) => cluster.add_answer(answer),
-                None => cluster.unreachable.push(replica),
-            }
-        }
-        cluster.add_answer(reports.totals(started.elapsed(), services));
-        cluster
-    }
-
-    pub fn add_answer(&mut self, answer: LoadResponse) {
-        let by_weight = answer.totals.into_iter().map(|totals| (totals, false));
-        let by_name = answer.by_name.into_iter().map(|totals| (totals, true));
-        for (totals, is_by_name) in by_weight.chain(by_name) {
-            let service = self.services.entry(totals.service.clone()).or_default();
-            service.add(totals, is_by_name);
-        }
-    }
-
+    /// The load of a service. Empty if it had no calls.
     pub fn of(&self, service: &ServiceName) -> &ServiceLoad {
         self.services.get(service.as_str()).unwrap_or(&NO_LOAD)
     }
 
+    /// The loads of all services that had calls.
     pub fn services(&self) -> impl Iterator<Item = &ServiceLoad> {
         self.services.values()
     }
@@ -96,14 +56,9 @@ impl ClusterLoad {
 
 impl ServiceLoad {
     /// Ignores an invalid name.
-    fn add(&mut self, message: LoadTotals, is_by_name: bool) {
-        let Ok(called) = convert::called(&message.group) else {
+    pub(crate) fn add(&mut self, message: &LoadTotals, load: Load, is_by_name: bool) {
+        let Ok(called) = called(&message.group) else {
             return;
-        };
-        let (later, earlier) = (message.totals, message.before_window);
-        let load = Load {
-            last_call_age: convert::optional_duration(message.last_call_age),
-            ..totals::difference(&later.unwrap_or_default(), &earlier.unwrap_or_default())
         };
         if !message.instance_id.is_empty() {
             if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
@@ -130,7 +85,7 @@ impl ServiceLoad {
             }
             &mut self.groups
         } else if load.calls > 0 || load.unreachable > 0 {
-            self.identities.entry(message.identity).or_default()
+            self.identities.entry(message.identity.clone()).or_default()
         } else {
             return;
         };
@@ -150,7 +105,7 @@ impl ServiceLoad {
     ///
     /// Reports may be false. So the reports of one identity do not change a finding that names
     /// another identity.
-    pub(crate) fn findings<T>(
+    pub fn findings<T>(
         &self,
         fault: Fault,
         check: impl Fn(&BTreeMap<Called, Load>) -> Vec<T>,

@@ -1,4 +1,4 @@
-//! Tells a faulty instance from a bad release (pure).
+//! Tells a faulty instance from a bad release.
 //!
 //! An instance is faulty if it is among the worst tenth of its group, and its rate of faults is
 //! clearly above that of the next worst instance. Its faults beyond that rate do not count against
@@ -10,30 +10,37 @@ use trimtab_registry::instance::Status;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
-use crate::load::cluster_load::ServiceLoad;
-use crate::load::group_load::{Called, Load};
-use crate::load::release_comparison::{FAILED_MIN, Fault, Rate};
+use crate::load::{Called, Load};
+use crate::rate::{FAILED_MIN, Fault, Rate};
+use crate::service_load::ServiceLoad;
 
 /// The faulty instances of a service, for one kind of fault.
 #[derive(Debug)]
-pub(crate) struct Diagnosis<'a> {
-    pub(crate) fault: Fault,
-    pub(crate) faulty: Vec<FaultyInstance<'a>>,
+pub struct Diagnosis<'a> {
+    /// The kind of fault.
+    pub fault: Fault,
+    /// The faulty instances of all groups.
+    pub faulty: Vec<FaultyInstance<'a>>,
     /// For each group with a faulty instance: the faults that still count against the release.
     unexcused: BTreeMap<&'a GroupName, u64>,
 }
 
+/// An instance with far more faults than the others of its group.
 #[derive(Debug)]
-pub(crate) struct FaultyInstance<'a> {
-    pub(crate) group: &'a GroupName,
-    pub(crate) id: &'a InstanceId,
-    pub(crate) faults: u64,
+pub struct FaultyInstance<'a> {
+    /// Its group.
+    pub group: &'a GroupName,
+    /// Its id.
+    pub id: &'a InstanceId,
+    /// Its faults.
+    pub faults: u64,
     /// The faults of all instances of the group.
-    pub(crate) faults_of_group: u64,
+    pub faults_of_group: u64,
 }
 
 impl<'a> Diagnosis<'a> {
-    pub(crate) fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
+    /// Finds the faulty instances.
+    pub fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
         let (mut faulty, mut unexcused) = (Vec::new(), BTreeMap::new());
         for (group, reported) in &load.instances {
             let of_group = load.groups.get(&Some(group.clone()));
@@ -78,7 +85,7 @@ impl<'a> Diagnosis<'a> {
     ///
     /// This limits the faults instead of subtracting those of the faulty instances. So a false
     /// report about an instance cannot hide the faults that another caller reports.
-    pub(crate) fn rate(&self, group: &GroupName, load: &Load) -> Rate {
+    pub fn rate(&self, group: &GroupName, load: &Load) -> Rate {
         let rate = self.fault.rate(load);
         let limit = self.unexcused.get(group).copied().unwrap_or(u64::MAX);
         Rate {
@@ -88,10 +95,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// The [`rate`](Self::rate) of each group in `loads`.
-    pub(crate) fn rates<'l>(
-        &self,
-        loads: &'l BTreeMap<Called, Load>,
-    ) -> Vec<(&'l GroupName, Rate)> {
+    pub fn rates<'l>(&self, loads: &'l BTreeMap<Called, Load>) -> Vec<(&'l GroupName, Rate)> {
         let groups = loads.iter().filter_map(|(called, load)| {
             let group = called.as_ref()?;
             Some((group, self.rate(group, load)))

@@ -1,4 +1,4 @@
-//! Compares the releases of a service by the calls of the last 10 seconds (pure).
+//! Compares the releases of a service by the calls of the last 10 seconds.
 //!
 //! A release clearly fails more calls than another one if all of this is true:
 //!
@@ -12,10 +12,10 @@
 
 use std::time::Duration;
 
-use crate::load::group_load::Load;
+use crate::load::Load;
 
 /// Minimum number of failed calls. Fewer failures may have one cause, such as a broken connection.
-pub(crate) const FAILED_MIN: u64 = 10;
+pub const FAILED_MIN: u64 = 10;
 
 /// A release that fails at most this part of its calls is healthy.
 const FAILED_PART_MIN: f64 = 0.01;
@@ -34,16 +34,19 @@ const CHANCE: f64 = 1e-5;
 
 /// An outcome of a call that counts against a release.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// The call failed, or found the group unreachable.
     Failure,
+    /// The response blames the request, as 404 does.
     ClientError,
 }
 
 /// How many of some calls had a fault.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Rate {
+    /// All calls.
     pub calls: u64,
+    /// Those with the fault.
     pub faults: u64,
 }
 
@@ -51,9 +54,10 @@ pub struct Rate {
 
 impl Fault {
     /// The more severe one comes first.
-    pub(crate) const ALL: [Fault; 2] = [Fault::Failure, Fault::ClientError];
+    pub const ALL: [Fault; 2] = [Fault::Failure, Fault::ClientError];
 
-    pub(crate) fn rate(self, load: &Load) -> Rate {
+    /// How many calls of `load` had this fault.
+    pub fn rate(self, load: &Load) -> Rate {
         match self {
             Fault::Failure => Rate {
                 calls: load.calls.saturating_add(load.unreachable),
@@ -66,7 +70,8 @@ impl Fault {
         }
     }
 
-    pub(crate) fn noun(self) -> &'static str {
+    /// The name of such calls.
+    pub fn noun(self) -> &'static str {
         match self {
             Fault::Failure => "failed calls",
             Fault::ClientError => "client errors",
@@ -74,7 +79,7 @@ impl Fault {
     }
 
     /// The verb in a sentence such as "v2 fails 3.0% of its calls".
-    pub(crate) fn verb(self) -> &'static str {
+    pub fn verb(self) -> &'static str {
         match self {
             Fault::Failure => "fails",
             Fault::ClientError => "returns client errors for",
@@ -86,22 +91,25 @@ impl Fault {
 
 impl Rate {
     /// The part of the calls with a fault, 0 to 1.
-    pub(crate) fn part(self) -> f64 {
+    pub fn part(self) -> f64 {
         self.faults as f64 / self.calls.max(1) as f64
     }
 
-    pub(crate) fn percent(self) -> String {
+    /// The part as text, such as "3.0%".
+    pub fn percent(self) -> String {
         format!("{:.1}%", self.part() * 100.0)
     }
 
-    pub(crate) fn merge(self, other: Rate) -> Rate {
+    /// The sum of both.
+    pub fn merge(self, other: Rate) -> Rate {
         Rate {
             calls: self.calls.saturating_add(other.calls),
             faults: self.faults.saturating_add(other.faults),
         }
     }
 
-    pub(crate) fn is_clearly_above(self, other: Rate) -> bool {
+    /// Whether this rate is clearly higher, by the rule of this module.
+    pub fn is_clearly_above(self, other: Rate) -> bool {
         let is_much = self.faults >= FAILED_MIN && self.part() > FAILED_PART_MIN;
         let both = self.merge(other);
         let share = self.calls as f64 / both.calls as f64;
@@ -111,10 +119,7 @@ impl Rate {
     }
 
     /// The lowest of the rates that are clearly below this one.
-    pub(crate) fn clearly_lower<N>(
-        self,
-        others: impl Iterator<Item = (N, Rate)>,
-    ) -> Option<(N, Rate)> {
+    pub fn clearly_lower<N>(self, others: impl Iterator<Item = (N, Rate)>) -> Option<(N, Rate)> {
         others
             .filter(|(_, other)| self.is_clearly_above(*other))
             .min_by(|(_, a), (_, b)| a.part().total_cmp(&b.part()))
@@ -123,7 +128,7 @@ impl Rate {
 
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
 /// probability `expected`. Uses Chernoff's bound.
-pub(crate) fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
+pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
     let part = count as f64 / of.max(1) as f64;
     let term = |part: f64, expected: f64| match part {
         0.0 => 0.0,
@@ -135,7 +140,7 @@ pub(crate) fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
 
 /// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of
 /// `load` take more than 3 times the median latency of the other release.
-pub(crate) fn much_faster<'a, N>(
+pub fn much_faster<'a, N>(
     load: &Load,
     others: impl Iterator<Item = (N, &'a Load)>,
 ) -> Option<(N, Duration)> {

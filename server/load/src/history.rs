@@ -1,15 +1,13 @@
-//! The calls to each group in the last hour, from the totals of all replicas (pure).
+//! The calls to each group in the last hour, from the totals of all replicas.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse};
 use trimtab_proto::v1::{GroupCalls, LoadHistory, LoadPeriod};
 
-use crate::convert;
-use crate::load::group_load::Load;
-use crate::load::totals;
+use crate::load::{Called, Load};
+use crate::poll::{Cursor, Poll};
 
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
@@ -18,14 +16,14 @@ const PERIOD_MIN: Duration = Duration::from_secs(2);
 /// The rows of one hour, of 24 bytes each. With many groups the periods get longer.
 const ROWS_MAX: u32 = 1_000_000;
 
+/// The periods of the last hour.
 #[derive(Debug, Default)]
-pub(crate) struct History {
+pub struct History {
     /// The wall clock at the last poll, in milliseconds.
     polled_ms: Option<u64>,
-    /// The processes that answered the last poll, by replica.
-    processes: HashMap<u64, u64>,
-    /// The totals at the last poll, by replica.
-    totals: BTreeMap<Arc<Group>, HashMap<u64, CallTotals>>,
+    cursor: Cursor,
+    /// The groups of the last poll. The rows share their names.
+    groups: BTreeSet<Arc<Group>>,
     /// Oldest first.
     periods: VecDeque<Period>,
 }
@@ -33,7 +31,7 @@ pub(crate) struct History {
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Group {
     service: String,
-    name: String,
+    called: Called,
 }
 
 #[derive(Debug)]
@@ -57,43 +55,32 @@ struct Row {
 
 impl History {
     /// The time until the next poll.
-    pub(crate) fn period(&self) -> Duration {
-        let groups = u32::try_from(self.totals.len()).unwrap_or(u32::MAX);
+    pub fn period(&self) -> Duration {
+        let groups = u32::try_from(self.groups.len()).unwrap_or(u32::MAX);
         PERIOD_MIN.max(KEPT_FOR * groups / ROWS_MAX)
     }
 
-    /// Adds a poll of the replicas. `None`: a replica that may have callers did not answer.
-    pub(crate) fn add(&mut self, now_ms: u64, answers: Vec<(u64, Option<LoadResponse>)>) {
-        let processes = std::mem::take(&mut self.processes);
-        let earlier = std::mem::take(&mut self.totals);
-        let mut loads: BTreeMap<Arc<Group>, Load> = BTreeMap::new();
-        let mut is_partial = false;
-        for (replica, answer) in answers {
-            let Some(answer) = answer else {
-                is_partial = true;
-                continue;
-            };
-            self.processes.insert(replica, answer.process_id);
-            let is_comparable = processes.get(&replica) == Some(&answer.process_id);
-            is_partial |= !is_comparable && !answer.totals.is_empty();
-            for message in answer.totals {
+    /// Adds a poll of all groups. `now_ms` is the wall clock.
+    pub fn add(&mut self, now_ms: u64, poll: &Poll) {
+        let services: BTreeSet<&str> = poll.services().collect();
+        let period = self
+            .cursor
+            .advance(poll, services.iter().copied())
+            .unwrap_or_default();
+        let known = std::mem::take(&mut self.groups);
+        let mut rows = Vec::new();
+        for (service, load) in services.into_iter().zip(&period.services) {
+            for (called, load) in &load.groups {
                 let group = Group {
-                    service: message.service,
-                    name: message.group,
+                    service: service.to_owned(),
+                    called: called.clone(),
                 };
-                let known = earlier.get_key_value(&group);
-                let before = known.and_then(|(_, by_replica)| by_replica.get(&replica));
-                let group = known.map_or_else(|| Arc::new(group), |(known, _)| Arc::clone(known));
-                let later = message.totals.unwrap_or_default();
-                // A group is new in the answers, or has begun again at 0 after a teardown.
-                let before = before.filter(|before| before.calls <= later.calls);
-                if let Some(before) = before.or(message.before_window.as_ref())
-                    && is_comparable
-                {
-                    let load = loads.entry(Arc::clone(&group)).or_default();
-                    *load = load.merge(totals::difference(&later, before));
-                }
-                self.totals.entry(group).or_default().insert(replica, later);
+                let group = known
+                    .get(&group)
+                    .cloned()
+                    .unwrap_or_else(|| Arc::new(group));
+                self.groups.insert(Arc::clone(&group));
+                rows.extend((load.calls > 0).then(|| Row::new(group, load)));
             }
         }
         let start_ms = self.polled_ms.replace(now_ms);
@@ -102,18 +89,18 @@ impl History {
         self.periods
             .retain(|period| kept_ms.contains(&period.end_ms));
         if let Some(start_ms) = start_ms.filter(|start_ms| *start_ms < now_ms) {
-            let called = loads.into_iter().filter(|(_, load)| load.calls > 0);
             self.periods.push_back(Period {
                 start_ms,
                 end_ms: now_ms,
-                is_partial,
-                rows: called.map(|(group, load)| Row::new(group, &load)).collect(),
+                is_partial: period.is_partial,
+                rows: rows.into(),
             });
         }
     }
 
     /// The periods of a service that end after `after_ms`.
-    pub(crate) fn of(&self, service: &str, after_ms: u64) -> LoadHistory {
+    pub fn of(&self, service: &str, after_ms: u64) -> LoadHistory {
+        let timestamp = |ms| (UNIX_EPOCH + Duration::from_millis(ms)).into();
         let first = (self.periods).partition_point(|period| period.end_ms <= after_ms);
         let periods = self.periods.range(first..).filter_map(|period| {
             let start = (period.rows).partition_point(|row| row.group.service.as_str() < service);
@@ -122,8 +109,8 @@ impl History {
             let groups: Vec<GroupCalls> = rows.map(Row::message).collect();
             let length = Duration::from_millis(period.end_ms - period.start_ms);
             (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
-                at: Some(convert::timestamp(period.end_ms)),
-                length: Some(convert::duration(length)),
+                at: Some(timestamp(period.end_ms)),
+                length: length.try_into().ok(),
                 partial: period.is_partial,
                 groups,
             })
@@ -131,8 +118,8 @@ impl History {
         let (oldest, newest) = (self.periods.front(), self.periods.back());
         LoadHistory {
             periods: periods.collect(),
-            since: oldest.map(|period| convert::timestamp(period.start_ms)),
-            until: newest.map(|period| convert::timestamp(period.end_ms)),
+            since: oldest.map(|period| timestamp(period.start_ms)),
+            until: newest.map(|period| timestamp(period.end_ms)),
         }
     }
 }
@@ -155,10 +142,18 @@ impl Row {
 
     fn message(&self) -> GroupCalls {
         let latency = |micros: u32| {
-            (micros > 0).then(|| convert::duration(Duration::from_micros(micros.into())))
+            Duration::from_micros(micros.into())
+                .try_into()
+                .ok()
+                .filter(|_| micros > 0)
         };
         GroupCalls {
-            group: self.group.name.clone(),
+            group: self
+                .group
+                .called
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
             calls: self.calls,
             errors: self.errors,
             latency_p50: latency(self.p50_micros),
@@ -169,7 +164,7 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::internal::v1::LoadTotals;
+    use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
 
     use super::*;
 
@@ -192,6 +187,14 @@ mod tests {
         })
     }
 
+    fn poll<const N: usize>(answers: [Option<LoadResponse>; N]) -> Poll {
+        let mut poll = Poll::default();
+        (1..)
+            .zip(answers)
+            .for_each(|(replica, answer)| poll.add(replica, answer));
+        poll
+    }
+
     #[test]
     fn calls_count_once_and_a_lost_replica_marks_its_periods() {
         let mut history = History::default();
@@ -204,7 +207,7 @@ mod tests {
             (answer(7, 1, 1_040), answer(9, 1, 507)),
         ];
         for (second, (own, other)) in (1..).zip(polls) {
-            history.add(second * 1_000, vec![(1, own), (2, other)]);
+            history.add(second * 1_000, &poll([own, other]));
         }
         let calls = |after_ms| -> Vec<(u32, bool)> {
             let periods = history.of("s0", after_ms).periods.into_iter();
@@ -220,10 +223,12 @@ mod tests {
     fn many_groups_get_longer_periods_and_old_periods_are_dropped() {
         let mut history = History::default();
         assert_eq!(history.period(), PERIOD_MIN);
-        history.add(0, vec![(1, answer(7, 5_000, 1))]);
+        for now_ms in [0, 1] {
+            history.add(now_ms, &poll([answer(7, 5_000, 1)]));
+        }
         assert_eq!(history.period(), Duration::from_secs(18));
         for minute in 1..=120 {
-            history.add(minute * 60_000, vec![(1, answer(7, 1, 1 + minute))]);
+            history.add(minute * 60_000, &poll([answer(7, 1, 1 + minute)]));
         }
         assert_eq!(history.of("s0", 0).periods.len(), 61);
     }

@@ -2,17 +2,20 @@
 //! totals.
 
 use std::collections::VecDeque;
+use std::iter;
 use std::time::Duration;
 
 use trimtab_proto::internal::v1::{CallTotals, LoadTotals};
-use trimtab_proto::latency::{BUCKETS, Latencies};
+use trimtab_proto::latency::Latencies;
 
-use crate::convert::duration;
-use crate::load::group_load::{LOAD_WINDOW, Load};
+use crate::load::{LOAD_WINDOW, Load};
 
 /// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
 /// calls of other reports.
 const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
+
+/// The most calls that one row adds to a period. So sums over hours do not overflow.
+const CALLS_PER_PERIOD_MAX: u64 = 1 << 40;
 
 /// Time between two marks. The earlier calls of a series are those since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
@@ -22,7 +25,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The totals of one group, instance or identity.
 #[derive(Debug, Default)]
-pub(super) struct Series {
+pub struct Series {
     totals: CallTotals,
     /// The totals before recent reports, with their times, the oldest first.
     checkpoints: VecDeque<(Duration, CallTotals)>,
@@ -39,7 +42,8 @@ struct Mark {
 }
 
 impl Series {
-    pub(super) fn add(&mut self, now: Duration, load: &Load) {
+    /// Adds a report that has arrived now.
+    pub fn add(&mut self, now: Duration, load: &Load) {
         let called_at = load.last_call_age.map(|age| now.saturating_sub(age));
         self.last_call = self.last_call.max(called_at);
         if now >= self.marks[1].at + MARK_INTERVAL {
@@ -72,25 +76,27 @@ impl Series {
     }
 
     /// Whether it had a call within [`MARK_INTERVAL`].
-    pub(super) fn is_active(&self, now: Duration) -> bool {
+    pub fn is_active(&self, now: Duration) -> bool {
         (self.last_call).is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
     }
 
     /// The failed calls of the last [`LOAD_WINDOW`].
-    pub(super) fn recent_errors(&self, now: Duration) -> u64 {
+    pub fn recent_errors(&self, now: Duration) -> u64 {
         let before = self.before_window(now);
         self.totals.errors.wrapping_sub(before.errors)
     }
 
     /// The message, without the names of what was called.
-    pub(super) fn message(&self, now: Duration) -> LoadTotals {
+    pub fn message(&self, now: Duration) -> LoadTotals {
         let (before, [mark, _]) = (self.before_window(now), self.marks);
         LoadTotals {
             earlier_calls: before.calls.wrapping_sub(mark.calls),
             earlier_errors: before.errors.wrapping_sub(mark.errors),
             totals: Some(self.totals.clone()),
             before_window: Some(before.clone()),
-            last_call_age: self.last_call.map(|at| duration(now.saturating_sub(at))),
+            last_call_age: self
+                .last_call
+                .and_then(|at| now.saturating_sub(at).try_into().ok()),
             ..LoadTotals::default()
         }
     }
@@ -122,28 +128,41 @@ fn add(totals: &mut CallTotals, load: &Load) {
     }
 }
 
-/// The calls between two totals of one run of a replica.
-pub(super) fn difference(later: &CallTotals, earlier: &CallTotals) -> Load {
-    let counts: [u32; BUCKETS] = std::array::from_fn(|bucket| {
-        let of = |totals: &CallTotals| totals.latency_buckets.get(bucket).copied().unwrap_or(0);
-        u32::try_from(of(later).wrapping_sub(of(earlier))).unwrap_or(u32::MAX)
-    });
-    let micros = later.latency_micros.wrapping_sub(earlier.latency_micros);
-    let in_flight_millis = later
-        .in_flight_millis
-        .wrapping_sub(earlier.in_flight_millis);
+/// The calls of a row since `earlier`, which are totals of the same run of its replica.
+///
+/// A replica can drop a row, and begin it again at 0. Then, and without `earlier`, the result has
+/// the calls of the last [`LOAD_WINDOW`].
+pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
+    let zero = CallTotals::default();
+    let later = row.totals.as_ref().unwrap_or(&zero);
+    let counters = |of: &CallTotals| [of.calls, of.errors, of.client_errors, of.unreachable];
+    let has_grown = |earlier: &&CallTotals| {
+        let mut both = counters(later).into_iter().zip(counters(earlier));
+        both.all(|(later, earlier)| later.wrapping_sub(earlier) < u64::MAX / 2)
+    };
+    let earlier = earlier.filter(has_grown).or(row.before_window.as_ref());
+    let earlier = earlier.unwrap_or(&zero);
+    let growth = |of: fn(&CallTotals) -> u64| of(later).wrapping_sub(of(earlier));
+    let count = |of| growth(of).min(CALLS_PER_PERIOD_MAX);
+    let buckets = later
+        .latency_buckets
+        .iter()
+        .zip(earlier.latency_buckets.iter().chain(iter::repeat(&0)));
+    let buckets = buckets.map(|(later, earlier)| later.wrapping_sub(*earlier));
+    let buckets: Vec<u32> = buckets.map(|count| count.try_into().unwrap_or(0)).collect();
     Load {
-        calls: later.calls.wrapping_sub(earlier.calls),
-        errors: later.errors.wrapping_sub(earlier.errors),
-        ambiguous_errors: later
-            .ambiguous_errors
-            .wrapping_sub(earlier.ambiguous_errors),
-        client_errors: later.client_errors.wrapping_sub(earlier.client_errors),
-        unreachable: later.unreachable.wrapping_sub(earlier.unreachable),
-        time_in_flight: Duration::from_millis(in_flight_millis),
-        latency_total: Duration::from_micros(micros),
-        latencies: Latencies::from_counts(&counts).unwrap_or_default(),
-        last_call_age: None,
+        calls: count(|totals| totals.calls),
+        errors: count(|totals| totals.errors),
+        ambiguous_errors: count(|totals| totals.ambiguous_errors),
+        client_errors: count(|totals| totals.client_errors),
+        unreachable: count(|totals| totals.unreachable),
+        time_in_flight: Duration::from_millis(growth(|totals| totals.in_flight_millis)),
+        latency_total: Duration::from_micros(growth(|totals| totals.latency_micros)),
+        latencies: Latencies::from_counts(&buckets).unwrap_or_default(),
+        last_call_age: row
+            .last_call_age
+            .as_ref()
+            .and_then(trimtab_proto::duration::parse),
     }
 }
 

@@ -1,0 +1,12 @@
+//! The statistics of the calls that callers report. Alarms, charts and rollouts all use them.
+//!
+//! There is no clock, no I/O and no randomness. Each replica adds reports to its [`totals`]. A
+//! [`poll`] has the totals of all replicas, and the calls of a period are the difference of two.
+
+pub mod faulty_instances;
+pub mod history;
+pub mod load;
+pub mod poll;
+pub mod rate;
+pub mod service_load;
+pub mod totals;
