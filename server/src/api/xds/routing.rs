@@ -108,26 +108,27 @@ impl Routing {
         })
     }
 
-    /// The most similar routing that calls only these clusters. If none of them has weight, the
-    /// only one for weighted calls gets all calls. `None` if there is not exactly one.
+    /// The earlier routing of a client that subscribes to these clusters. `None` if they do not
+    /// show it: several are for weighted calls, or one belongs to no current rule. A guess could
+    /// send all calls to a canary, or the calls of a rule to another group.
     pub(super) fn restricted_to(&self, clusters: &BTreeSet<&String>) -> Option<Routing> {
-        let restrict = |split: &mut Split| {
-            split.retain(|(name, _)| clusters.contains(name));
-            !split.is_empty()
+        let weighted = clusters
+            .iter()
+            .find(|name| names::chosen(name) == Chosen::ByWeight);
+        let mut routing = Routing {
+            buckets: Vec::new(),
+            weights: vec![(String::clone(weighted?), 1)],
+            ..self.clone()
         };
-        let mut routing = self.clone();
-        routing.rules.retain_mut(|(_, split)| restrict(split));
-        routing.buckets.retain_mut(|(_, split)| restrict(split));
-        if !restrict(&mut routing.weights) {
-            let mut weighted = clusters
-                .iter()
-                .filter(|name| names::chosen(name) == Chosen::ByWeight);
-            let (Some(&only), None) = (weighted.next(), weighted.next()) else {
-                return None;
-            };
-            routing.weights.push((only.clone(), 1));
-        }
-        Some(routing.with_clusters())
+        routing
+            .rules
+            .retain(|(_, split)| split.iter().all(|(name, _)| clusters.contains(name)));
+        let routing = routing.with_clusters();
+        routing
+            .clusters
+            .iter()
+            .eq(clusters.iter().copied())
+            .then_some(routing)
     }
 
     /// The clusters that the route names.

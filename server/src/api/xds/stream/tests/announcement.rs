@@ -55,3 +55,19 @@ fn rollback_follows_at_any_step_of_a_switch() {
         assert_eq!(caller.acked_revision, catalog.view().revision.0);
     }
 }
+
+#[test]
+fn canary_never_gets_all_calls_of_a_caller_that_connects_again() {
+    let mut catalog = Catalog::with(&[("v1", 1), ("v2", 1), ("v3", 1)]);
+    catalog.weigh(&[("v1", 9_900), ("v2", 100)]);
+    let mut caller = synced_client(ClientKind::Go, &catalog);
+    catalog.weigh(&[("v3", 9_900), ("v2", 100)]);
+    caller.reconnect(Stream::default());
+    caller.send(START);
+    publish(&mut caller, START, &catalog);
+    for _ in 0..100 {
+        step(&mut caller);
+        assert_eq!(weights(&caller).len(), 2);
+    }
+    assert_eq!(caller.acked_revision, catalog.view().revision.0);
+}
