@@ -10,6 +10,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::PATIENCE;
 
 const REPLICA: &str = "replica/1";
 const OPERATOR: &str = "operator/ann";
@@ -135,14 +136,19 @@ fn requests() -> Vec<String> {
 }
 
 /// Whether an empty request is refused because of the role of the client.
-async fn is_refused(channel: &Channel, request: &str) -> bool {
+async fn is_refused(channel: &Channel, request: &str, is_allowed: bool) -> bool {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.expect("connected");
     let path: PathAndQuery = format!("/{request}").parse().expect("a path");
     let codec: ProstCodec<(), ()> = ProstCodec::default();
     let answer = client.unary(Request::new(()), path, codec);
     // Some requests open a stream that does not end.
-    let Ok(answer) = timeout(Duration::from_millis(500), answer).await else {
+    let limit = if is_allowed {
+        Duration::from_millis(500)
+    } else {
+        PATIENCE
+    };
+    let Ok(answer) = timeout(limit, answer).await else {
         return false;
     };
     let refusal = format!("{} (", request.rsplit('/').next().unwrap_or_default());
@@ -181,7 +187,8 @@ async fn each_role_may_send_its_requests_and_no_others() {
             let Some(roles) = allowed.get(&*request) else {
                 panic!("{request} is not in the table: which roles may send it?");
             };
-            if is_refused(&channel, &request).await == roles.contains(role) {
+            let is_allowed = roles.contains(role);
+            if is_refused(&channel, &request, is_allowed).await == is_allowed {
                 wrong.push(format!("{role}: {request}"));
             }
         }

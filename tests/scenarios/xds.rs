@@ -254,6 +254,12 @@ async fn changes_wait_for_xds_callers_from_before_a_restart() {
     let mut cluster = Cluster::start(3).await;
     cluster.register(1, "catalog", "v1", "a").await;
     cluster.register(1, "catalog", "v2", "b").await;
+    // Without a leader, replica 2 would end its xDS streams. So the restart must cause no election.
+    cluster
+        .operator()
+        .transfer_leadership(Some(2))
+        .await
+        .expect("replica 2 leads");
     // Two clients with the same bootstrap file, at different replicas.
     let mut late = Ads::open(cluster.xds_address(1)).await;
     late.begin("catalog/v1").await;
