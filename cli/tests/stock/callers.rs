@@ -18,8 +18,8 @@ use crate::installs::Installs;
 use crate::registry::Registry;
 use crate::table::Column;
 
-/// Calls per second of each kind of caller.
-const RATE: u32 = 300;
+/// Calls per second of each kind of caller. All kinds together must leave time on 2 cores.
+const RATE: u32 = 160;
 
 /// The npm package with the newest xDS client for Node.js.
 pub(crate) const GRPC_JS_XDS: &str = "@grpc/grpc-js-xds";

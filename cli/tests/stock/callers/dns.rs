@@ -19,6 +19,9 @@ use crate::instances::SERVICE;
 /// The number of queries that one `dig` process sends, one after another.
 const BATCH: u32 = 60;
 
+/// On a busy machine, one thread would make few calls a second.
+const CALLS_PER_THREAD: usize = 10;
+
 /// The time limit for the answer to a call. On loopback, no successful call takes this long.
 const CALL_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -56,9 +59,17 @@ pub(crate) fn start(ground: &Ground<'_>, calls: &Calls) -> ByName {
     let thread = std::thread::spawn(move || {
         while !is_over.load(Ordering::Relaxed) {
             let next = Instant::now() + Duration::from_secs(1) * BATCH / RATE;
-            for address in resolver.ask() {
-                calls.note(call(&address, PORT));
-            }
+            // A call begins with its query, because the answer chooses the instance.
+            let began = now();
+            let addresses = resolver.ask();
+            std::thread::scope(|scope| {
+                for part in addresses.chunks(CALLS_PER_THREAD) {
+                    scope.spawn(|| {
+                        part.iter()
+                            .for_each(|address| calls.note(call(address, PORT, began)))
+                    });
+                }
+            });
             std::thread::sleep(next.saturating_duration_since(Instant::now()));
         }
     });
@@ -107,8 +118,7 @@ impl Resolver {
     }
 }
 
-fn call(address: &str, port: u16) -> Call {
-    let began = now();
+fn call(address: &str, port: u16, began: f64) -> Call {
     let answer = get(address, port);
     let header = |name: &str| {
         let answer = answer.as_ref().ok()?;
