@@ -83,6 +83,7 @@ pub(crate) struct GlobalArgs {
         global = true,
         value_parser = positive_duration,
         value_name = "DURATION",
+        overrides_with = "timeout",
         help_heading = "Global options"
     )]
     pub(crate) timeout: Option<Duration>,
@@ -132,7 +133,12 @@ impl GlobalArgs {
 #[derive(Debug, Clone, Args)]
 pub(crate) struct AuthorArgs {
     /// Reason, for the history
-    #[arg(long, default_value = "", hide_default_value = true)]
+    #[arg(
+        long,
+        default_value = "",
+        hide_default_value = true,
+        overrides_with = "reason"
+    )]
     pub(crate) reason: String,
 
     // Not a doc comment, because rustdoc would treat the bracket as a link.

@@ -3,8 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use trimtab_proto::v1::{
-    Alarm, CanaryAnalysis, DescribeResponse, GroupState, GroupStatus, GroupWeight, JudgedCalls,
-    Rollout, RolloutPlan, RolloutState, RolloutTarget, Route,
+    Alarm, CanaryAnalysis, CheckAnswer, CheckFigure, CheckResult, DescribeResponse, FigureUnit,
+    GroupState, GroupStatus, GroupWeight, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route,
 };
 
 pub(crate) fn group(
@@ -71,19 +71,39 @@ pub(crate) fn catalog() -> DescribeResponse {
 /// A rollout of v42 of `catalog`, at 25%.
 pub(crate) fn rollout() -> Rollout {
     let millis = |millis| Duration::from_millis(millis).try_into().ok();
-    let judged = |calls, errors, p50, p95| JudgedCalls {
-        calls,
-        errors,
-        latency_p50: millis(p50),
-        latency_p95: millis(p95),
-        ..JudgedCalls::default()
+    let figure = |name: &str, unit: FigureUnit, values: [f64; 3]| {
+        let [canary, control, limit] = values.map(Some);
+        CheckFigure {
+            name: name.into(),
+            unit: unit.into(),
+            canary,
+            control,
+            limit,
+        }
     };
+    let check = |name: &str, answer: CheckAnswer, message: &str, figures| CheckResult {
+        name: name.into(),
+        answer: answer.into(),
+        message: message.into(),
+        figures,
+    };
+    let failed = figure("failed calls", FigureUnit::Ratio, [0.0012, 0.0009, 0.002]);
+    let mean = figure("mean", FigureUnit::Milliseconds, [21.0, 20.0, 40.0]);
+    let p95 = figure("p95", FigureUnit::Milliseconds, [58.0, 54.0, 81.0]);
     let analysis = CanaryAnalysis {
-        canary: Some(judged(3_441, 4, 21, 58)),
-        control: Some(judged(10_323, 9, 20, 54)),
-        tolerated_errors: 6.9,
-        latency_p50_limit: millis(41),
-        ..CanaryAnalysis::default()
+        basis_points: 2_500,
+        canary_calls: 3_441,
+        control_calls: 10_323,
+        checks: vec![
+            check("failures", CheckAnswer::Passed, "", vec![failed]),
+            check("latency", CheckAnswer::Passed, "", vec![mean, p95]),
+            check(
+                "service",
+                CheckAnswer::NotJudged,
+                "the usual figures are not known",
+                Vec::new(),
+            ),
+        ],
     };
     Rollout {
         id: 8_790,

@@ -354,6 +354,19 @@ impl Registration {
     /// [`Error::Unavailable`]: no replica answered. The registry then removes the instance after
     /// its TTL.
     pub async fn deregister(self) -> Result<(), Error> {
+        self.leave(None).await
+    }
+
+    /// As [`deregister`](Self::deregister), for a supervisor whose program has ended by itself. A
+    /// rollout counts this as a restart. For a signal, `exit_code` is 128 plus its number.
+    ///
+    /// # Errors
+    /// As [`deregister`](Self::deregister).
+    pub async fn deregister_exited(self, exit_code: u32) -> Result<(), Error> {
+        self.leave(Some(exit_code)).await
+    }
+
+    async fn leave(self, exit_code: Option<u32>) -> Result<(), Error> {
         self.instance.stop_registering().await;
         let lease = self.instance.lease.reference();
         // Ends the keepalives.
@@ -363,6 +376,7 @@ impl Registration {
         };
         let request = wire::DeregisterRequest {
             lease: Some(lease),
+            exit_code,
             cluster_id: self.instance.client.leases().cluster(),
         };
         let replicas = self.instance.client.replicas();

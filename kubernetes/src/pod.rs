@@ -6,10 +6,11 @@ pub(crate) mod settings;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::time::SystemTime;
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
-use trimtab_proto::v1::{Instance, SourceInstance};
+use trimtab_proto::v1::{Instance, ProgramExit, SourceInstance};
 
 use crate::pod::health::{GATE, Health};
 use crate::pod::object::{Container, Pod};
@@ -107,6 +108,7 @@ impl Running {
                 namespace: reference.namespace.clone(),
                 workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
                 tls: settings.serves_tls,
+                last_exit: last_exit(pod),
             },
         })
     }
@@ -120,6 +122,20 @@ impl Running {
         }
         complete
     }
+}
+
+/// The last end of any container of the Pod.
+fn last_exit(pod: &Pod) -> Option<ProgramExit> {
+    let containers = pod.status.container_statuses.iter();
+    let ends =
+        containers.flat_map(|status| [&status.state.terminated, &status.last_state.terminated]);
+    let (at, code) = ends
+        .filter_map(|end| Some((end.finished_at.0?, end.exit_code)))
+        .max()?;
+    Some(ProgramExit {
+        at: Some(SystemTime::from(at).into()),
+        code: code.cast_unsigned(),
+    })
 }
 
 /// The name and the start of the UID, because a StatefulSet reuses names.

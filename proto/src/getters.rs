@@ -22,15 +22,13 @@ macro_rules! parsed {
 parsed! {
     duration::parse => Duration;
     CallerBehind { behind_for }
-    CanaryAnalysis { latency_p50_limit, latency_p95_limit, latency_mean_limit }
     DescribeResponse { window, settles_within, registers_within, gone_for }
     GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
-    JudgedCalls { latency_p50, latency_p95, latency_mean }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
     SourceStatus { silent_for }
     Rollout { step_elapsed, step_time, teardown_in }
-    RolloutPlan { step_time, bake, teardown_after }
+    RolloutPlan { step_time, bake, teardown_after, check_timeout }
 }
 
 parsed! {
@@ -39,7 +37,8 @@ parsed! {
     ClusterChange { at }
     DrainedInstance { at, until }
     ReplicaStatus { snapshot_time }
-    Rollout { started_at, changed_at }
+    Rollout { started_at, changed_at, step_started_at }
+    ProgramExit { at }
     RouteChange { at }
 }
 
@@ -59,8 +58,6 @@ macro_rules! required {
 
 required! {
     AddReplicaResponse { members: Members }
-    CanaryAnalysis { canary: JudgedCalls }
-    CanaryAnalysis { control: JudgedCalls }
     DescribeResponse { route: Route }
     GetRolloutResponse { rollout: Rollout }
     GetRouteResponse { route: Route }

@@ -1,22 +1,23 @@
 //! Histogram of latencies, as reported by callers.
 //!
-//! Bucket 0 counts calls below 100 µs. Each bound is 1.5 times the one before. The last bucket
-//! starts at 19 seconds and has no upper bound. So a quantile is exact to less than half of its
-//! value.
+//! Bucket 0 counts calls below 100 µs. Each bound is about 1.22 times the one before. The last
+//! bucket starts at 19 seconds and has no upper bound. So the error of a quantile is below a
+//! quarter.
 
 use std::time::Duration;
 
 /// Number of buckets.
-pub const BUCKETS: usize = 32;
+pub const BUCKETS: usize = 62;
 
 /// Exclusive upper bound of each bucket but the last, in microseconds.
 pub const BOUNDS_US: [u64; BUCKETS - 1] = bounds();
 
 const fn bounds() -> [u64; BUCKETS - 1] {
     let mut bounds = [100; BUCKETS - 1];
-    let mut at = 1;
+    bounds[1] = 122;
+    let mut at = 2;
     while at < bounds.len() {
-        bounds[at] = bounds[at - 1] * 3 / 2;
+        bounds[at] = bounds[at - 2] * 3 / 2;
         at += 1;
     }
     bounds
@@ -29,7 +30,7 @@ pub fn bucket(latency: Duration) -> usize {
 }
 
 /// A histogram of latencies.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latencies([u32; BUCKETS]);
 
 /// A report has more counts than there are buckets.
@@ -38,6 +39,12 @@ pub struct TooManyBuckets(
     /// Number of counts.
     pub usize,
 );
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self([0; BUCKETS])
+    }
+}
 
 impl Latencies {
     /// Reads a report. Missing counts are 0.
@@ -77,6 +84,14 @@ impl Latencies {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }
 
+    /// Number of calls that took at least this long. It includes the whole bucket of `latency`.
+    pub fn calls_from(&self, latency: Duration) -> u64 {
+        self.0[bucket(latency)..]
+            .iter()
+            .map(|count| u64::from(*count))
+            .sum()
+    }
+
     /// The latency of a quantile (0 to 1), interpolated within its bucket. For the last bucket, its
     /// lower bound. `None` without calls.
     pub fn quantile(&self, share: f64) -> Option<Duration> {
@@ -112,7 +127,7 @@ mod tests {
 
     #[test]
     fn every_latency_has_a_bucket_and_the_bounds_are_as_documented() {
-        assert_eq!(BOUNDS_US[..4], [100, 150, 225, 337]);
+        assert_eq!(BOUNDS_US[..4], [100, 122, 150, 183]);
         assert_eq!(BOUNDS_US[BUCKETS - 2] / 1_000_000, 19);
         assert_eq!(bucket(Duration::ZERO), 0);
         assert_eq!(bucket(Duration::from_micros(99)), 0);
@@ -126,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn quantiles_are_within_half_of_the_truth() {
+    fn quantiles_are_within_a_quarter_of_the_truth() {
         let mut latencies = Latencies::default();
         let truth: Vec<Duration> = (1..=1_000).map(ms).collect();
         truth.iter().for_each(|latency| latencies.count(*latency));
         for share in [0.01, 0.5, 0.9, 0.99, 1.0] {
             let exact = truth[((share * 1_000.0) as usize).max(1) - 1].as_secs_f64();
             let read = latencies.quantile(share).unwrap().as_secs_f64();
-            assert!((read / exact - 1.0).abs() < 0.5, "{share}: {read} {exact}");
+            assert!((read / exact - 1.0).abs() < 0.25, "{share}: {read} {exact}");
         }
     }
 
@@ -151,7 +166,7 @@ mod tests {
     fn counts_travel_without_the_zeros_behind_them() {
         let mut latencies = Latencies::default();
         assert!(latencies.to_counts().is_empty());
-        latencies.count(Duration::from_micros(160));
+        latencies.count(Duration::from_micros(130));
         assert_eq!(latencies.to_counts(), [0, 0, 1]);
         let read = Latencies::from_counts(&[0, 0, 1]).unwrap();
         assert_eq!(read, latencies);
@@ -161,6 +176,6 @@ mod tests {
         latencies.add(&Latencies::from_counts(&counts).unwrap());
         assert_eq!(latencies.to_counts(), counts);
         let more = vec![0; BUCKETS + 1];
-        assert_eq!(Latencies::from_counts(&more), Err(TooManyBuckets(33)));
+        assert_eq!(Latencies::from_counts(&more), Err(TooManyBuckets(63)));
     }
 }

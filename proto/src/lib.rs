@@ -106,3 +106,13 @@ impl std::fmt::Debug for Checksum {
         f.debug_tuple("Checksum").field(&self.finish()).finish()
     }
 }
+
+/// The most instances of a service for which callers report the successful calls of each one. They
+/// do so only while several groups have weight.
+pub const COUNTED_INSTANCES_MAX: usize = 64;
+
+/// The most instances in one load report.
+pub const REPORTED_INSTANCES_MAX: usize = 256;
+
+/// The most output of a deploy job's check that a rollout keeps, in bytes.
+pub const CHECK_OUTPUT_BYTES_MAX: usize = 2_048;

@@ -20,7 +20,7 @@ pub(crate) mod clients;
 pub(crate) mod cluster_status;
 mod describe;
 mod describe_all;
-mod describe_rollout;
+pub(crate) mod describe_rollout;
 mod error_rate_guard;
 mod health;
 mod history;

@@ -159,6 +159,13 @@ pub struct ServeArgs {
     /// [default: off]
     #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
     pub audit: Option<PathBuf>,
+    /// Send the changes of rollouts and of critical alarms to the URL in this file. Set it on all
+    /// replicas [default: off]
+    #[arg(long, env = "TRIMTAB_WEBHOOK_URL_FILE", value_name = "FILE")]
+    pub webhook_url_file: Option<PathBuf>,
+    /// Sign these requests with the key in this file, as Standard Webhooks specifies
+    #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
+    pub webhook_key_file: Option<PathBuf>,
     /// Let clients without a certificate read everything over --xds, --http and --dns
     #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
     pub allow_anonymous: bool,
@@ -204,6 +211,8 @@ pub struct Config {
     pub tls: Option<Arc<TlsSettings>>,
     /// The audit file.
     pub audit: Option<PathBuf>,
+    pub webhook_url_file: Option<PathBuf>,
+    pub webhook_key_file: Option<PathBuf>,
     /// Counts the log lines that the process has dropped, for the metrics.
     pub dropped_log_lines: Arc<AtomicU64>,
     /// Tick of the Raft clock. An election starts after 10 to 20 ticks without a leader.
@@ -247,6 +256,8 @@ impl ServeArgs {
             expired_grace: self.expired_grace.or(file.expired_grace),
             revoked: self.revoked.or(file.revoked),
             audit: self.audit.or(file.audit),
+            webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
+            webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
             allow_anonymous: self.allow_anonymous || file.allow_anonymous,
             allow_plain_text: self.allow_plain_text || file.allow_plain_text,
             insecure: self.insecure || file.insecure,
@@ -324,6 +335,8 @@ impl ServeArgs {
             leases,
             tls,
             audit: self.audit,
+            webhook_url_file: self.webhook_url_file,
+            webhook_key_file: self.webhook_key_file,
             dropped_log_lines: Arc::default(),
             tick_interval: DEFAULT_TICK,
         })
@@ -487,6 +500,8 @@ impl Config {
             leases: LeaseSettings::default(),
             tls: None,
             audit: None,
+            webhook_url_file: None,
+            webhook_key_file: None,
             dropped_log_lines: Arc::default(),
             tick_interval: DEFAULT_TICK,
         }

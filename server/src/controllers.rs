@@ -3,3 +3,4 @@
 pub(crate) mod cluster_version;
 pub(crate) mod drain_expiry;
 pub(crate) mod rollouts;
+pub(crate) mod webhook;

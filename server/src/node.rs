@@ -40,6 +40,8 @@ use crate::config::Listeners;
 use crate::controllers::cluster_version;
 use crate::controllers::drain_expiry;
 use crate::controllers::rollouts;
+use crate::controllers::webhook;
+use crate::controllers::webhook::sender::{Sender, WebhookError};
 use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
@@ -87,6 +89,8 @@ pub enum NodeError {
     },
     #[error("cannot start the thread that writes the audit file: {0}")]
     Audit(std::io::Error),
+    #[error(transparent)]
+    Webhook(#[from] WebhookError),
     #[error("cannot start the thread that sends Raft messages: {0}")]
     RaftRuntime(std::io::Error),
     #[error(transparent)]
@@ -167,6 +171,11 @@ impl Node {
             chosen if chosen.ends_with(":0") => address.to_string(),
             advertised => advertised.to_owned(),
         };
+        let webhook = Sender::new(
+            config.webhook_url_file.clone(),
+            config.webhook_key_file.clone(),
+        )
+        .await?;
         let audit = match &config.audit {
             Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
             None => Audit::default(),
@@ -323,7 +332,7 @@ impl Node {
         let keepalives = Arc::clone(&context.keepalives);
         let views = Arc::clone(&context.views);
         let stepping_back = step_back::follow(context.clone(), markers, stepped_back.clone());
-        let background: [BoxFuture<'static, ()>; 19] = [
+        let background: [BoxFuture<'static, ()>; 20] = [
             Box::pin(Arc::clone(lessor).run(handle.clone())),
             Box::pin(forwarder.run(Arc::clone(lessor), handle.clone(), peers.clone())),
             Box::pin(async move { views.run().await }),
@@ -331,6 +340,7 @@ impl Node {
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
             Box::pin(rollouts::run(context.clone(), admin.clone())),
+            Box::pin(webhook::run(context.clone(), admin.clone(), webhook)),
             Box::pin(admin.clone().monitor_services()),
             Box::pin(admin.clone().record_load()),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),

@@ -126,6 +126,7 @@ async fn registrations_and_their_ends_are_in_the_audit_file() {
             lease: leases[0],
         }),
         cluster_id: 0,
+        exit_code: None,
     };
     let mut operator = cluster.registration(1);
     let deregistered = operator.deregister(deregister).await;

@@ -356,6 +356,7 @@ async fn instance_with_expired_certificate_and_a_host_name_can_deregister() {
             lease: registered.into_inner().lease,
         }),
         cluster_id: 0,
+        exit_code: None,
     };
     let mut client = RegistrationClient::new(cluster.channel_as(1, CART));
     client.deregister(request).await.expect("deregistered");

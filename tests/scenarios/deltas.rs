@@ -174,6 +174,7 @@ impl Stage {
                 lease: self.lease(id),
                 at_ms: 0,
                 identity: Identity::default(),
+                exit_code: None,
             }),
             Happening::Weights { first } => Command::Shift(Shift {
                 shifts: vec![ServiceShift {

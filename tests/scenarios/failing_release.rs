@@ -156,6 +156,7 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
             errors: 300,
             client_errors: 0,
             by_rule: false,
+            calls: 0,
         });
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");

@@ -74,7 +74,7 @@ async fn more_counts_than_there_are_buckets_are_refused() {
     watch.ask(report(vec![1; BUCKETS + 1], 0)).await;
     let refused = watch.next_result().await.expect_err("too many");
     assert_eq!(refused.code(), Code::InvalidArgument);
-    let words = "load_reports.loads.latency_buckets must have at most 32, but is \"33 counts\"";
+    let words = "load_reports.loads.latency_buckets must have at most 62, but is \"63 counts\"";
     assert!(refused.message().contains(words), "{refused:?}");
 }
 

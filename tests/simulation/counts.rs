@@ -71,6 +71,7 @@ pub(crate) struct Counts {
     pub(crate) shipped: u64,
     /// Rollouts that the leader rolled back because of their calls.
     pub(crate) refused_releases: u64,
+    pub(crate) steps_back: u64,
     /// Moves of rollouts that reached the log in a later term.
     pub(crate) late_moves: u64,
     /// The checksum of all events.
@@ -131,6 +132,7 @@ impl Counts {
         self.rollouts += other.rollouts;
         self.shipped += other.shipped;
         self.refused_releases += other.refused_releases;
+        self.steps_back += other.steps_back;
         self.late_moves += other.late_moves;
         self.trace ^= other.trace;
     }

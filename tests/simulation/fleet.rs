@@ -196,6 +196,7 @@ impl Instance {
                         lease,
                         at_ms: 0,
                         identity: Identity::default(),
+                        exit_code: None,
                     }),
                     out,
                 );

@@ -21,8 +21,10 @@ use crate::world::{Event, GROUPS, SERVICES, World};
 const REPORT_EVERY: u64 = 200;
 /// The calls to a service in one report. They are enough for the proof of a short bake.
 const CALLS_PER_REPORT: u64 = 500;
+/// The calls of each release that fail in an outage of a shared dependency.
+const OUTAGE_PERCENT: u64 = 4;
 /// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
-const ANSWER_WITHIN: u64 = 90_000;
+const ANSWER_WITHIN: u64 = 180_000;
 
 /// A service and one of its groups.
 type Release = (ServiceName, GroupName);
@@ -42,6 +44,7 @@ impl World {
                 failing.insert(release(service, group), percent);
             }
         }
+        self.ledger.rollouts.has_incidents = self.chance.per_mille(300);
         self.at(self.now, Event::ReportCalls);
         self.at(self.now, Event::RequestRollout);
     }
@@ -49,6 +52,17 @@ impl World {
     /// Reports calls to one replica. They follow the weights that this replica knows.
     pub(crate) fn report_calls(&mut self) {
         self.at(self.now + REPORT_EVERY, Event::ReportCalls);
+        if self.ledger.rollouts.has_incidents && !self.healed && self.chance.per_mille(10) {
+            self.begin_incident();
+        }
+        if self.ledger.rollouts.silence.contains(&self.now) {
+            return;
+        }
+        let shared = if self.now < self.ledger.rollouts.outage_until {
+            OUTAGE_PERCENT
+        } else {
+            0
+        };
         let machine = &self.machines[self.chance.index(self.machines.len())];
         let Some(host) = &machine.host else {
             return;
@@ -59,8 +73,11 @@ impl World {
             for (group, weight) in routes.flat_map(|route| route.weights.iter()) {
                 let calls = CALLS_PER_REPORT * u64::from(weight) / u64::from(WHOLE);
                 let release = (service.name().clone(), group.clone());
-                let errors = calls * self.ledger.rollouts.failing(&release) / 100;
-                *self.ledger.rollouts.calls.entry(release).or_default() += calls;
+                let failing = self.ledger.rollouts.failing(&release);
+                let errors = calls * (failing + shared).min(100) / 100;
+                let made = self.ledger.rollouts.calls.entry(release).or_default();
+                made.all += calls;
+                made.healthy += if failing == 0 { calls } else { 0 };
                 let subject = Subject {
                     service: service.name().clone(),
                     is_by_name: false,
@@ -71,6 +88,25 @@ impl World {
             }
         }
         host.count_calls(loads);
+    }
+
+    /// All releases fail some calls for a while. Or a canary begins to fail, also after it has
+    /// shipped. Its callers may then fall silent, as if it had crashed them.
+    fn begin_incident(&mut self) {
+        let until = self.now + self.chance.between(10_000, 30_000);
+        let newest = self.ledger.registry().rollouts().open().next();
+        let canary = newest.map(|rollout| rollout.canaries[0].clone());
+        let ledger = &mut self.ledger.rollouts;
+        let Some(canary) = canary.filter(|_| self.chance.per_mille(600)) else {
+            ledger.outage_until = until;
+            return;
+        };
+        ledger
+            .failing_percent
+            .insert((canary.service, canary.group), 100);
+        if self.chance.per_mille(600) {
+            ledger.silence = self.now + self.chance.between(0, 2_000)..until;
+        }
     }
 
     /// Lets a replica propose the move that it decided in `term`. A task of its own does that in

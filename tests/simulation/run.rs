@@ -37,7 +37,13 @@ pub(crate) fn run(seed: u64, planted: Option<Planted>) -> Result<Counts, String>
     world.healed = false;
     world.at(world.now, Event::Fault);
     world.begin_rolling();
-    let trouble = world.chance.between(8_000, 30_000);
+    // A step back needs a service that is worse for 12 seconds.
+    let more = if world.ledger.rollouts.has_incidents {
+        40_000
+    } else {
+        0
+    };
+    let trouble = world.chance.between(8_000, 30_000) + more;
     world.run_until(QUIET_MS + trouble)?;
     world.heal();
     world.run_until(world.now + 4_000)?;

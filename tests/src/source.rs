@@ -38,6 +38,7 @@ pub fn pod(group: &str, id: &str) -> SourceInstance {
         namespace: "shop".to_owned(),
         workload: format!("deployment/catalog-{group}"),
         tls: false,
+        last_exit: None,
     }
 }
 

@@ -115,13 +115,7 @@ fn crates_without_io_depend_on_data_alone() {
         dependencies("server/load"),
         ["trimtab-proto", "trimtab-registry"]
     );
-    let rollout = [
-        "prost",
-        "prost-types",
-        "trimtab-load",
-        "trimtab-proto",
-        "trimtab-registry",
-    ];
+    let rollout = ["prost", "trimtab-load", "trimtab-proto", "trimtab-registry"];
     assert_eq!(dependencies("server/rollout"), rollout);
     let client_core = [
         "bytes",

@@ -67,6 +67,7 @@ fn commands(
             lease,
             at_ms: 0,
             identity: Identity::default(),
+            exit_code: None,
         })
     });
     each(

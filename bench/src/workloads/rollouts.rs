@@ -140,8 +140,8 @@ async fn is_judged(client: &mut RolloutsClient<Channel>, service: &str) -> Resul
         let message = format!("the rollout of {service} is {state:?}: {message}");
         return Err(Error::Other(message));
     }
-    let mut analyses = rollout.targets.iter().filter_map(|target| target.analysis);
-    Ok(analyses.any(|analysis| analysis.canary().calls > 0))
+    let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
+    Ok(analyses.any(|analysis| analysis.canary_calls > 0))
 }
 
 /// The CPU time of the leader during `duration`, in percent of a core.

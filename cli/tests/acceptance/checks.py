@@ -68,7 +68,7 @@ def slower(stage):
     releases(stage, new="--slow 1.5")
     stage.start(SHORT)
     held = stage.reaches(["held"], 8 * MINUTE, share=50)
-    require(held["cause"] == "slower", f"held for {held['cause']}")
+    require("latency of" in held["message"], f"held for {held['message']}")
     stage.plant("", NEW)
     is_shipped(stage, 6 * MINUTE)
     return f"held at 50% (\"{held['message']}\"), then fast"

@@ -116,10 +116,10 @@ impl Playground {
 
     /// Runs the script of docs/shipping.md with one short step. Returns its exit code and its
     /// output.
-    fn ship(&self, old: &str, new: &str, bake: &str) -> (Option<i32>, String) {
-        let mut ship = ship_script(&self.endpoints, old, new, "4");
+    fn ship(&self, new: &str, bake: &str) -> (Option<i32>, String) {
+        let mut ship = ship_script(&self.endpoints, new, "4");
         ship.args(["--steps=50%", "--step-time=1s", "--bake", bake])
-            .arg("--if-slower=continue");
+            .arg("--ignore=latency");
         let mut told = String::new();
         // On a slow machine, the rollout is held until it has enough calls. The script joins it
         // when it is repeated.
@@ -149,11 +149,11 @@ impl Drop for Playground {
 #[test]
 fn deploy_script_ships_a_good_release_and_takes_a_failing_one_back() {
     let playground = Playground::start();
-    let (code, told) = playground.ship("v1", "v2", "3s");
+    let (code, told) = playground.ship("v2", "3s");
     assert_eq!(code, Some(0), "{told}");
     assert_eq!(playground.weights()["v2"], 10_000, "{told}");
 
-    let (code, told) = playground.ship("v2", "v3", "1m");
+    let (code, told) = playground.ship("v3", "1m");
     assert_eq!(code, Some(ROLLED_BACK), "{told}");
     assert_eq!(playground.weights()["v2"], 10_000, "{told}");
     playground.end();

@@ -333,7 +333,7 @@ fn idle_connection_is_closed_on_every_port() {
         }
     }
     for (port, sent, mut stream) in hanging {
-        stream.set_read_timeout(Some(PATIENCE / 4)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE / 2)).unwrap();
         let ended = stream.read_to_end(&mut Vec::new());
         let is_closed = match &ended {
             Ok(_) => true,

@@ -25,15 +25,14 @@ fn alarms(registry: &Registry) -> String {
     registry.json(&["status", "catalog"])["alarms"].to_string()
 }
 
-/// The script of docs/shipping.md for `catalog`, with a shorter wait before the teardown.
-pub(crate) fn ship_script(endpoints: &str, old: &str, new: &str, instances: &str) -> Command {
+/// The script of docs/shipping.md for `catalog`.
+pub(crate) fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
     let page = include_str!("../../../docs/shipping.md");
     let script = page.split("```sh\n").nth(1).unwrap();
     let script = script.split("```").next().unwrap();
-    let script = script.replace("trimtab teardown ", "trimtab teardown --quiet 1s ");
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-    let mut ship = bare("sh", &["-c", &script, "ship", "catalog", old, new]);
+    let mut ship = bare("sh", &["-c", script, "ship", "catalog", new]);
     ship.arg(instances)
         .env("PATH", path)
         .env("TRIMTAB_ENDPOINTS", endpoints);
@@ -44,7 +43,7 @@ pub(crate) fn ship_script(endpoints: &str, old: &str, new: &str, instances: &str
 fn deploy_script_stops_at_the_rollback_of_a_person() {
     let (registry, _old, _new) = registry();
     let ship = |flags: &[&str]| {
-        let mut ship = ship_script(&registry.endpoint, "v1", "v2", "1");
+        let mut ship = ship_script(&registry.endpoint, "v2", "1");
         ship.args(["--steps=50%", "--step-time=1s", "--bake=1s"])
             .arg("--if-no-data=continue");
         ship.args(flags).output().unwrap()
@@ -70,7 +69,15 @@ fn deploy_script_stops_at_the_rollback_of_a_person() {
     assert_eq!(stopped.status.code(), Some(17));
     assert_eq!(weights(&registry), json!({"v3": 10_000}));
 
-    assert_eq!(ship(&["--retry"]).status.code(), Some(0));
+    assert_eq!(
+        ship(&["--retry", "--teardown-after=1s"]).status.code(),
+        Some(0)
+    );
+    // The script can be repeated, also when the old release is gone.
+    registry.until(&["rollout", "status", "catalog"], |status| {
+        status["rollout"]["teardown_in_ms"].is_null()
+    });
+    assert_eq!(ship(&[]).status.code(), Some(0));
     assert_eq!(weights(&registry), json!({"v2": 10_000}));
 }
 

@@ -14,7 +14,11 @@ mod caller;
 mod checks;
 #[cfg(feature = "full")]
 mod outages;
+#[cfg(feature = "full")]
+mod real_faults;
 mod steering;
+#[cfg(feature = "full")]
+mod webhook;
 
 const ROLLED_BACK: i32 = 17;
 const HELD: i32 = 18;

@@ -39,7 +39,7 @@ describe('the examples of the page', { concurrency: true }, () => {
 
   function runShip(code, service, plan) {
     const steps = { steps_basis_points: [5000], step_time_ms: 1000, bake_ms: 1000 };
-    return sh(code, 'ship', service, 'v41', 'v42', '3', JSON.stringify({ ...steps, ...plan }), '1000');
+    return sh(code, 'ship', service, 'v42', '3', JSON.stringify({ ...steps, ...plan }));
   }
 
   async function outcome(service) {
@@ -50,8 +50,10 @@ describe('the examples of the page', { concurrency: true }, () => {
   test('a good release is shipped, and history and audit name the certificate', async () => {
     await twoReleases('good');
     await runShip(0, 'good', { if_no_data: 'continue' });
-    assert.deepEqual(await outcome('good'), { weights: { v42: 10_000 }, oldReady: 0 });
+    assert.deepEqual(await outcome('good'), { weights: { v42: 10_000 }, oldReady: 3 });
+    assert.ok((await registry.cli('rollout', 'status', 'good')).rollout.teardown_in_ms > 20 * 60_000);
 
+    await sh(0, '-euc', `. ./api.sh; within 50 api services/good/teardown --json '{"group": "v41", "quiet_ms": 1000, "reason": "replaced by v42"}'`);
     const teardown = (await registry.cli('history', 'good')).find(({ kind }) => kind === 'teardown');
     assert.match(teardown.identity, OPERATOR);
     assert.equal(teardown.reason, 'replaced by v42');

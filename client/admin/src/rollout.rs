@@ -40,14 +40,16 @@ pub struct Plan {
     pub pause_for_checks: bool,
     /// How much slower than the control a canary may be in the bake, 1 to 10,000. Default: 20.
     pub max_slowdown_percent: Option<u32>,
-    /// What happens if a canary is slower than the limit. Default: the rollout is held.
-    pub if_slower: wire::IfSlower,
+    /// What happens if a step has not passed in time. Default: the rollout is held.
+    pub if_held: wire::IfHeld,
     /// What happens if too few calls are reported. Default: the rollout is held.
     pub if_no_data: wire::IfNoData,
     /// Hold the rollout where it would be rolled back.
     pub report_only: bool,
-    /// Do not judge responses such as 4xx, `NOT_FOUND` and `UNIMPLEMENTED`.
-    pub ignore_client_errors: bool,
+    /// The names of the checks that do not count, such as `latency`.
+    pub ignore: Vec<String>,
+    /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
+    pub check_timeout: Option<Duration>,
     /// Tear down the controls this long after the rollout is done, 1 s to 30 days.
     pub teardown_after: Option<Duration>,
 }
@@ -66,6 +68,8 @@ pub struct Steering {
     pub group: Option<String>,
     /// Refuse the change unless the rollout waits for the check of the step with this index.
     pub checked_step: Option<u32>,
+    /// The output of the check. The rollout keeps its last 2 KiB.
+    pub check_output: Option<String>,
 }
 
 /// Selects a rollout.
@@ -118,6 +122,7 @@ impl AdminClient {
                 expected_id: steering.expected_id.unwrap_or(0),
                 group: steering.group.clone().unwrap_or_default(),
                 checked_step: steering.checked_step,
+                check_output: steering.check_output.clone(),
                 options: Some(options),
             };
             async move { rollouts(channel).steer_rollout(request).await }
@@ -159,10 +164,11 @@ impl Plan {
             pause_at_basis_points: self.pause_at_basis_points.clone(),
             pause_for_checks: self.pause_for_checks,
             max_slowdown_percent: self.max_slowdown_percent,
-            if_slower: self.if_slower.into(),
+            if_held: self.if_held.into(),
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,
-            ignore_client_errors: self.ignore_client_errors,
+            ignore: self.ignore.clone(),
+            check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,
             teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,
         })
     }
@@ -179,6 +185,7 @@ impl Steering {
             expected_id: None,
             group: None,
             checked_step: None,
+            check_output: None,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Counts the calls to each group, for load reports to the registry.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -23,6 +23,7 @@ pub struct Loads {
     groups: Mutex<Groups>,
     /// Calls that found no instance since the last report.
     no_instance: AtomicU64,
+    counts_instances: Arc<AtomicBool>,
 }
 
 /// The calls by group, and by whether a rule routed them.
@@ -42,11 +43,17 @@ impl Loads {
             service: Arc::clone(service),
             groups: Mutex::default(),
             no_instance: AtomicU64::new(0),
+            counts_instances: Arc::default(),
         }
     }
 
     pub(crate) fn service(&self) -> &Arc<str> {
         &self.service
+    }
+
+    /// Sets whether reports also have the successful calls of each instance.
+    pub(crate) fn set_counts_instances(&self, counts: bool) {
+        self.counts_instances.store(counts, Ordering::Relaxed);
     }
 
     /// Records that a call waits for an instance. `counts`: the call follows the weights, and was
@@ -74,7 +81,10 @@ impl Loads {
         let mut groups = self.groups();
         let load = groups
             .entry((Arc::clone(name), by_rule))
-            .or_insert_with(|| Arc::new(GroupLoad::new(GroupMetrics::new(&self.service, name))));
+            .or_insert_with(|| {
+                let metrics = GroupMetrics::new(&self.service, name);
+                Arc::new(GroupLoad::new(metrics, Arc::clone(&self.counts_instances)))
+            });
         Arc::clone(load)
     }
 

@@ -96,15 +96,24 @@ pub(super) struct Condition {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct ContainerStatus {
     pub(super) state: ContainerState,
+    pub(super) last_state: ContainerState,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ContainerState {
     pub(super) running: RunningState,
+    pub(super) terminated: TerminatedState,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct TerminatedState {
+    pub(super) finished_at: Time,
+    pub(super) exit_code: i32,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

@@ -89,6 +89,7 @@ fn one_label_and_one_port_make_an_instance() {
         namespace: "shop".to_owned(),
         workload: "pod/catalog-0".to_owned(),
         tls: false,
+        last_exit: None,
     };
     assert_eq!(source_instance(json!({}), 0), expected);
     assert!(reasons(json!({})).is_empty());
@@ -261,4 +262,13 @@ fn pod_of_a_lost_node_is_suspect_until_a_new_kubelet_had_time_to_probe_it() {
     assert_eq!(status_at(230, 50, 100), Starting);
     assert_eq!(status_at(201, 150, 100), Starting, "it has restarted");
     assert_eq!(status_at(201, 50, 200), Starting, "a probe has failed");
+}
+
+#[test]
+fn last_exit_is_the_newest_of_all_containers() {
+    let ended = |at, code| json!({ "terminated": { "finishedAt": time(at), "exitCode": code } });
+    let containers = json!([{ "lastState": ended(20, 137) }, { "state": ended(10, 1) }]);
+    let instance = source_instance(json!({ "status": { "containerStatuses": containers } }), 30);
+    let exit = instance.last_exit.unwrap();
+    assert_eq!((exit.at(), exit.code), (Some(time(20).into()), 137));
 }

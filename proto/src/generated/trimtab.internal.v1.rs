@@ -6,17 +6,19 @@ pub struct RolloutCheckpoint {
     #[prost(uint32, tag = "2")]
     pub intervals: u32,
     #[prost(uint32, tag = "3")]
-    pub intervals_since_done: u32,
+    pub elapsed_intervals: u32,
     #[prost(uint32, tag = "4")]
     pub evidence_percent: u32,
     #[prost(message, optional, tag = "5")]
     pub waits_for: ::core::option::Option<RolloutFinding>,
     #[prost(message, optional, tag = "6")]
     pub rejection: ::core::option::Option<RolloutFinding>,
-    #[prost(string, tag = "7")]
-    pub verdict: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "7")]
+    pub highest_step: u32,
     #[prost(message, repeated, tag = "8")]
     pub services: ::prost::alloc::vec::Vec<ServiceCheckpoint>,
+    #[prost(uint32, tag = "9")]
+    pub waited_intervals: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {
@@ -27,29 +29,17 @@ pub struct RolloutFinding {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceCheckpoint {
-    #[prost(message, optional, tag = "1")]
-    pub errors: ::core::option::Option<FailureTestState>,
-    #[prost(message, optional, tag = "2")]
-    pub client_errors: ::core::option::Option<FailureTestState>,
+    #[prost(btree_map = "string, bytes", tag = "1")]
+    pub checks: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::bytes::Bytes,
+    >,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub clock: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub analysis: ::core::option::Option<super::super::v1::CanaryAnalysis>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FailureTestState {
-    #[prost(double, repeated, tag = "1")]
-    pub count_wealth: ::prost::alloc::vec::Vec<f64>,
-    #[prost(double, repeated, tag = "2")]
-    pub conditional_wealth: ::prost::alloc::vec::Vec<f64>,
-    #[prost(double, tag = "3")]
-    pub baseline_calls: f64,
-    #[prost(double, tag = "4")]
-    pub baseline_failed: f64,
-    #[prost(double, tag = "5")]
-    pub proof_calls: f64,
-    #[prost(double, tag = "6")]
-    pub proof_failed: f64,
-    #[prost(double, tag = "7")]
-    pub proof_limit: f64,
+    #[prost(message, optional, tag = "4")]
+    pub bake: ::core::option::Option<super::super::v1::CanaryAnalysis>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftRequest {
@@ -253,6 +243,8 @@ pub struct CallTotals {
     pub in_flight_millis: u64,
     #[prost(uint64, tag = "8")]
     pub ambiguous_errors: u64,
+    #[prost(uint64, tag = "9")]
+    pub calls_without_status: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutCheckpointsRequest {

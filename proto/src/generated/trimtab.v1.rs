@@ -537,6 +537,8 @@ pub struct InstanceErrors {
     pub client_errors: u64,
     #[prost(bool, tag = "5")]
     pub by_rule: bool,
+    #[prost(uint64, tag = "6")]
+    pub calls: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1311,6 +1313,8 @@ pub struct DeregisterRequest {
     #[prost(fixed64, tag = "2")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub cluster_id: u64,
+    #[prost(uint32, optional, tag = "3")]
+    pub exit_code: ::core::option::Option<u32>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2047,6 +2051,7 @@ pub enum AlarmKind {
     CallersUnknown = 15,
     InstanceFails = 16,
     RolloutHeld = 17,
+    CheckOverdue = 49,
     ControlTooSmall = 18,
     RouteGuessed = 19,
     SourceSilent = 20,
@@ -2094,6 +2099,7 @@ impl AlarmKind {
             Self::CallersUnknown => "ALARM_KIND_CALLERS_UNKNOWN",
             Self::InstanceFails => "ALARM_KIND_INSTANCE_FAILS",
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
+            Self::CheckOverdue => "ALARM_KIND_CHECK_OVERDUE",
             Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::RouteGuessed => "ALARM_KIND_ROUTE_GUESSED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
@@ -2138,6 +2144,7 @@ impl AlarmKind {
             "ALARM_KIND_CALLERS_UNKNOWN" => Some(Self::CallersUnknown),
             "ALARM_KIND_INSTANCE_FAILS" => Some(Self::InstanceFails),
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
+            "ALARM_KIND_CHECK_OVERDUE" => Some(Self::CheckOverdue),
             "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_ROUTE_GUESSED" => Some(Self::RouteGuessed),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
@@ -2236,6 +2243,13 @@ pub struct Rollout {
     pub teardown_in: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, repeated, tag = "18")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "19")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub step_started_at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(bool, tag = "20")]
+    pub can_step_back: bool,
+    #[prost(string, tag = "21")]
+    pub check_output: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2254,19 +2268,22 @@ pub struct RolloutPlan {
     pub pause_for_checks: bool,
     #[prost(uint32, optional, tag = "6")]
     pub max_slowdown_percent: ::core::option::Option<u32>,
-    #[prost(enumeration = "IfSlower", tag = "7")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::IfSlower, _, _>")]
-    pub if_slower: i32,
+    #[prost(enumeration = "IfHeld", tag = "7")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::IfHeld, _, _>")]
+    pub if_held: i32,
     #[prost(enumeration = "IfNoData", tag = "8")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::IfNoData, _, _>")]
     pub if_no_data: i32,
     #[prost(bool, tag = "9")]
     pub report_only: bool,
-    #[prost(bool, tag = "10")]
-    pub ignore_client_errors: bool,
+    #[prost(string, repeated, tag = "10")]
+    pub ignore: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "11")]
     #[serde(rename = "teardown_after_ms", serialize_with = "crate::json::milliseconds")]
     pub teardown_after: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "12")]
+    #[serde(rename = "check_timeout_ms", serialize_with = "crate::json::milliseconds")]
+    pub check_timeout: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2285,53 +2302,44 @@ pub struct RolloutTarget {
     pub analysis: ::core::option::Option<CanaryAnalysis>,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CanaryAnalysis {
-    #[prost(message, optional, tag = "1")]
-    pub canary: ::core::option::Option<JudgedCalls>,
-    #[prost(message, optional, tag = "2")]
-    pub control: ::core::option::Option<JudgedCalls>,
-    #[prost(double, tag = "3")]
-    pub tolerated_errors: f64,
-    #[prost(double, tag = "4")]
-    pub tolerated_client_errors: f64,
-    #[prost(message, optional, tag = "5")]
-    #[serde(
-        rename = "latency_p50_limit_ms",
-        serialize_with = "crate::json::milliseconds"
-    )]
-    pub latency_p50_limit: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "6")]
-    #[serde(
-        rename = "latency_p95_limit_ms",
-        serialize_with = "crate::json::milliseconds"
-    )]
-    pub latency_p95_limit: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "7")]
-    #[serde(
-        rename = "latency_mean_limit_ms",
-        serialize_with = "crate::json::milliseconds"
-    )]
-    pub latency_mean_limit: ::core::option::Option<::prost_types::Duration>,
+    #[prost(uint32, tag = "1")]
+    pub basis_points: u32,
+    #[prost(uint64, tag = "2")]
+    pub canary_calls: u64,
+    #[prost(uint64, tag = "3")]
+    pub control_calls: u64,
+    #[prost(message, repeated, tag = "4")]
+    pub checks: ::prost::alloc::vec::Vec<CheckResult>,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct JudgedCalls {
-    #[prost(uint64, tag = "1")]
-    pub calls: u64,
-    #[prost(uint64, tag = "2")]
-    pub errors: u64,
-    #[prost(uint64, tag = "3")]
-    pub client_errors: u64,
-    #[prost(message, optional, tag = "4")]
-    #[serde(rename = "latency_p50_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_p50: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "5")]
-    #[serde(rename = "latency_p95_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_p95: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "6")]
-    #[serde(rename = "latency_mean_ms", serialize_with = "crate::json::milliseconds")]
-    pub latency_mean: ::core::option::Option<::prost_types::Duration>,
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckResult {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(enumeration = "CheckAnswer", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::CheckAnswer, _, _>")]
+    pub answer: i32,
+    #[prost(string, tag = "3")]
+    pub message: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "4")]
+    pub figures: ::prost::alloc::vec::Vec<CheckFigure>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckFigure {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(enumeration = "FigureUnit", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::FigureUnit, _, _>")]
+    pub unit: i32,
+    #[prost(double, optional, tag = "3")]
+    pub canary: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "4")]
+    pub control: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "5")]
+    pub limit: ::core::option::Option<f64>,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -2391,17 +2399,11 @@ pub enum RolloutCause {
     Operator = 2,
     Check = 3,
     PauseAt = 4,
-    Failures = 5,
-    ClientErrors = 6,
-    InstanceFails = 7,
-    Slower = 8,
-    TooFewCalls = 9,
-    NoData = 10,
-    Unreachable = 11,
-    CanaryTooSmall = 12,
-    ControlTooSmall = 13,
-    CanaryGone = 14,
-    Restored = 15,
+    Analysis = 5,
+    CanaryTooSmall = 6,
+    ControlTooSmall = 7,
+    CanaryGone = 8,
+    Restored = 9,
 }
 impl RolloutCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2415,13 +2417,7 @@ impl RolloutCause {
             Self::Operator => "ROLLOUT_CAUSE_OPERATOR",
             Self::Check => "ROLLOUT_CAUSE_CHECK",
             Self::PauseAt => "ROLLOUT_CAUSE_PAUSE_AT",
-            Self::Failures => "ROLLOUT_CAUSE_FAILURES",
-            Self::ClientErrors => "ROLLOUT_CAUSE_CLIENT_ERRORS",
-            Self::InstanceFails => "ROLLOUT_CAUSE_INSTANCE_FAILS",
-            Self::Slower => "ROLLOUT_CAUSE_SLOWER",
-            Self::TooFewCalls => "ROLLOUT_CAUSE_TOO_FEW_CALLS",
-            Self::NoData => "ROLLOUT_CAUSE_NO_DATA",
-            Self::Unreachable => "ROLLOUT_CAUSE_UNREACHABLE",
+            Self::Analysis => "ROLLOUT_CAUSE_ANALYSIS",
             Self::CanaryTooSmall => "ROLLOUT_CAUSE_CANARY_TOO_SMALL",
             Self::ControlTooSmall => "ROLLOUT_CAUSE_CONTROL_TOO_SMALL",
             Self::CanaryGone => "ROLLOUT_CAUSE_CANARY_GONE",
@@ -2436,13 +2432,7 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_OPERATOR" => Some(Self::Operator),
             "ROLLOUT_CAUSE_CHECK" => Some(Self::Check),
             "ROLLOUT_CAUSE_PAUSE_AT" => Some(Self::PauseAt),
-            "ROLLOUT_CAUSE_FAILURES" => Some(Self::Failures),
-            "ROLLOUT_CAUSE_CLIENT_ERRORS" => Some(Self::ClientErrors),
-            "ROLLOUT_CAUSE_INSTANCE_FAILS" => Some(Self::InstanceFails),
-            "ROLLOUT_CAUSE_SLOWER" => Some(Self::Slower),
-            "ROLLOUT_CAUSE_TOO_FEW_CALLS" => Some(Self::TooFewCalls),
-            "ROLLOUT_CAUSE_NO_DATA" => Some(Self::NoData),
-            "ROLLOUT_CAUSE_UNREACHABLE" => Some(Self::Unreachable),
+            "ROLLOUT_CAUSE_ANALYSIS" => Some(Self::Analysis),
             "ROLLOUT_CAUSE_CANARY_TOO_SMALL" => Some(Self::CanaryTooSmall),
             "ROLLOUT_CAUSE_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ROLLOUT_CAUSE_CANARY_GONE" => Some(Self::CanaryGone),
@@ -2455,33 +2445,30 @@ impl RolloutCause {
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum IfSlower {
+pub enum IfHeld {
     #[serde(rename = "unknown")]
     Unspecified = 0,
     Hold = 1,
     Rollback = 2,
-    Continue = 3,
 }
-impl IfSlower {
+impl IfHeld {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "IF_SLOWER_UNSPECIFIED",
-            Self::Hold => "IF_SLOWER_HOLD",
-            Self::Rollback => "IF_SLOWER_ROLLBACK",
-            Self::Continue => "IF_SLOWER_CONTINUE",
+            Self::Unspecified => "IF_HELD_UNSPECIFIED",
+            Self::Hold => "IF_HELD_HOLD",
+            Self::Rollback => "IF_HELD_ROLLBACK",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "IF_SLOWER_UNSPECIFIED" => Some(Self::Unspecified),
-            "IF_SLOWER_HOLD" => Some(Self::Hold),
-            "IF_SLOWER_ROLLBACK" => Some(Self::Rollback),
-            "IF_SLOWER_CONTINUE" => Some(Self::Continue),
+            "IF_HELD_UNSPECIFIED" => Some(Self::Unspecified),
+            "IF_HELD_HOLD" => Some(Self::Hold),
+            "IF_HELD_ROLLBACK" => Some(Self::Rollback),
             _ => None,
         }
     }
@@ -2514,6 +2501,79 @@ impl IfNoData {
             "IF_NO_DATA_UNSPECIFIED" => Some(Self::Unspecified),
             "IF_NO_DATA_HOLD" => Some(Self::Hold),
             "IF_NO_DATA_CONTINUE" => Some(Self::Continue),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CheckAnswer {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Passed = 1,
+    Waits = 2,
+    Rejects = 3,
+    NotJudged = 4,
+}
+impl CheckAnswer {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CHECK_ANSWER_UNSPECIFIED",
+            Self::Passed => "CHECK_ANSWER_PASSED",
+            Self::Waits => "CHECK_ANSWER_WAITS",
+            Self::Rejects => "CHECK_ANSWER_REJECTS",
+            Self::NotJudged => "CHECK_ANSWER_NOT_JUDGED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CHECK_ANSWER_UNSPECIFIED" => Some(Self::Unspecified),
+            "CHECK_ANSWER_PASSED" => Some(Self::Passed),
+            "CHECK_ANSWER_WAITS" => Some(Self::Waits),
+            "CHECK_ANSWER_REJECTS" => Some(Self::Rejects),
+            "CHECK_ANSWER_NOT_JUDGED" => Some(Self::NotJudged),
+            _ => None,
+        }
+    }
+}
+#[derive(serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FigureUnit {
+    #[serde(rename = "unknown")]
+    Unspecified = 0,
+    Count = 1,
+    Ratio = 2,
+    Milliseconds = 3,
+}
+impl FigureUnit {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FIGURE_UNIT_UNSPECIFIED",
+            Self::Count => "FIGURE_UNIT_COUNT",
+            Self::Ratio => "FIGURE_UNIT_RATIO",
+            Self::Milliseconds => "FIGURE_UNIT_MILLISECONDS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FIGURE_UNIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "FIGURE_UNIT_COUNT" => Some(Self::Count),
+            "FIGURE_UNIT_RATIO" => Some(Self::Ratio),
+            "FIGURE_UNIT_MILLISECONDS" => Some(Self::Milliseconds),
             _ => None,
         }
     }
@@ -4316,6 +4376,8 @@ pub struct SteerRolloutRequest {
     pub checked_step: ::core::option::Option<u32>,
     #[prost(string, tag = "6")]
     pub group: ::prost::alloc::string::String,
+    #[prost(string, optional, tag = "7")]
+    pub check_output: ::core::option::Option<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "5")]
     pub options: ::core::option::Option<ChangeOptions>,
 }
@@ -6486,6 +6548,17 @@ pub struct SourceInstance {
     pub workload: ::prost::alloc::string::String,
     #[prost(bool, tag = "4")]
     pub tls: bool,
+    #[prost(message, optional, tag = "5")]
+    pub last_exit: ::core::option::Option<ProgramExit>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProgramExit {
+    #[prost(message, optional, tag = "1")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub at: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint32, tag = "2")]
+    pub code: u32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -14,7 +14,11 @@ const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'ba
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
 
 /** @param {Rollout} rollout */
-export const isFailing = (rollout) => isLive(rollout) && ['failures', 'client_errors'].includes(rollout.cause);
+export function isFailing(rollout) {
+  const checks = rollout.targets.flatMap((target) => target.analysis?.checks ?? []);
+  return isLive(rollout) && rollout.cause === 'analysis' && checks.some(({ answer, figures }) => answer === 'rejects' ||
+    answer === 'waits' && figures.some(({ unit, canary, limit }) => unit === 'ratio' && (canary ?? 0) > (limit ?? 1)));
+}
 
 /** @param {Rollout} rollout */
 export function rolloutBadge(rollout) {

@@ -1,20 +1,35 @@
 //! Tells a faulty instance from a bad release.
 //!
-//! An instance is faulty if it is among the worst tenth of its group, and its rate of faults is
-//! clearly above that of the next worst instance. Its faults beyond that rate do not count against
-//! its release. A group with one instance has no faulty instance.
+//! An instance is *suspected* if it is among the worst tenth of its group, and its rate of faults
+//! is more than 3 times that of the next worst instance. A rollout then does not count its faults
+//! against the release. It is *proven* faulty if chance is excluded too. Only that raises an alarm,
+//! and only then a drain is advised. Instances without calls are not compared.
 
 use std::collections::BTreeMap;
 
-use trimtab_registry::instance::Status;
+use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
 use crate::load::{Called, Load};
-use crate::rate::{FAILED_MIN, Fault, Rate};
+use crate::rate::{CLEARLY_MORE, FAILED_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
-/// The faulty instances of a service, for one kind of fault.
+/// The faults that make an instance suspected. Five can be enough for a rollback.
+const SUSPECTED_MIN: u64 = 4;
+
+/// An instance that may be faulty.
+#[derive(Clone, Debug)]
+pub struct Suspected {
+    /// Its id.
+    pub id: InstanceId,
+    /// Its calls and faults.
+    pub rate: Rate,
+    /// Those of the next worst instance.
+    pub next: Rate,
+}
+
+/// The proven faulty instances of a service, for one kind of fault.
 #[derive(Debug)]
 pub struct Diagnosis<'a> {
     /// The kind of fault.
@@ -31,7 +46,7 @@ pub struct FaultyInstance<'a> {
     /// Its group.
     pub group: &'a GroupName,
     /// Its id.
-    pub id: &'a InstanceId,
+    pub id: InstanceId,
     /// Its faults.
     pub faults: u64,
     /// The faults of all instances of the group.
@@ -48,28 +63,31 @@ impl<'a> Diagnosis<'a> {
             if of_group.faults < FAILED_MIN {
                 continue;
             }
-            let faults = reported
+            let rates: BTreeMap<_, _> = reported
                 .iter()
-                .map(|(id, load)| (id, fault.rate(load).faults));
-            let ranked = rank(view, group, of_group.calls, faults.collect());
-            let Some((worst, [(_, next), ..])) =
-                ranked.split_at_checked((ranked.len() / 10).max(1))
-            else {
-                continue;
-            };
-            let named = ranked.iter().map(|(_, rate)| rate.faults);
-            let faults_of_group = named.fold(0, u64::saturating_add).max(of_group.faults);
-            for &(id, rate) in worst
+                .map(|(id, load)| (id.clone(), fault.rate(load)))
+                .collect();
+            let faults_of_group = rates
+                .values()
+                .copied()
+                .sum::<Rate>()
+                .faults
+                .max(of_group.faults);
+            let instances = view
+                .instances
                 .iter()
-                .filter(|(_, rate)| rate.is_clearly_above(*next))
+                .filter(|instance| instance.group() == group);
+            let instances: Vec<&Instance> = instances.map(|instance| &**instance).collect();
+            for found in suspected(&rates, of_group.calls, &instances)
+                .into_iter()
+                .filter(Suspected::is_proven)
             {
-                let usual = (next.part() * rate.calls as f64) as u64;
                 let left = unexcused.entry(group).or_insert(faults_of_group);
-                *left = left.saturating_sub(rate.faults.saturating_sub(usual));
+                *left = left.saturating_sub(found.excess(found.rate));
                 faulty.push(FaultyInstance {
                     group,
-                    id,
-                    faults: rate.faults,
+                    id: found.id,
+                    faults: found.rate.faults,
                     faults_of_group,
                 });
             }
@@ -104,36 +122,65 @@ impl<'a> Diagnosis<'a> {
     }
 }
 
-/// The instances of a group that are ready or had faults, the worst first. Callers do not report
-/// the successful calls of an instance, so each gets a part of `calls` by its capacity.
-fn rank<'a>(
-    view: &'a ServiceView,
-    group: &GroupName,
+impl Suspected {
+    /// Whether chance is excluded.
+    pub fn is_proven(&self) -> bool {
+        self.rate.is_clearly_above(self.next)
+    }
+
+    /// The faults of some of its calls, beyond those that the next worst instance would have had.
+    pub fn excess(&self, calls: Rate) -> u64 {
+        calls
+            .faults
+            .saturating_sub((self.next.part() * calls.calls as f64) as u64)
+    }
+}
+
+/// The suspected instances of one release, the worst first.
+///
+/// `calls` are all calls to the release. Callers may not name the instance of a successful call.
+/// Such calls are divided by capacity among the `instances` that are ready or had faults.
+pub fn suspected(
+    reported: &BTreeMap<InstanceId, Rate>,
     calls: u64,
-    mut faults: BTreeMap<&'a InstanceId, u64>,
-) -> Vec<(&'a InstanceId, Rate)> {
-    let mut largest = 1;
-    for instance in view
-        .instances
-        .iter()
-        .filter(|instance| instance.group() == group)
-    {
-        largest = largest.max(instance.capacity());
-        if instance.status() == Status::Ready {
-            faults.entry(instance.id()).or_default();
-        }
+    instances: &[&Instance],
+) -> Vec<Suspected> {
+    if reported.values().all(|rate| rate.faults < SUSPECTED_MIN) {
+        return Vec::new();
     }
     // An instance may have left since its faults.
-    let capacity = |id: &InstanceId| {
-        let instance = view.instances.get(id);
-        f64::from(instance.map_or(largest, |instance| instance.capacity()))
-    };
-    let total: f64 = faults.keys().map(|id| capacity(id)).sum();
-    let rates = faults.into_iter().map(|(id, faults)| {
-        let calls = (calls as f64 * capacity(id) / total).ceil() as u64;
-        (id, Rate { calls, faults })
+    let largest = instances.iter().map(|instance| instance.capacity()).max();
+    let mut capacities: BTreeMap<_, _> = reported
+        .keys()
+        .map(|id| (id, largest.unwrap_or(1)))
+        .collect();
+    for instance in instances {
+        if instance.status() == Status::Ready || reported.contains_key(instance.id()) {
+            capacities.insert(instance.id(), instance.capacity());
+        }
+    }
+    let unnamed = calls.saturating_sub(reported.values().copied().sum::<Rate>().calls) as f64;
+    let total: f64 = capacities.values().copied().map(f64::from).sum();
+    let rates = capacities.into_iter().map(|(id, capacity)| {
+        let calls = (unnamed * f64::from(capacity) / total).round() as u64;
+        let named = reported.get(id).copied().unwrap_or_default();
+        (id, named.merge(Rate { calls, faults: 0 }))
     });
-    let mut ranked: Vec<_> = rates.collect();
-    ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()));
-    ranked
+    let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
+    ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
+    let Some((worst, &[(_, next), ..])) = ranked.split_at_checked((ranked.len() / 10).max(1))
+    else {
+        return Vec::new();
+    };
+    let is_worse = |rate: &Rate| {
+        rate.faults >= SUSPECTED_MIN && rate.part() > f64::from(CLEARLY_MORE) * next.part()
+    };
+    let worst = worst.iter().filter(|(_, rate)| is_worse(rate));
+    worst
+        .map(|&(id, rate)| Suspected {
+            id: id.clone(),
+            rate,
+            next,
+        })
+        .collect()
 }

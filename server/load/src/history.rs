@@ -1,19 +1,22 @@
 //! The calls to each group in the last hour, from the totals of all replicas.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use trimtab_proto::v1::{GroupCalls, LoadHistory, LoadPeriod};
+use trimtab_registry::name::GroupName;
 
 use crate::load::{Called, Load};
 use crate::poll::{Cursor, Poll};
+use crate::rate::Rate;
+use crate::summary::Summary;
 
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
-/// The rows of one hour, of 24 bytes each. With many groups the periods get longer.
+/// The rows of one hour, of 32 bytes each. With many groups the periods get longer.
 const ROWS_MAX: u32 = 1_000_000;
 
 /// The periods of the last hour.
@@ -49,6 +52,7 @@ struct Row {
     calls: u32,
     errors: u32,
     /// 0: not known.
+    mean_micros: u32,
     p50_micros: u32,
     p99_micros: u32,
 }
@@ -98,15 +102,40 @@ impl History {
         }
     }
 
+    /// The calls to some groups of a service in each minute before `until_ms`, the newest first.
+    /// They include the calls that found no instance. Minutes without calls are left out.
+    pub fn minutes(&self, service: &str, groups: &[GroupName], until_ms: u64) -> Vec<Summary> {
+        let mut minutes: BTreeMap<u64, Summary> = BTreeMap::new();
+        for period in self
+            .periods
+            .iter()
+            .take_while(|period| period.end_ms <= until_ms)
+        {
+            let minute = minutes
+                .entry((until_ms - period.end_ms) / 60_000)
+                .or_default();
+            minute.seconds += (period.end_ms - period.start_ms) as f64 / 1e3;
+            let is_wanted =
+                |row: &&Row| row.group.called.iter().all(|group| groups.contains(group));
+            for row in period.rows_of(service).filter(is_wanted) {
+                let (calls, faults) = (row.calls.into(), row.errors.into());
+                let mean =
+                    (row.mean_micros > 0).then(|| Duration::from_micros(row.mean_micros.into()));
+                *minute = minute.merge(Summary::new(Rate { calls, faults }, mean));
+            }
+        }
+        minutes
+            .into_values()
+            .filter(|minute| minute.failures.calls > 0)
+            .collect()
+    }
+
     /// The periods of a service that end after `after_ms`.
     pub fn of(&self, service: &str, after_ms: u64) -> LoadHistory {
         let timestamp = |ms| (UNIX_EPOCH + Duration::from_millis(ms)).into();
         let first = (self.periods).partition_point(|period| period.end_ms <= after_ms);
         let periods = self.periods.range(first..).filter_map(|period| {
-            let start = (period.rows).partition_point(|row| row.group.service.as_str() < service);
-            let rows = period.rows[start..].iter();
-            let rows = rows.take_while(|row| row.group.service == service);
-            let groups: Vec<GroupCalls> = rows.map(Row::message).collect();
+            let groups: Vec<GroupCalls> = period.rows_of(service).map(Row::message).collect();
             let length = Duration::from_millis(period.end_ms - period.start_ms);
             (!groups.is_empty() || period.is_partial).then(|| LoadPeriod {
                 at: Some(timestamp(period.end_ms)),
@@ -124,6 +153,17 @@ impl History {
     }
 }
 
+impl Period {
+    fn rows_of(&self, service: &str) -> impl Iterator<Item = &Row> {
+        let start = self
+            .rows
+            .partition_point(|row| row.group.service.as_str() < service);
+        self.rows[start..]
+            .iter()
+            .take_while(move |row| row.group.service == service)
+    }
+}
+
 impl Row {
     fn new(group: Arc<Group>, load: &Load) -> Row {
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
@@ -135,6 +175,9 @@ impl Row {
             group,
             calls: narrow(load.calls.into()),
             errors: narrow(load.errors.into()),
+            mean_micros: load
+                .mean_latency()
+                .map_or(0, |mean| narrow(mean.as_micros())),
             p50_micros: micros(0.5),
             p99_micros: micros(0.99),
         }

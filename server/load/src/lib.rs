@@ -9,4 +9,6 @@ pub mod load;
 pub mod poll;
 pub mod rate;
 pub mod service_load;
+pub mod summary;
 pub mod totals;
+pub mod window;

@@ -1,5 +1,6 @@
 //! The calls to one group in a period, as callers reported them.
 
+use std::iter::Sum;
 use std::time::Duration;
 
 use trimtab_proto::latency::Latencies;
@@ -24,6 +25,8 @@ pub struct Load {
     pub errors: u64,
     /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
     pub ambiguous_errors: u64,
+    /// The calls whose callers cannot tell client errors from failures.
+    pub calls_without_status: u64,
     /// The calls with a response that blames the request. They are not in `errors`.
     pub client_errors: u64,
     /// Calls that could use no instance of the group. They are not in `calls`.
@@ -44,14 +47,26 @@ impl Load {
         (self.errors.saturating_add(self.unreachable)).saturating_add(self.client_errors)
     }
 
-    /// The mean latency by Little's law. `None` if it is not needed, because most calls have a
-    /// reported latency, or if the samples are too few.
+    /// Whether most calls have a reported latency.
+    pub fn is_timed(&self) -> bool {
+        self.latencies.calls() > self.calls / 2
+    }
+
+    /// The mean of the reported latencies. `None` without any.
+    pub fn mean_latency(&self) -> Option<Duration> {
+        let seconds = self.latency_total.as_secs_f64() / self.latencies.calls() as f64;
+        Duration::try_from_secs_f64(seconds).ok()
+    }
+
+    /// The mean latency by Little's law. If no call has ended, it is a lower bound.
+    pub fn time_in_flight_per_call(&self) -> Duration {
+        self.time_in_flight / u32::try_from(self.calls.max(1)).unwrap_or(u32::MAX)
+    }
+
+    /// [`Self::time_in_flight_per_call`], unless it is not needed or its samples are too few.
     pub fn latency_estimate(&self) -> Option<Duration> {
-        let is_needed = self.latencies.calls() <= self.calls / 2;
-        // If no call has ended, the result is a lower bound.
-        let calls = u32::try_from(self.calls.max(1)).unwrap_or(u32::MAX);
-        (is_needed && self.time_in_flight >= TIME_IN_FLIGHT_MIN)
-            .then(|| self.time_in_flight / calls)
+        let is_useful = !self.is_timed() && self.time_in_flight >= TIME_IN_FLIGHT_MIN;
+        is_useful.then(|| self.time_in_flight_per_call())
     }
 
     /// The sum of both.
@@ -62,6 +77,9 @@ impl Load {
             calls: self.calls.saturating_add(other.calls),
             errors: self.errors.saturating_add(other.errors),
             ambiguous_errors: self.ambiguous_errors.saturating_add(other.ambiguous_errors),
+            calls_without_status: self
+                .calls_without_status
+                .saturating_add(other.calls_without_status),
             client_errors: self.client_errors.saturating_add(other.client_errors),
             unreachable: self.unreachable.saturating_add(other.unreachable),
             time_in_flight: self.time_in_flight.saturating_add(other.time_in_flight),
@@ -79,5 +97,11 @@ pub fn called(group: &str) -> Result<Called, Invalid> {
     match group {
         "" => Ok(None),
         group => GroupName::parse(group).map(Some),
+    }
+}
+
+impl<'a> Sum<&'a Load> for Load {
+    fn sum<I: Iterator<Item = &'a Load>>(loads: I) -> Load {
+        loads.copied().reduce(Load::merge).unwrap_or_default()
     }
 }

@@ -10,6 +10,7 @@
 //! Client errors are compared in the same way. `status` shows an alarm by this rule. `switch`,
 //! `canary` and `shift` are refused by it. Rollouts have their own analysis.
 
+use std::iter::Sum;
 use std::time::Duration;
 
 use crate::load::Load;
@@ -21,13 +22,13 @@ pub const FAILED_MIN: u64 = 10;
 const FAILED_PART_MIN: f64 = 0.01;
 
 /// Factor by which the failures, or the latency, of a release must exceed those of another one.
-const CLEARLY_MORE: u32 = 3;
+pub(crate) const CLEARLY_MORE: u32 = 3;
 
 /// Minimum number of calls of a release before its latency is compared.
 const TIMED_MIN: u64 = 50;
 
 /// Minimum difference of two latencies for an alarm.
-const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
+pub const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
 
 /// A difference that is less probable than this is not chance.
 const CHANCE: f64 = 1e-5;
@@ -126,6 +127,12 @@ impl Rate {
     }
 }
 
+impl Sum for Rate {
+    fn sum<I: Iterator<Item = Rate>>(rates: I) -> Rate {
+        rates.fold(Rate::default(), Rate::merge)
+    }
+}
+
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
 /// probability `expected`. Uses Chernoff's bound.
 pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
@@ -136,6 +143,17 @@ pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
     };
     let divergence = term(part, expected) + term(1.0 - part, 1.0 - expected);
     of as f64 * divergence <= -CHANCE.ln()
+}
+
+/// Whether a group got less than half of its share of `all` calls, beyond chance. `share` is 0 to
+/// 1.
+pub fn misses_share(calls: u64, all: u64, share: f64) -> bool {
+    (calls as f64) < all as f64 * share / 2.0 && !may_be_chance(calls, all, share)
+}
+
+/// Whether a count is above its limit by 3 standard deviations of a Poisson count, and 3 more.
+pub fn clearly_exceeds(count: f64, limit: f64) -> bool {
+    count > limit + 3.0 * limit.sqrt() + 3.0
 }
 
 /// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of

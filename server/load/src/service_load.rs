@@ -23,7 +23,7 @@ pub struct ServiceLoad {
     pub groups: BTreeMap<Called, Load>,
     /// The number of calls that named their group or matched a rule.
     pub by_name: BTreeMap<Called, u64>,
-    /// The faults of single instances.
+    /// The calls to single instances. Successful ones may be missing.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
     /// The failures of the service in the minutes before the window.
     pub earlier: Rate,
@@ -62,7 +62,7 @@ impl ServiceLoad {
         };
         if !message.instance_id.is_empty() {
             if let (Some(group), Ok(id)) = (called, InstanceId::parse(&message.instance_id))
-                && load.faults() > 0
+                && load.calls > 0
             {
                 let sum = self
                     .instances

@@ -86,6 +86,13 @@ impl Series {
         self.totals.errors.wrapping_sub(before.errors)
     }
 
+    /// The calls of the last [`LOAD_WINDOW`].
+    pub fn recent_calls(&self, now: Duration) -> u64 {
+        self.totals
+            .calls
+            .wrapping_sub(self.before_window(now).calls)
+    }
+
     /// The message, without the names of what was called.
     pub fn message(&self, now: Duration) -> LoadTotals {
         let (before, [mark, _]) = (self.before_window(now), self.marks);
@@ -114,6 +121,7 @@ fn add(totals: &mut CallTotals, load: &Load) {
         *total = total.wrapping_add(count.min(CALLS_PER_REPORT_MAX));
     };
     count(&mut totals.ambiguous_errors, load.ambiguous_errors);
+    count(&mut totals.calls_without_status, load.calls_without_status);
     count(&mut totals.client_errors, load.client_errors);
     count(&mut totals.unreachable, load.unreachable);
     let millis = u64::try_from(load.time_in_flight.as_millis());
@@ -154,6 +162,7 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         calls: count(|totals| totals.calls),
         errors: count(|totals| totals.errors),
         ambiguous_errors: count(|totals| totals.ambiguous_errors),
+        calls_without_status: count(|totals| totals.calls_without_status),
         client_errors: count(|totals| totals.client_errors),
         unreachable: count(|totals| totals.unreachable),
         time_in_flight: Duration::from_millis(growth(|totals| totals.in_flight_millis)),

@@ -99,6 +99,7 @@ impl Registry {
             Command::StartRollout(asked) => self.start_rollout(at, asked),
             Command::SteerRollout(asked) => self.steer_rollout(at, asked),
             Command::MoveRollout(asked) => self.move_rollout(at, asked),
+            Command::ConfirmNotification(asked) => self.confirm_notification(at, asked),
             Command::SyncInstances(asked) => self.sync_instances(at, asked),
             Command::AllowSource(asked) => self.allow_source(at, asked),
             Command::RemoveSource(asked) => self.remove_source(at, asked),

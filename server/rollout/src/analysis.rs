@@ -1,172 +1,214 @@
-//! The canary analysis of one service: compares the calls to the canary with those to the control.
-
-mod baseline;
-mod failure_test;
-pub(crate) mod latency;
-pub(crate) mod window;
-mod winsorizer;
+//! Runs all checks for one service of a rollout.
 
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::{FailureTestState, ServiceCheckpoint};
-use trimtab_proto::v1::{CanaryAnalysis, JudgedCalls};
+use prost::Message;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::summary::Summary;
+use trimtab_proto::internal::v1::ServiceCheckpoint;
+use trimtab_proto::v1::{CanaryAnalysis, CheckAnswer, CheckResult};
+use trimtab_registry::name::GroupName;
+use trimtab_registry::rollout::{Canary, IfNoData, Plan, Rollout};
+use trimtab_registry::state::Registry;
 
-use crate::analysis::failure_test::FailureTest;
-use crate::analysis::latency::{Comparison, Figure, LatencyWindow};
-use crate::sample::Sample;
-use crate::step::Step;
+use crate::check::{Answer, Assessment, Check, Context, Start, ready};
+use crate::checks::CHECKS;
+use crate::clock::Clock;
+use crate::sample::Interval;
+use crate::step::{Step, interval, interval_seconds};
 
-/// A step without proof needs so many calls to the canary, unless the service is quiet.
-const STEP_CALLS_MIN: u64 = 20;
+/// The time in which callers connect to a canary that has become ready, and report their calls.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
 
-/// The analysis of one service. Its input is one sample of each side for each interval.
+/// The checks of one service. All lists are in the order of [`CHECKS`].
 #[derive(Debug)]
-pub struct Analysis {
-    errors: FailureTest,
-    client_errors: FailureTest,
-    latency: LatencyWindow,
-    /// The sums of the current step, without latencies.
-    totals: CanaryAnalysis,
+pub(crate) struct Analysis {
+    checks: Vec<Box<dyn Check>>,
+    pub(crate) clock: Clock,
+    /// The counted intervals of this step that are in the windows: those of this leader.
+    pub(crate) own_intervals: u32,
+    /// The intervals since the canary had an instance.
+    pub(crate) gone_intervals: u32,
+    /// The last time at which the canary had no ready instance.
+    unready_at_ms: Option<u64>,
+    /// Empty before this leader has judged an interval of the step.
+    pub(crate) assessments: Vec<Assessment>,
+    pub(crate) verdict: CanaryAnalysis,
+    /// The verdict with which the bake has passed.
+    pub(crate) bake: Option<CanaryAnalysis>,
 }
 
-/// Why a step whose time is over has not passed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
-    /// The canary failed more calls than tolerated in the last minute.
-    Failures,
-    /// It returned more client errors than tolerated in the last minute.
-    ClientErrors,
-    /// It is slower than the limit.
-    Slower,
-    /// Its failures in this step are above the margin of the proof.
-    AboveMargin,
-    /// The calls are too few to decide.
-    TooFewCalls,
-}
-
-impl Default for Analysis {
-    fn default() -> Self {
-        Self::restore(&ServiceCheckpoint::default())
-    }
+/// The state of a rollout at the end of an interval.
+pub(crate) struct Moment<'a> {
+    pub(crate) registry: &'a Registry,
+    pub(crate) rollout: &'a Rollout,
+    pub(crate) step: Step,
+    pub(crate) elapsed: u32,
+    pub(crate) has_shipped: bool,
+    pub(crate) now_ms: u64,
 }
 
 impl Analysis {
-    /// The evidence at which a canary is bad. Its inverse bounds the probability of a false
-    /// rollback.
-    pub const EVIDENCE_THRESHOLD: f64 = 100.0;
-
-    /// Continues from a checkpoint. The windows of the last minutes start empty.
-    pub(crate) fn restore(checkpoint: &ServiceCheckpoint) -> Self {
-        let state = |state: &Option<FailureTestState>| state.clone().unwrap_or_default();
+    /// Continues from a checkpoint, which may be empty. The windows of the last minutes start
+    /// empty.
+    pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
+        let checks = CHECKS.iter().map(|kind| {
+            let state = checkpoint
+                .checks
+                .get(kind.name)
+                .map_or(&[][..], |state| state);
+            (kind.start)(&Start { state, before })
+        });
+        let stored = Clock::decode(&checkpoint.clock[..])
+            .ok()
+            .filter(|_| !checkpoint.clock.is_empty());
         Self {
-            errors: FailureTest::new(|sample| &sample.errors, &state(&checkpoint.errors)),
-            client_errors: FailureTest::new(
-                |sample| &sample.client_errors,
-                &state(&checkpoint.client_errors),
-            ),
-            latency: LatencyWindow::default(),
-            totals: checkpoint.analysis.unwrap_or_default(),
+            checks: checks.collect(),
+            clock: stored.unwrap_or_else(|| Clock::new(before, interval_seconds(plan))),
+            own_intervals: 0,
+            gone_intervals: 0,
+            unready_at_ms: None,
+            assessments: Vec::new(),
+            verdict: checkpoint.analysis.unwrap_or_default(),
+            bake: checkpoint.bake,
         }
     }
 
-    pub(crate) fn checkpoint(&self, latency_limit: Option<f64>) -> ServiceCheckpoint {
+    pub(crate) fn checkpoint(&self) -> ServiceCheckpoint {
+        let checks = CHECKS.iter().zip(&self.checks);
         ServiceCheckpoint {
-            errors: Some(self.errors.state()),
-            client_errors: Some(self.client_errors.state()),
-            analysis: Some(with_latency(self.totals, self.latency(latency_limit))),
+            checks: checks
+                .map(|(kind, check)| (kind.name.to_owned(), check.state().into()))
+                .collect(),
+            clock: self.clock.encode_to_vec().into(),
+            analysis: Some(self.verdict.clone()),
+            bake: self.bake.clone(),
         }
     }
 
-    /// Starts the sums and windows of a step. The evidence is kept.
-    pub fn begin_step(&mut self) {
-        self.errors.begin_step();
-        self.client_errors.begin_step();
-        self.latency = LatencyWindow::default();
-        self.totals = CanaryAnalysis::default();
-    }
-
-    /// Adds an interval before the first step.
-    pub fn add_control(&mut self, control: &Sample) {
-        self.errors.add_control(control);
-        self.client_errors.add_control(control);
-    }
-
-    /// Adds an interval of the current step.
-    pub fn add(&mut self, canary: &Sample, control: &Sample) {
-        let totals = &mut self.totals;
-        totals.tolerated_errors += self.errors.add(canary, control);
-        totals.tolerated_client_errors += self.client_errors.add(canary, control);
-        add_calls(totals.canary.get_or_insert_default(), canary);
-        add_calls(totals.control.get_or_insert_default(), control);
-        self.latency.push(canary, control);
-    }
-
-    /// The evidence that the canary fails more calls than tolerated: an e-value.
-    pub fn failure_evidence(&self) -> f64 {
-        self.errors.evidence()
-    }
-
-    /// The evidence that the canary returns more client errors than tolerated: an e-value.
-    pub fn client_error_evidence(&self) -> f64 {
-        self.client_errors.evidence()
-    }
-
-    /// All reasons why a step has not passed after so many intervals, the most important first.
-    pub fn waits(&self, step: &Step, intervals: u32) -> Vec<Wait> {
-        let latency = self.latency(step.latency_limit);
-        let has_enough_calls = if step.needs_proof {
-            self.errors.is_proven() && !matches!(latency, Comparison::Unknown)
-        } else {
-            self.totals.canary().calls >= STEP_CALLS_MIN || intervals >= step.quiet_intervals
+    pub(crate) fn begin_step(&mut self, step: &Step) {
+        self.checks
+            .iter_mut()
+            .for_each(|check| check.begin_step(step));
+        (self.clock.counted, self.own_intervals) = (0, 0);
+        self.assessments.clear();
+        self.verdict = CanaryAnalysis {
+            basis_points: step.share,
+            ..CanaryAnalysis::default()
         };
-        let is_above_margin = step.needs_proof && !self.errors.is_within_margin();
-        let reasons = [
-            (Wait::Failures, !self.errors.is_calm()),
-            (Wait::ClientErrors, !self.client_errors.is_calm()),
-            (Wait::Slower, latency.over_limit().is_some()),
-            (Wait::AboveMargin, is_above_margin),
-            (Wait::TooFewCalls, !has_enough_calls),
-        ];
-        let reasons = reasons.into_iter().filter(|(_, applies)| *applies);
-        reasons.map(|(wait, _)| wait).collect()
+        self.bake.take_if(|_| step.needs_proof);
     }
 
-    pub(crate) fn totals(&self) -> &CanaryAnalysis {
-        &self.totals
+    /// Passes an interval to the checks, and collects their answers.
+    pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
+        let mut interval = Interval::of(load, canary);
+        let context = self.count(moment, canary, &mut interval);
+        let plan = context.plan;
+        self.assessments.clear();
+        self.verdict.checks.clear();
+        for (kind, check) in CHECKS.iter().zip(&mut self.checks) {
+            let mut assessment = Assessment::default();
+            if moment.rollout.is_live() || kind.runs_after_shipping {
+                if interval.calls() > 0 {
+                    check.add(&context, &interval);
+                }
+                assessment = check.assess(&context);
+            }
+            if plan.ignores(kind.name) {
+                let message = format!("the rollout was started with --ignore {}", kind.name);
+                assessment = Assessment::new((Answer::NotJudged, message), assessment.figures);
+            } else if assessment.answer == Answer::NeedsCalls
+                && plan.if_no_data == IfNoData::Continue
+                && moment.rollout.is_live()
+            {
+                assessment.answer = Answer::NotJudged;
+            }
+            assessment.evidence *= kind.weight;
+            self.verdict.checks.push(result(kind.name, &mut assessment));
+            self.assessments.push(assessment);
+        }
     }
 
-    pub(crate) fn latency(&self, limit: Option<f64>) -> Comparison {
-        self.latency.compare(limit)
+    /// Counts the time and the calls of an interval.
+    fn count<'a>(
+        &mut self,
+        moment: &Moment<'a>,
+        canary: &'a Canary,
+        calls: &mut Interval<'_>,
+    ) -> Context<'a> {
+        let (rollout, plan) = (moment.rollout, &moment.rollout.plan);
+        let service = moment.registry.service(&canary.service);
+        let instances_of = |groups: &[GroupName]| -> Vec<_> {
+            let all = service.into_iter().flat_map(|service| service.instances());
+            all.filter(|instance| groups.contains(instance.group()))
+                .map(|instance| &**instance)
+                .collect()
+        };
+        let canary_instances = instances_of(std::slice::from_ref(&canary.group));
+        let is_unready = ready(&canary_instances).next().is_none();
+        self.unready_at_ms = is_unready.then_some(moment.now_ms).or(self.unready_at_ms);
+        let restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+        let first_calls = (moment.step.index == 0).then_some(rollout.step_started_at_ms);
+        let within_ms = (CONNECTED_WITHIN + interval(plan)).as_millis() as u64;
+        let mut starts = [
+            self.unready_at_ms,
+            restart.map(|restart| restart.exit.at_ms),
+            first_calls,
+        ]
+        .into_iter()
+        .flatten();
+        let is_connecting = starts.any(|at_ms| moment.now_ms.abs_diff(at_ms) < within_ms);
+
+        let mut counted = self.clock.add(calls.calls());
+        let own = &mut calls.canary.load;
+        if is_connecting {
+            // These calls went to another release, so they are no failures, and no evidence.
+            let has_missed_calls = std::mem::take(&mut own.unreachable) > 0 || is_unready;
+            counted *= u32::from(own.calls > 0 || !has_missed_calls);
+        }
+        if plan.if_no_data == IfNoData::Continue || plan.ignores("calls") {
+            counted = 1;
+        }
+        self.clock.counted = self
+            .clock
+            .counted
+            .saturating_add(counted)
+            .min(moment.elapsed);
+        self.own_intervals = self.own_intervals.saturating_add(counted);
+        let verdict = &mut self.verdict;
+        verdict.canary_calls = verdict.canary_calls.saturating_add(own.calls);
+        verdict.control_calls = verdict
+            .control_calls
+            .saturating_add(calls.control.load.calls);
+        Context {
+            plan,
+            step: moment.step,
+            canary,
+            canary_instances,
+            control_instances: instances_of(&canary.controls),
+            policy: service
+                .and_then(|service| Some(service.route()?.policy))
+                .unwrap_or_default(),
+            clock: self.clock,
+            elapsed: moment.elapsed,
+            calls: [verdict.canary_calls, verdict.control_calls],
+            is_connecting,
+            has_shipped: moment.has_shipped,
+            now_ms: moment.now_ms,
+        }
     }
 }
 
-fn add_calls(sum: &mut JudgedCalls, sample: &Sample) {
-    sum.calls = sum.calls.saturating_add(sample.calls);
-    sum.errors = sum.errors.saturating_add(sample.errors.count);
-    sum.client_errors = sum.client_errors.saturating_add(sample.client_errors.count);
-}
-
-fn with_latency(totals: CanaryAnalysis, latency: Comparison) -> CanaryAnalysis {
-    let (p50, p95, mean) = match latency {
-        Comparison::Unknown => (None, None, None),
-        Comparison::Measured { p50, p95 } => (Some(p50), Some(p95), None),
-        Comparison::Estimated { mean } => (None, None, Some(mean)),
+fn result(name: &str, assessment: &mut Assessment) -> CheckResult {
+    let answer = match assessment.answer {
+        Answer::Passed => CheckAnswer::Passed,
+        Answer::NotJudged => CheckAnswer::NotJudged,
+        _ => CheckAnswer::Waits,
     };
-    let field = |figure: Option<Figure>, of: fn(Figure) -> Option<Duration>| {
-        prost_types::Duration::try_from(figure.and_then(of)?).ok()
-    };
-    let side = |calls: &JudgedCalls, of| JudgedCalls {
-        latency_p50: field(p50, of),
-        latency_p95: field(p95, of),
-        latency_mean: field(mean, of),
-        ..*calls
-    };
-    CanaryAnalysis {
-        canary: Some(side(totals.canary(), |figure| Some(figure.canary))),
-        control: Some(side(totals.control(), |figure| Some(figure.control))),
-        latency_p50_limit: field(p50, |figure| figure.limit),
-        latency_p95_limit: field(p95, |figure| figure.limit),
-        latency_mean_limit: field(mean, |figure| figure.limit),
-        ..totals
+    CheckResult {
+        name: name.to_owned(),
+        answer: answer.into(),
+        message: assessment.message.clone(),
+        figures: std::mem::take(&mut assessment.figures),
     }
 }

@@ -1,64 +1,62 @@
-//! Judges one rollout: takes its intervals, and decides on the next move.
+//! Judges one rollout: takes its intervals, and turns the answers of all checks into the next move.
 
-mod service;
-mod sources;
-
+use trimtab_load::history::History;
+use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_proto::v1::CheckAnswer;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{
-    Cause, Finding, IfNoData, IfSlower, Move, Plan, Rollout, SAFE_SHARE_MAX, State,
-};
+use trimtab_registry::rollout::{Cause, Finding, IfHeld, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
-use crate::analysis::{Analysis, Wait, latency};
+use crate::analysis::{Analysis, Moment};
+use crate::check::{Answer, Assessment};
 use crate::checkpoint::{finding_from_wire, finding_to_wire, stored_checkpoint};
-use crate::judge::service::ServiceJudge;
-use crate::sample::{Failures, Sample};
-use crate::step::{self, MINUTE, Step};
+use crate::checks::SERVICE;
+use crate::step::{self, LONG_WINDOW, MINUTE, Step};
+
+/// The evidence at which a release is bad. Its inverse bounds the probability of a false rollback.
+const EVIDENCE_THRESHOLD: f64 = 100.0;
+
+/// How long a rollout can step back after it has shipped.
+const STEP_BACK_SECONDS: u32 = 3_600;
 
 /// The leader's analysis of one rollout. It only proposes moves: it follows the steps that the
 /// registry has made.
 #[derive(Debug)]
 pub struct Judge {
-    plan: Plan,
-    services: Vec<ServiceJudge>,
-    step: Option<u32>,
-    /// The judged intervals of this step, including those of earlier leaders.
-    intervals: u32,
-    /// The intervals of this step that are in the windows.
-    own_intervals: u32,
-    waits_for: Option<Finding>,
-    /// Kept until the step ends, also if the evidence falls again.
-    rejection: Option<Finding>,
-    verdict: String,
+    /// In the order of the rollout's canaries.
+    services: Vec<Analysis>,
+    /// Without `services` and `intervals`. Its rejection stays until the step ends, also if the
+    /// evidence falls again.
+    state: RolloutCheckpoint,
 }
 
-/// The state of the current step.
+/// What the rollout should do.
 enum Progress {
-    /// Its time is not over.
+    /// The time of the step is not over.
     Running,
     Waits(Finding),
     Held(Finding),
     Passed,
+    Moves(Move, Finding),
 }
 
 impl Judge {
-    /// Continues from the checkpoint of a rollout.
-    pub fn new(rollout: &Rollout) -> Self {
-        let checkpoint = stored_checkpoint(rollout);
-        let services = rollout.canaries.iter().enumerate().map(|(index, canary)| {
-            let analysis = checkpoint.services.get(index).map(Analysis::restore);
-            ServiceJudge::new(canary.clone(), analysis.unwrap_or_default())
+    /// Continues from the checkpoint of a rollout. `history` has the calls before its start.
+    pub fn new(rollout: &Rollout, history: &History) -> Self {
+        let mut state = stored_checkpoint(rollout);
+        let mut stored = std::mem::take(&mut state.services).into_iter();
+        let services = rollout.canaries.iter().map(|canary| {
+            let before = history.minutes(
+                canary.service.as_str(),
+                &canary.controls,
+                rollout.started_at_ms,
+            );
+            Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
         });
         let mut judge = Self {
-            plan: rollout.plan.clone(),
             services: services.collect(),
-            step: checkpoint.step,
-            intervals: checkpoint.intervals,
-            own_intervals: 0,
-            waits_for: checkpoint.waits_for.map(finding_from_wire),
-            rejection: checkpoint.rejection.map(finding_from_wire),
-            verdict: checkpoint.verdict,
+            state,
         };
         judge.follow(rollout);
         judge
@@ -66,246 +64,354 @@ impl Judge {
 
     /// Begins the current step of the rollout, if it is a new one. Returns whether it is.
     pub fn follow(&mut self, rollout: &Rollout) -> bool {
-        if self.step == rollout.step {
+        let Some(index) = rollout
+            .position()
+            .filter(|index| self.state.step != Some(*index))
+        else {
             return false;
-        }
-        self.step = rollout.step;
-        (self.intervals, self.own_intervals) = (0, 0);
-        (self.waits_for, self.rejection) = (None, None);
-        self.services.iter_mut().for_each(ServiceJudge::begin_step);
+        };
+        self.state = RolloutCheckpoint {
+            step: Some(index),
+            highest_step: self.state.highest_step.max(index),
+            evidence_percent: self.state.evidence_percent,
+            ..RolloutCheckpoint::default()
+        };
+        let step = Step::of(&rollout.plan, index);
+        self.services
+            .iter_mut()
+            .for_each(|service| service.begin_step(&step));
         true
     }
 
-    /// Adds one interval: the samples of canary and control, in the order of the services.
-    pub fn add(&mut self, samples: Vec<[Sample; 2]>) {
-        for (service, mut samples) in self.services.iter_mut().zip(samples) {
-            if self.plan.ignore_client_errors {
-                samples[0].client_errors = Failures::default();
-                samples[1].client_errors = Failures::default();
-            }
-            match self.step {
-                Some(_) => service.add(samples),
-                None => service.analysis.add_control(&samples[1]),
+    /// Adds one interval: the calls to each service, in the order of the canaries. `now_ms` is the
+    /// wall clock.
+    pub fn add(
+        &mut self,
+        registry: &Registry,
+        rollout: &Rollout,
+        loads: &[ServiceLoad],
+        now_ms: u64,
+    ) {
+        self.state.elapsed_intervals = self.state.elapsed_intervals.saturating_add(1);
+        let moment = self.step(rollout).map(|step| Moment {
+            registry,
+            rollout,
+            step,
+            elapsed: self.state.elapsed_intervals,
+            has_shipped: self.state.highest_step as usize == rollout.plan.steps.len(),
+            now_ms,
+        });
+        for ((service, canary), load) in self.services.iter_mut().zip(&rollout.canaries).zip(loads)
+        {
+            let group = registry
+                .service(&canary.service)
+                .and_then(|found| found.group(&canary.group));
+            service.gone_intervals = match group {
+                Some(group) if group.retiring => u32::MAX,
+                Some(group) if group.instances > 0 => 0,
+                _ => service.gone_intervals.saturating_add(1),
+            };
+            if let Some(moment) = &moment {
+                service.add(moment, canary, load);
             }
         }
-        self.intervals = self.intervals.saturating_add(1);
-        self.own_intervals = self.own_intervals.saturating_add(1);
+        self.weigh_evidence();
     }
 
-    /// Decides on the next move of a live rollout.
+    /// Decides on the next move. Call it once for each interval.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
-        if self.rejection.is_none() {
-            self.rejection = self.bad_canary();
-        }
-        // Lost instances can return while the rollback is not possible.
-        let rejection = self.rejection.clone();
-        let progress = match rejection.or_else(|| self.lost_canary(registry)) {
-            None => self.progress(registry, rollout),
-            Some(rejection) => match self.obstacle(registry, rollout) {
-                None => return (Move::RollBack, rejection),
-                Some(obstacle) => {
-                    let message = format!("{}. {obstacle}", rejection.message);
-                    Progress::Held(Finding::new(rejection.cause, message))
-                }
-            },
+        let progress = if !rollout.is_live() {
+            self.after_shipping(registry, rollout)
+        } else if let (Answer::Returns, finding) = self.answer() {
+            // Before a rollback, which would give all calls to the worse release.
+            undo_step_back(registry, rollout, finding)
+        } else if let Some(rejection) = self.rejection(rollout) {
+            roll_back(registry, rollout, rejection)
+        } else if self.state.step.is_some() && self.assessments().next().is_none() {
+            return (Move::Stay, Finding::default());
+        } else {
+            self.progress(registry, rollout)
         };
-        self.waits_for = match &progress {
-            Progress::Waits(finding) | Progress::Held(finding) => Some(finding.clone()),
-            Progress::Running | Progress::Passed => None,
+        self.state.waits_for = match &progress {
+            Progress::Waits(finding) | Progress::Held(finding) => Some(finding_to_wire(finding)),
+            _ => None,
         };
         match (progress, rollout.state) {
+            (Progress::Moves(to, finding), _) => (to, finding),
             (_, State::Paused) => (Move::Stay, Finding::default()),
             (Progress::Passed, _) => self.pass(rollout),
-            (Progress::Held(finding), _) => (Move::Hold, finding),
+            (Progress::Held(finding), _) | (Progress::Waits(finding), State::Held) => {
+                (Move::Hold, finding)
+            }
             // A new leader cannot know yet whether the cause has ended.
-            (_, State::Held) if self.has_full_windows() => (Move::Continue, Finding::default()),
+            (_, State::Held) if self.has_full_windows(rollout) => {
+                self.state.waited_intervals = 0;
+                (Move::Continue, Finding::default())
+            }
             _ => (Move::Stay, Finding::default()),
         }
     }
 
     /// The state from which another leader can continue.
     pub fn checkpoint(&self) -> RolloutCheckpoint {
-        let limit = self.current_step().and_then(|step| step.latency_limit);
-        let services = self.services.iter();
-        let evidence = self.evidence(Analysis::failure_evidence);
-        let evidence = evidence.max(self.evidence(Analysis::client_error_evidence));
-        let evidence = evidence.log(Analysis::EVIDENCE_THRESHOLD).clamp(0.0, 1.0);
         RolloutCheckpoint {
-            step: self.step,
-            intervals: self.intervals,
-            intervals_since_done: 0,
-            evidence_percent: (evidence * 100.0) as u32,
-            waits_for: self.waits_for.as_ref().map(finding_to_wire),
-            rejection: self.rejection.as_ref().map(finding_to_wire),
-            verdict: self.verdict.clone(),
-            services: (services.map(|service| service.analysis.checkpoint(limit))).collect(),
+            intervals: self.intervals(),
+            services: self.services.iter().map(Analysis::checkpoint).collect(),
+            ..self.state.clone()
         }
     }
 
-    fn current_step(&self) -> Option<Step> {
-        self.step.map(|index| Step::of(&self.plan, index))
+    /// Whether the last interval had evidence that a new leader must not lose.
+    pub(crate) fn must_store(&self) -> bool {
+        self.assessments().any(|assessment| assessment.must_store)
     }
 
-    // === whether the canaries are bad ===
+    /// Whether the controls of a rollout that is done should be torn down now.
+    pub(crate) fn is_teardown_due(&self, rollout: &Rollout) -> bool {
+        let seconds = rollout.plan.teardown_after_seconds.unwrap_or_default();
+        rollout.awaits_teardown
+            && self.state.waits_for.is_none()
+            && self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, seconds)
+    }
+
+    fn step(&self, rollout: &Rollout) -> Option<Step> {
+        self.state.step.map(|index| Step::of(&rollout.plan, index))
+    }
+
+    fn intervals(&self) -> u32 {
+        self.services
+            .iter()
+            .map(|service| service.clock.counted)
+            .min()
+            .unwrap_or(0)
+    }
+
+    fn assessments(&self) -> impl DoubleEndedIterator<Item = &Assessment> {
+        self.services
+            .iter()
+            .flat_map(|service| &service.assessments)
+    }
+
+    /// The answer that decides. Of equal ones, it is the first in the list of checks.
+    fn answer(&self) -> (Answer, Finding) {
+        let decisive = self
+            .assessments()
+            .rev()
+            .max_by_key(|assessment| assessment.answer);
+        let answer = |assessment: &Assessment| {
+            (
+                assessment.answer,
+                Finding::new(Cause::Analysis, &assessment.message),
+            )
+        };
+        decisive.map(answer).unwrap_or_default()
+    }
 
     /// The mean of e-values is an e-value. So more services do not cause more false rollbacks.
-    fn evidence(&self, of: fn(&Analysis) -> f64) -> f64 {
-        let all = self.services.iter().map(|service| of(&service.analysis));
-        all.sum::<f64>() / self.services.len().max(1) as f64
-    }
-
-    fn bad_canary(&self) -> Option<Finding> {
-        let worst = |of: fn(&Analysis) -> f64| {
-            let services = self.services.iter();
-            let worst = services.max_by(|a, b| of(&a.analysis).total_cmp(&of(&b.analysis)));
-            worst.filter(|_| self.evidence(of) >= Analysis::EVIDENCE_THRESHOLD)
-        };
-        (worst(Analysis::failure_evidence).map(ServiceJudge::failures))
-            .or_else(|| worst(Analysis::client_error_evidence).map(ServiceJudge::client_errors))
-            .or_else(|| self.too_slow())
-    }
-
-    fn too_slow(&self) -> Option<Finding> {
-        let step = self.current_step()?;
-        if self.plan.if_slower != IfSlower::RollBack || !self.is_time_over(&step) {
-            return None;
+    fn weigh_evidence(&mut self) {
+        let evidence = self
+            .assessments()
+            .map(|assessment| assessment.evidence)
+            .sum::<f64>()
+            / self.services.len() as f64;
+        self.state.evidence_percent =
+            (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
+        let checks = self
+            .services
+            .iter_mut()
+            .flat_map(|service| service.assessments.iter().zip(&mut service.verdict.checks));
+        let strongest = checks.max_by(|(a, _), (b, _)| a.evidence.total_cmp(&b.evidence));
+        if let Some((assessment, result)) = strongest.filter(|_| evidence >= EVIDENCE_THRESHOLD) {
+            let finding = finding_to_wire(&Finding::new(Cause::Analysis, &assessment.rejection));
+            result.set_answer(CheckAnswer::Rejects);
+            result
+                .message
+                .clone_from(&self.state.rejection.get_or_insert(finding).message);
         }
-        let is_slower = |service: &&ServiceJudge| {
-            let latency = service.analysis.latency(step.latency_limit);
-            latency.over_limit().is_some()
+    }
+
+    fn rejection(&self, rollout: &Rollout) -> Option<Finding> {
+        let stored = self.state.rejection.clone().map(finding_from_wire);
+        stored.or_else(|| self.lost_canary(rollout))
+    }
+
+    fn lost_canary(&self, rollout: &Rollout) -> Option<Finding> {
+        let mut services = self.services.iter().zip(&rollout.canaries);
+        services
+            .find(|(service, _)| service.gone_intervals > MINUTE)
+            .map(|(_, canary)| {
+                let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+                let code = last
+                    .and_then(|restart| restart.exit.code)
+                    .map(|code| format!(". The last exit code was {code}"));
+                let message = format!(
+                    "{} {} has lost all its instances{}",
+                    canary.service,
+                    canary.group,
+                    code.unwrap_or_default()
+                );
+                Finding::new(Cause::CanaryGone, message)
+            })
+    }
+
+    fn progress(&mut self, registry: &Registry, rollout: &Rollout) -> Progress {
+        let needed = self.step(rollout).map_or(0, |step| step.intervals);
+        let is_late = self.state.elapsed_intervals >= needed;
+        let is_paused = rollout.state == State::Paused;
+        let is_silent = self.services.iter().any(|service| service.clock.silent > 0);
+        let mut progress = match self.answer() {
+            (Answer::StepsBack, finding) if !is_paused => step_back(registry, rollout, finding),
+            (Answer::StepsBack | Answer::Holds, finding) => Progress::Held(finding),
+            (Answer::Observes, finding) if !is_silent => return Progress::Waits(finding),
+            (Answer::Waits | Answer::Observes, finding) => Progress::Waits(finding),
+            (Answer::NeedsCalls, finding) if is_late => Progress::Waits(finding),
+            _ if self.intervals() < needed || !self.has_full_windows(rollout) => Progress::Running,
+            _ => registry
+                .check_next_step(rollout)
+                .map_or_else(Progress::Waits, |()| Progress::Passed),
         };
-        let slower = self.services.iter().find(is_slower)?;
-        Some(slower.explain(Wait::Slower, &step))
-    }
-
-    fn lost_canary(&self, registry: &Registry) -> Option<Finding> {
-        self.services.iter().find_map(|judge| {
-            let service = registry.service(&judge.canary.service);
-            let what = match service.and_then(|service| service.group(&judge.canary.group)) {
-                Some(group) if group.retiring => "is being torn down",
-                Some(group) if group.instances > 0 => return None,
-                _ => "has lost all its instances",
-            };
-            let message = format!("{} {what}", judge.name());
-            Some(Finding::new(Cause::CanaryGone, message))
-        })
-    }
-
-    /// Why bad canaries are not rolled back now.
-    fn obstacle(&self, registry: &Registry, rollout: &Rollout) -> Option<String> {
-        if self.plan.report_only {
-            return Some("It is not rolled back, because of --report-only".to_owned());
+        if is_paused {
+            return progress;
         }
-        let rejection = registry.check_roll_back(rollout).err()?;
-        Some(format!(
-            "It is rolled back as soon as that is possible: {rejection}"
-        ))
-    }
-
-    // === whether the step has passed ===
-
-    fn progress(&self, registry: &Registry, rollout: &Rollout) -> Progress {
-        let step = self.current_step();
-        let progress = step.map_or(Progress::Passed, |step| {
-            self.analyze(registry, rollout, &step)
-        });
-        let progress = match progress {
-            Progress::Passed => match registry.check_next_step(rollout) {
-                Ok(()) => Progress::Passed,
-                Err(finding) => Progress::Waits(finding),
-            },
-            progress => progress,
-        };
-        let held_after = step.map_or(step::patience(&self.plan), |step| step.held_after);
+        if is_late && let Progress::Waits(finding) = &progress {
+            self.state.waited_intervals = self.state.waited_intervals.saturating_add(1);
+            if self.state.waited_intervals > step::patience(&rollout.plan) {
+                progress = Progress::Held(finding.clone());
+            }
+        }
         match progress {
-            Progress::Waits(finding) if self.intervals >= held_after => Progress::Held(finding),
+            Progress::Held(finding) if rollout.plan.if_held == IfHeld::RollBack => {
+                roll_back(registry, rollout, finding)
+            }
             progress => progress,
         }
     }
 
-    fn analyze(&self, registry: &Registry, rollout: &Rollout, step: &Step) -> Progress {
-        let services = || self.services.iter();
-        let mut warm = services().filter(|service| !self.is_warming_up(registry, service));
-        if let Some(finding) = warm.find_map(|service| service.unreachable(step)) {
-            return match self.own_intervals {
-                ..MINUTE => Progress::Waits(finding),
-                _ => Progress::Held(finding),
-            };
-        }
-        if !self.is_time_over(step) {
-            // Callers can eject a faulty instance before it has enough failures for an alarm. So
-            // the rollout names it at once.
-            let mut findings = services().flat_map(|service| {
-                let waits = service.analysis.waits(step, self.intervals).into_iter();
-                waits.map(move |wait| service.explain(wait, step))
-            });
-            let faulty = findings.find(|finding| finding.cause == Cause::InstanceFails);
-            return faulty.map_or(Progress::Running, Progress::Waits);
-        }
-        let needs_calls = self.plan.if_no_data == IfNoData::Hold;
-        let is_next_safe = self.plan.share(rollout.next_step()) <= SAFE_SHARE_MAX;
-        let needs_data = needs_calls && (step.needs_proof || !is_next_safe);
-        if let Some(idle) = services().find(|service| needs_data && service.is_idle()) {
-            return Progress::Held(idle.no_data());
-        }
-        let finding = services().find_map(|service| {
-            let applies = |wait: &Wait| match wait {
-                Wait::Slower => self.plan.if_slower != IfSlower::Continue,
-                Wait::TooFewCalls => needs_calls && !service.is_idle(),
-                Wait::Failures | Wait::ClientErrors | Wait::AboveMargin => true,
-            };
-            let mut waits = service.analysis.waits(step, self.intervals).into_iter();
-            let finding = waits.find(applies).map(|wait| service.explain(wait, step));
-            finding.or_else(|| (needs_data && service.has_no_data()).then(|| service.no_data()))
+    fn after_shipping(&self, registry: &Registry, rollout: &Rollout) -> Progress {
+        let is_over =
+            self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
+        // The check is ignored or overruled, or does not know the usual figures.
+        let cannot_judge = self.services.iter().all(|service| {
+            let mut checks = service.verdict.checks.iter();
+            checks.any(|check| check.name == SERVICE && check.answer() == CheckAnswer::NotJudged)
         });
-        finding.map_or(Progress::Passed, Progress::Waits)
-    }
-
-    /// With a warm-up in the policy, callers raise the share of a group slowly.
-    fn is_warming_up(&self, registry: &Registry, judge: &ServiceJudge) -> bool {
-        let service = registry.service(&judge.canary.service);
-        let route = service.and_then(|service| service.route());
-        let warm_up_ms = route.map_or(0, |route| route.policy.warm_up.as_millis());
-        let warm_up = step::intervals_of(&self.plan, warm_up_ms.div_ceil(1_000) as u32);
-        warm_up > 0 && self.intervals < warm_up + MINUTE
-    }
-
-    fn is_time_over(&self, step: &Step) -> bool {
-        self.intervals >= step.intervals && self.has_full_windows()
+        let (answer, finding) = match self.lost_canary(rollout) {
+            Some(finding) => (Answer::Holds, finding),
+            None => self.answer(),
+        };
+        match answer {
+            _ if !rollout.can_step_back => Progress::Running,
+            _ if is_over || cannot_judge || !registry.keeps_controls(rollout) => {
+                let doubt = (is_over && answer >= Answer::Waits).then_some(finding);
+                Progress::Moves(Move::Finalize, doubt.unwrap_or_default())
+            }
+            Answer::StepsBack | Answer::Waits => step_back(registry, rollout, finding),
+            Answer::Holds => Progress::Held(finding),
+            Answer::Observes => Progress::Waits(finding),
+            _ => Progress::Running,
+        }
     }
 
     /// Whether this leader has seen the last minutes of the step, or all of a shorter step.
-    fn has_full_windows(&self) -> bool {
-        self.current_step().is_none_or(|step| {
-            let window = step.latency_limit.map_or(MINUTE, |_| latency::WINDOW);
-            self.own_intervals >= window.min(step.intervals)
+    fn has_full_windows(&self, rollout: &Rollout) -> bool {
+        self.step(rollout).is_none_or(|step| {
+            let window = step
+                .latency_limit
+                .map_or(MINUTE, |_| LONG_WINDOW)
+                .min(step.intervals);
+            self.services
+                .iter()
+                .all(|service| service.own_intervals >= window)
         })
     }
 
     /// The move after a step that has passed: a planned pause, or the next step.
     fn pass(&mut self, rollout: &Rollout) -> (Move, Finding) {
-        let Some(step) = self.current_step() else {
+        let Some(step) = self.step(rollout) else {
             return (Move::Advance, Finding::default());
         };
-        if step.needs_proof {
-            let verdict = |service: &ServiceJudge| service.verdict(&step, self.intervals);
-            let verdicts: Vec<String> = self.services.iter().map(verdict).collect();
-            self.verdict = format!("bake at {}%: {}", percent(step.share), verdicts.join(". "));
+        for service in self.services.iter_mut().filter(|_| step.needs_proof) {
+            service.bake = Some(service.verdict.clone());
         }
+        // After a step back, the steps that have had their pause do not pause again.
+        let (plan, is_new) = (&rollout.plan, step.index == self.state.highest_step);
         let passed = format!("the step at {}% has passed", percent(step.share));
-        if self.plan.pause_for_checks && rollout.resumed_from == Cause::None {
+        if is_new && plan.pause_for_checks && rollout.resumed_from == Cause::None {
             let message = format!("{passed}, and waits for the check of the deploy job");
             return (Move::Pause, Finding::new(Cause::Check, message));
         }
-        if self.plan.pause_at.contains(&step.share) && rollout.resumed_from != Cause::PauseAt {
+        if is_new && plan.pause_at.contains(&step.share) && rollout.resumed_from != Cause::PauseAt {
             let message = format!("{passed}, and --pause-at names it");
             return (Move::Pause, Finding::new(Cause::PauseAt, message));
         }
-        let message = match self.verdict.as_str() {
-            _ if !rollout.is_at_last_step() => "",
-            "" => "an operator ended the bake early, so there is no verdict",
-            verdict => verdict,
-        };
-        (Move::Advance, Finding::new(Cause::None, message))
+        let message = rollout.is_at_last_step().then(|| self.verdict());
+        (
+            Move::Advance,
+            Finding::new(Cause::None, message.unwrap_or_default()),
+        )
     }
+
+    /// Names the checks that some service has not passed in the bake.
+    fn verdict(&self) -> String {
+        let mut not_judged = Vec::new();
+        for service in &self.services {
+            let Some(bake) = &service.bake else {
+                return "an operator ended the bake early, so there is no verdict".to_owned();
+            };
+            for check in bake
+                .checks
+                .iter()
+                .filter(|check| check.answer() != CheckAnswer::Passed)
+            {
+                if !not_judged.contains(&check.name) {
+                    not_judged.push(check.name.clone());
+                }
+            }
+        }
+        match not_judged.join(", ").as_str() {
+            "" => "all checks passed".to_owned(),
+            names => format!("NOT judged: {names}. No check failed"),
+        }
+    }
+}
+
+fn roll_back(registry: &Registry, rollout: &Rollout, finding: Finding) -> Progress {
+    match registry.check_roll_back(rollout) {
+        _ if rollout.plan.report_only => {
+            held(finding, "It is not rolled back, because of --report-only")
+        }
+        Err(rejection) => held(
+            finding,
+            &format!("It is rolled back as soon as that is possible: {rejection}"),
+        ),
+        Ok(()) => Progress::Moves(Move::RollBack, finding),
+    }
+}
+
+fn step_back(registry: &Registry, rollout: &Rollout, finding: Finding) -> Progress {
+    match registry.check_step_back(rollout) {
+        _ if rollout.plan.report_only => {
+            held(finding, "It does not step back, because of --report-only")
+        }
+        Err(rejection) => held(finding, &format!("It cannot step back: {rejection}")),
+        Ok(_) => Progress::Moves(Move::StepBack, finding),
+    }
+}
+
+/// With several services, this could ship the failing canary of another one.
+fn undo_step_back(registry: &Registry, rollout: &Rollout, mut finding: Finding) -> Progress {
+    let may_move = rollout.state != State::Paused && registry.check_next_step(rollout).is_ok();
+    if !may_move || rollout.canaries.len() > 1 {
+        return held(finding, "`trimtab rollout promote` returns to 100%");
+    }
+    finding.message +=
+        ". So the rollout has returned to 100%. It judges no more, and tears nothing down";
+    Progress::Moves(Move::Advance, finding)
+}
+
+fn held(finding: Finding, obstacle: &str) -> Progress {
+    Progress::Held(Finding::new(
+        finding.cause,
+        format!("{}. {obstacle}", finding.message),
+    ))
 }

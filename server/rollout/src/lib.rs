@@ -2,21 +2,25 @@
 //!
 //! There is no clock, no I/O and no randomness. Time is counted in ticks and judged intervals.
 //!
-//! [`Controller`] turns the totals of all replicas into one [`Sample`] for each side and interval.
-//! A [`Judge`] for each rollout passes them to one [`Analysis`] for each service, and decides on a
-//! move. The registry applies the move. docs/shipping.md describes the rules for users.
+//! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Judge`] for
+//! each rollout passes them to the checks of each service (`checks.rs` has the list), and decides
+//! on a move. The registry applies the move. docs/shipping.md describes the rules for users.
 
 mod analysis;
+mod check;
 mod checkpoint;
+mod checks;
+mod clock;
 mod controller;
 mod judge;
 mod sample;
-mod sampler;
+mod statistics;
 mod step;
 
-pub use analysis::{Analysis, Wait};
 pub use checkpoint::{cause_to_wire, stored_checkpoint};
+pub use checks::check_names;
 pub use controller::{Controller, Decision, TICK};
 pub use judge::Judge;
-pub use sample::{Failures, Sample};
+pub use statistics::failure_test::FailureTest;
+pub use statistics::winsorizer::Faults;
 pub use step::{Step, interval};

@@ -1,37 +1,61 @@
-//! What callers reported about a canary or a control in one interval.
+//! What callers reported about a canary and its control in one interval.
 
-use std::collections::BTreeMap;
+use std::slice;
 
-use trimtab_proto::latency::Latencies;
+use trimtab_load::load::Load;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::rollout::Canary;
 
-/// The calls to one side of a rollout in one interval.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Sample {
-    /// All calls, including those that were given up or found the group unreachable.
-    pub calls: u64,
-    /// The calls that found the group unreachable.
-    pub unreachable: u64,
-    /// The failed calls, including the unreachable ones.
-    pub errors: Failures,
-    /// The calls with a response such as 404 or NOT_FOUND.
-    pub client_errors: Failures,
-    /// The number of ready instances.
-    pub instances: u32,
-    /// The latencies, as far as callers report them.
-    pub latencies: Latencies,
-    /// The time that calls were in flight, in seconds.
-    pub in_flight_seconds: f64,
+/// The calls to one service in one interval.
+#[derive(Debug)]
+pub(crate) struct Interval<'a> {
+    pub(crate) canary: Sample<'a>,
+    pub(crate) control: Sample<'a>,
+    /// The calls that found no instance of any group.
+    pub(crate) no_instance: u64,
 }
 
-/// The calls of one kind that count against a release.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct Failures {
-    /// Their number.
-    pub count: u64,
-    /// Their number for each instance, as far as callers name it.
-    pub by_instance: BTreeMap<String, u64>,
-    /// Their number for each identity of callers. Empty without TLS.
-    pub by_identity: BTreeMap<String, u64>,
-    /// An instance whose failures are no evidence against its release.
-    pub excused: Option<String>,
+/// The calls to one side of a rollout.
+#[derive(Debug, Default)]
+pub(crate) struct Sample<'a> {
+    pub(crate) load: Load,
+    /// Successful calls may be missing.
+    pub(crate) instances: Vec<(&'a InstanceId, &'a Load)>,
+    /// Of the callers that reported faults. Empty without TLS.
+    pub(crate) identities: Vec<(&'a String, &'a Load)>,
+}
+
+impl<'a> Interval<'a> {
+    pub(crate) fn of(service: &'a ServiceLoad, canary: &Canary) -> Self {
+        Self {
+            canary: Sample::of(service, slice::from_ref(&canary.group)),
+            control: Sample::of(service, &canary.controls),
+            no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
+        }
+    }
+
+    pub(crate) fn calls(&self) -> u64 {
+        self.canary.load.calls + self.control.load.calls + self.no_instance
+    }
+}
+
+impl<'a> Sample<'a> {
+    fn of(service: &'a ServiceLoad, groups: &[GroupName]) -> Self {
+        let mut sample = Self::default();
+        for group in groups {
+            let called = Some(group.clone());
+            sample.load = sample
+                .load
+                .merge(service.groups.get(&called).copied().unwrap_or_default());
+            sample
+                .instances
+                .extend(service.instances.get(group).into_iter().flatten());
+            let identities = service.identities.iter();
+            sample
+                .identities
+                .extend(identities.filter_map(|(name, loads)| Some((name, loads.get(&called)?))));
+        }
+        sample
+    }
 }

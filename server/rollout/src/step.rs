@@ -9,6 +9,9 @@ const INTERVAL_SECONDS_MAX: u32 = 5;
 /// The intervals of a minute. All windows shrink in proportion if a plan has shorter intervals.
 pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 
+/// The intervals over which latencies, instances and restarts are compared.
+pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
+
 /// The latency limit of larger steps before the bake. It leaves room for a release that warms up.
 const EARLY_LATENCY_LIMIT: f64 = 2.0;
 
@@ -19,14 +22,14 @@ const LATE_LATENCY_LIMIT: f64 = 10.0;
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {
+    /// Its index in the plan. The number of steps after the rollout has shipped.
+    pub index: u32,
     /// The share of the canary, in parts per 10,000.
     pub share: u32,
     /// The minimum number of judged intervals.
     pub intervals: u32,
     /// The number of intervals after which a step without proof passes, even with few calls.
     pub quiet_intervals: u32,
-    /// The number of intervals after which a step that has not passed is held.
-    pub held_after: u32,
     /// The factor by which the canary may be slower than the control. `None`: no limit.
     pub latency_limit: Option<f64>,
     /// Whether the failures of the canary must be proven to be within the margin.
@@ -51,10 +54,10 @@ impl Step {
         };
         let intervals = intervals_of(plan, seconds);
         Self {
+            index,
             share,
             intervals,
             quiet_intervals: (5 * intervals_of(plan, plan.step_seconds)).min(5 * MINUTE),
-            held_after: intervals + patience(plan),
             latency_limit,
             needs_proof: index == bake,
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_proto::internal::v1::{RolloutCheckpoint, ServiceCheckpoint};
 use trimtab_proto::v1::{self, RolloutTarget};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
@@ -16,7 +16,7 @@ const INSTANCES_ADVISED: u32 = 3;
 
 /// Describes a rollout. `current` is the leader's checkpoint, if it is known. With `only`, the
 /// other services are left out.
-pub(super) fn describe(
+pub(crate) fn describe(
     registry: &Registry,
     rollout: &Rollout,
     current: Option<RolloutCheckpoint>,
@@ -26,17 +26,22 @@ pub(super) fn describe(
     let mut checkpoint = current.unwrap_or_else(|| stored_checkpoint(rollout));
     // An operator's end stores no checkpoint, so the figures could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
-    if checkpoint.step != rollout.step || is_ended_by_operator {
-        checkpoint.intervals = 0;
-        checkpoint.services.clear();
-        checkpoint.waits_for.take_if(|_| rollout.is_live());
+    if checkpoint.step != rollout.position() || is_ended_by_operator && rollout.state != State::Done
+    {
+        (checkpoint.intervals, checkpoint.elapsed_intervals) = (0, 0);
+        checkpoint.waits_for = None;
     }
+    let analysis = |service: &ServiceCheckpoint| match rollout.state {
+        State::Done => service.bake.clone(),
+        _ => service
+            .analysis
+            .clone()
+            .filter(|analysis| checkpoint.elapsed_intervals > 0 && !analysis.checks.is_empty()),
+    };
     let canaries = rollout.canaries.iter().enumerate();
     let canaries = canaries.filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
     let targets = canaries.clone().map(|(index, canary)| RolloutTarget {
-        analysis: (checkpoint.services.get(index))
-            .filter(|_| rollout.step.is_some() && checkpoint.intervals > 0)
-            .and_then(|service| service.analysis),
+        analysis: checkpoint.services.get(index).and_then(analysis),
         ..target(registry, canary)
     });
     let warnings = canaries.filter_map(|(_, canary)| few_instances(registry, canary));
@@ -47,7 +52,7 @@ pub(super) fn describe(
         .teardown_after_seconds
         .filter(|_| rollout.awaits_teardown);
     let teardown_in = teardown_after.map(|seconds| {
-        Duration::from_secs(seconds.into()).saturating_sub(time(checkpoint.intervals_since_done))
+        Duration::from_secs(seconds.into()).saturating_sub(time(checkpoint.elapsed_intervals))
     });
     let (cause, message) = explanation(rollout, &checkpoint);
     v1::Rollout {
@@ -66,6 +71,11 @@ pub(super) fn describe(
         actor: rollout.author.actor.to_string(),
         identity: rollout.author.identity.to_string(),
         reason: rollout.reason.to_string(),
+        step_started_at: rollout
+            .step
+            .map(|_| convert::timestamp(rollout.step_started_at_ms)),
+        can_step_back: rollout.can_step_back,
+        check_output: rollout.check_output.clone(),
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
         warnings: warnings.filter(|_| rollout.is_live()).collect(),
@@ -79,6 +89,10 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         &rollout.finding.message,
     );
     let Some(waits_for) = &checkpoint.waits_for else {
+        // The reason for a step back is out of date when the new step has figures.
+        if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
+            return (v1::RolloutCause::None, String::new());
+        }
         return (cause, message.clone());
     };
     let newer = &waits_for.message;
@@ -88,7 +102,10 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
             cause,
             format!("{message}. After a resume, the step would wait: {newer}"),
         ),
-        State::Done if rollout.awaits_teardown && checkpoint.intervals_since_done > 0 => {
+        State::Done if rollout.can_step_back && waits_for.cause() == v1::RolloutCause::Analysis => {
+            (waits_for.cause(), format!("{message}. But {newer}"))
+        }
+        State::Done if rollout.awaits_teardown => {
             (cause, format!("{message}. The teardown waits: {newer}"))
         }
         State::Done | State::RolledBack | State::TakenOver => (cause, message.clone()),

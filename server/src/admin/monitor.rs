@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use trimtab_load::history::History;
@@ -110,6 +110,11 @@ impl Admin {
     /// Sets `since` of the alarms whose start this replica has seen.
     pub(crate) fn add_alarm_times(&self, service: &mut DescribeResponse) {
         self.monitor.alarm_times.lock().fill_in(service);
+    }
+
+    /// The calls to all services in the last hour.
+    pub(crate) fn history_of_calls(&self) -> MutexGuard<'_, History> {
+        self.monitor.load.lock()
     }
 
     /// The calls to a service in the periods that end after `after_ms`.

@@ -58,7 +58,7 @@ impl StoredState {
                 .map(|rollout| describe_rollout::describe(registry, rollout, None, Some(name))),
             rollout_alarms: rollouts
                 .live(name)
-                .map(|rollout| alarms::rollout::alarms(rollout, service)),
+                .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
             is_route_guessed: service.is_route_guessed(),
             has_recovered_split: service.has_recovered_split(),
             too_small: service.too_small_groups(),

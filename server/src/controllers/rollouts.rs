@@ -31,7 +31,7 @@ pub(crate) async fn run(context: Context, admin: Admin) {
     loop {
         ticks.tick().await;
         while tasks.try_join_next().is_some() {}
-        for decision in tick(&context).await {
+        for decision in tick(&context, &admin).await {
             let context = context.clone();
             match decision {
                 Decision::Move(command) => tasks.spawn(propose(context, command)),
@@ -48,7 +48,7 @@ pub(crate) async fn run(context: Context, admin: Admin) {
     }
 }
 
-async fn tick(context: &Context) -> Vec<Decision> {
+async fn tick(context: &Context, admin: &Admin) -> Vec<Decision> {
     let term = {
         let status = context.handle.status();
         let status = status.borrow();
@@ -62,7 +62,7 @@ async fn tick(context: &Context) -> Vec<Decision> {
             return Vec::new();
         };
         let controller = controller.get_or_insert_with(|| Controller::new(term));
-        controller.tick(&registry)
+        controller.tick(&registry, &admin.history_of_calls())
     };
     if registry.rollouts().open().len() == 0 {
         return Vec::new();

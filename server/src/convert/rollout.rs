@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1;
 use trimtab_registry::command::{NewCanary, StartRollout, SteerRollout};
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::printable::is_printable;
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::rollout::{Action, IfNoData, IfSlower, Plan, State};
+use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
 use trimtab_registry::text::Identity;
+use trimtab_rollout::check_names;
 
 use super::duration;
 use super::route::change_options;
@@ -53,6 +56,7 @@ pub(crate) fn steer_rollout(
             .then(|| GroupName::parse(&request.group))
             .transpose()?,
         checked_step: request.checked_step,
+        check_output: request.check_output.as_deref().map(printable_end),
         change: change_options(request.options, identity, at_ms)?,
     })
 }
@@ -60,11 +64,10 @@ pub(crate) fn steer_rollout(
 /// Fills in the defaults, and checks the plan before it gets into the log.
 fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
     let default = Plan::default();
-    let if_slower = match v1::IfSlower::try_from(wire.if_slower) {
-        Ok(v1::IfSlower::Unspecified | v1::IfSlower::Hold) => IfSlower::Hold,
-        Ok(v1::IfSlower::Rollback) => IfSlower::RollBack,
-        Ok(v1::IfSlower::Continue) => IfSlower::Continue,
-        Err(_) => return Err(unknown("if_slower", wire.if_slower)),
+    let if_held = match v1::IfHeld::try_from(wire.if_held) {
+        Ok(v1::IfHeld::Unspecified | v1::IfHeld::Hold) => IfHeld::Hold,
+        Ok(v1::IfHeld::Rollback) => IfHeld::RollBack,
+        Err(_) => return Err(unknown("if_held", wire.if_held)),
     };
     let if_no_data = match v1::IfNoData::try_from(wire.if_no_data) {
         Ok(v1::IfNoData::Unspecified | v1::IfNoData::Hold) => IfNoData::Hold,
@@ -80,14 +83,41 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         pause_at: wire.pause_at_basis_points,
         pause_for_checks: wire.pause_for_checks,
         max_slowdown_percent: (wire.max_slowdown_percent).unwrap_or(default.max_slowdown_percent),
-        if_slower,
+        if_held,
         if_no_data,
         report_only: wire.report_only,
-        ignore_client_errors: wire.ignore_client_errors,
+        ignore: check_list(&wire.ignore)?,
+        check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
+            .unwrap_or(default.check_timeout_seconds),
         teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
     };
     plan.check()?;
     Ok(plan)
+}
+
+/// Sorts names of checks, so that equal plans are equal.
+fn check_list(names: &[String]) -> Result<Vec<String>, Invalid> {
+    let known = check_names();
+    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
+        return Err(Invalid::new(
+            "ignore",
+            unknown,
+            format!("must be one of {}", known.join(", ")),
+        ));
+    }
+    let all = known.into_iter().map(str::to_owned);
+    Ok(all.filter(|name| names.contains(name)).collect())
+}
+
+fn printable_end(text: &str) -> String {
+    let mut starts = text.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX)..=text.len();
+    let end = starts
+        .find_map(|start| text.get(start..))
+        .unwrap_or_default()
+        .replace('\t', " ");
+    end.chars()
+        .filter(|character| *character == '\n' || is_printable(*character))
+        .collect()
 }
 
 /// Rounds up to whole seconds.
@@ -110,10 +140,9 @@ fn unknown(field: &str, number: i32) -> Invalid {
 
 pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
     let time = |seconds: u32| duration(Duration::from_secs(seconds.into()));
-    let if_slower = match plan.if_slower {
-        IfSlower::Hold => v1::IfSlower::Hold,
-        IfSlower::RollBack => v1::IfSlower::Rollback,
-        IfSlower::Continue => v1::IfSlower::Continue,
+    let if_held = match plan.if_held {
+        IfHeld::Hold => v1::IfHeld::Hold,
+        IfHeld::RollBack => v1::IfHeld::Rollback,
     };
     let if_no_data = match plan.if_no_data {
         IfNoData::Hold => v1::IfNoData::Hold,
@@ -126,10 +155,11 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         pause_at_basis_points: plan.pause_at.clone(),
         pause_for_checks: plan.pause_for_checks,
         max_slowdown_percent: Some(plan.max_slowdown_percent),
-        if_slower: if_slower.into(),
+        if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
-        ignore_client_errors: plan.ignore_client_errors,
+        ignore: plan.ignore.clone(),
+        check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),
     }
 }

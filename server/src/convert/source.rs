@@ -1,11 +1,14 @@
 //! Converts the messages of sources.
 
+use std::time::UNIX_EPOCH;
+
 use trimtab_proto::v1::{self, InstanceStatus};
 use trimtab_registry::command::{AllowSource, KnownService, RemoveSource, SyncedInstance};
 use trimtab_registry::instance::{Capacity, Metadata, Status};
 use trimtab_registry::limits::{GROUPS_MAX, NAMESPACES_MAX};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use trimtab_registry::rejection::Invalid;
+use trimtab_registry::rollout::Exit;
 use trimtab_registry::source::{Namespace, Origin, SourceName, SourceNamespace, Workload};
 use trimtab_registry::text::Identity;
 use trimtab_tls::roles::TRUST_DOMAIN;
@@ -40,6 +43,13 @@ pub(crate) fn synced_instance(
         tls_identity: wire.tls.then(identity).transpose()?,
         namespace: Namespace::parse(&wire.namespace)?,
         workload: Workload::parse(&wire.workload)?,
+        last_exit: wire.last_exit.and_then(|exit| {
+            let at = exit.at()?.duration_since(UNIX_EPOCH).ok()?;
+            Some(Exit {
+                at_ms: at.as_millis().try_into().ok()?,
+                code: Some(exit.code),
+            })
+        }),
     })
 }
 

@@ -19,10 +19,12 @@ pub(crate) fn time_in_flight(calls: u64) -> Duration {
     REPORT_INTERVAL.saturating_mul(u32::try_from(calls).unwrap_or(u32::MAX))
 }
 
-/// The faults of an instance in a report.
+/// The calls to an instance in a report.
 pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
     Load {
-        calls: reported.errors.saturating_add(reported.client_errors),
+        calls: reported
+            .calls
+            .max(reported.errors.saturating_add(reported.client_errors)),
         errors: reported.errors,
         client_errors: reported.client_errors,
         ..Load::default()
@@ -45,6 +47,7 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Load, Invalid> {
         calls: reported.calls,
         errors,
         ambiguous_errors: 0,
+        calls_without_status: 0,
         client_errors: reported.client_errors.min(reported.calls - errors),
         unreachable: reported.unreachable,
         time_in_flight: time_in_flight(if is_sample { reported.in_flight } else { 0 }),

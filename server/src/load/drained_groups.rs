@@ -11,7 +11,7 @@ use trimtab_registry::service::Service;
 use crate::load::report_limit::REPORT_INTERVAL;
 
 /// The time after a drain in which callers connect again, and report their calls until then.
-const GRACE: Duration = REPORT_INTERVAL.saturating_mul(3);
+const GRACE: Duration = REPORT_INTERVAL.saturating_mul(6);
 
 /// The time that a new instance has to become READY. After it, the group counts as unreachable.
 const RESTART_MAX: Duration = Duration::from_secs(60);

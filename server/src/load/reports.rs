@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use trimtab_load::load::{Called, Load};
 use trimtab_load::totals::Series;
+use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::internal::v1::{LoadResponse, LoadTotals};
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::service::Service;
@@ -16,7 +17,7 @@ use trimtab_registry::view::ServiceView;
 use crate::load::drained_groups::DrainedGroups;
 
 /// Maximum number of instances and of identities whose failed calls are counted for a service.
-const FAILING_MAX: usize = 64;
+const FAILING_MAX: usize = COUNTED_INSTANCES_MAX;
 
 /// The totals of this replica.
 #[derive(Debug)]
@@ -34,7 +35,7 @@ pub struct Subject {
     /// Whether the calls named their group or matched a rule, instead of following the weights.
     pub is_by_name: bool,
     pub called: Called,
-    /// If set, the load has only the faults of this instance. The load of its group has them too.
+    /// If set, the load has only the calls to this instance. The load of its group has them too.
     pub instance: Option<InstanceId>,
 }
 
@@ -47,7 +48,7 @@ struct ServiceTotals {
 #[derive(Debug, Default)]
 struct Totals {
     groups: HashMap<Called, Series>,
-    /// Only faults: callers name no instance for the other calls.
+    /// Callers may name no instance for a successful call.
     instances: HashMap<(Called, InstanceId), Series>,
     /// The calls of each identity from its first fault on, without latencies.
     identities: HashMap<String, HashMap<Called, Series>>,
@@ -223,7 +224,9 @@ impl Totals {
 
     fn add_to_instance(&mut self, now: Duration, instance: (Called, InstanceId), load: &Load) {
         if !self.instances.contains_key(&instance) {
-            make_room(&mut self.instances, |series| series.recent_errors(now));
+            make_room(&mut self.instances, |series| {
+                (series.recent_errors(now), series.recent_calls(now))
+            });
         }
         self.instances.entry(instance).or_default().add(now, load);
     }
@@ -279,12 +282,12 @@ fn group_message(now: Duration, called: &Called, series: &Series) -> LoadTotals 
     }
 }
 
-/// Makes room for one more key: forgets the one with the fewest errors.
-fn make_room<K: Clone + Eq + Hash, V>(counts: &mut HashMap<K, V>, errors: impl Fn(&V) -> u64) {
+/// Makes room for one more key: forgets the one with the lowest rank.
+fn make_room<K: Clone + Eq + Hash, V, R: Ord>(counts: &mut HashMap<K, V>, rank: impl Fn(&V) -> R) {
     if counts.len() < FAILING_MAX {
         return;
     }
-    let fewest = counts.iter().min_by_key(|(_, count)| errors(count));
+    let fewest = counts.iter().min_by_key(|(_, count)| rank(count));
     if let Some(fewest) = fewest.map(|(key, _)| key.clone()) {
         counts.remove(&fewest);
     }

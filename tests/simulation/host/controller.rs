@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
@@ -68,7 +69,7 @@ impl Host {
             return;
         };
         let controller = controller.get_or_insert_with(|| Controller::new(term));
-        let services = controller.tick(&registry);
+        let services = controller.tick(&registry, &History::default());
         if services.is_empty() {
             return;
         }
@@ -99,7 +100,10 @@ impl Host {
     /// Handles the answer of a replica to a poll.
     pub(super) fn polled(&mut self, id: u64, replica: u64, totals: LoadResponse) {
         let polling = self.rollouts.polling.as_mut();
-        let Some(polling) = polling.filter(|polling| polling.id == id) else {
+        // The network can duplicate a packet, but an RPC has one response.
+        let is_awaited =
+            |polling: &&mut Polling| polling.id == id && polling.waits_for.contains(&replica);
+        let Some(polling) = polling.filter(is_awaited) else {
             return;
         };
         let is_planted = self.setup.planted == Some(Planted::IntervalCountsTwice);

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
@@ -23,7 +24,11 @@ pub(crate) struct RolloutLedger {
     /// The share of failed calls of each release. The default is 0.
     pub(super) failing_percent: BTreeMap<Release, u64>,
     /// All calls that were reported to any replica.
-    pub(super) calls: BTreeMap<Release, u64>,
+    pub(super) calls: BTreeMap<Release, Made>,
+    /// Whether services get worse and callers fall silent. The operator then only ends pauses.
+    pub(crate) has_incidents: bool,
+    pub(super) outage_until: u64,
+    pub(super) silence: Range<u64>,
     /// The rollout, the time and the term of each decision.
     decisions: BTreeSet<(Revision, u64, u64)>,
     steps: BTreeMap<Revision, CurrentStep>,
@@ -32,11 +37,20 @@ pub(crate) struct RolloutLedger {
     pub(crate) counts: Counts,
 }
 
+/// The calls to a release, and those of them from before it began to fail.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Made {
+    pub(super) all: u64,
+    pub(super) healthy: u64,
+}
+
 /// The step that a rollout is at.
 #[derive(Debug)]
 struct CurrentStep {
     since: u64,
-    calls_before: BTreeMap<Release, u64>,
+    calls_before: BTreeMap<Release, Made>,
+    /// The highest progress of the rollout so far.
+    highest: usize,
     was_paused: bool,
 }
 
@@ -46,6 +60,11 @@ fn ensure(holds: bool, otherwise: &str) -> Result<(), String> {
 
 fn release(canary: &Canary, group: &GroupName) -> Release {
     (canary.service.clone(), group.clone())
+}
+
+fn restarts(canary: &Canary) -> usize {
+    let restarts = canary.restarts.iter();
+    restarts.filter(|restart| restart.is_of_canary).count()
 }
 
 /// 0 before the first step. It grows by one with each step, and with the end of the last one.
@@ -84,12 +103,16 @@ impl RolloutLedger {
                 Cause::CanaryTooSmall | Cause::ControlTooSmall => {
                     registry.check_next_step(rollout).is_err()
                 }
-                _ => !is_comparable || registry.check_roll_back(rollout).is_err(),
+                _ => {
+                    !is_comparable
+                        || self.outage_until > 0
+                        || registry.check_roll_back(rollout).is_err()
+                }
             };
             rollout.state == State::Held && may_stay
         };
         let mut open = registry.rollouts().open();
-        let open = open.find(|rollout| !is_answered(rollout))?;
+        let open = open.find(|rollout| rollout.is_live() && !is_answered(rollout))?;
         Some(format!("{open:?}"))
     }
 
@@ -127,44 +150,77 @@ impl RolloutLedger {
         self.check_judged(old, asked, elapsed)?;
         let mut canaries = old.canaries.iter();
         match asked.to {
+            Move::StepBack => {
+                self.counts.steps_back += 1;
+                let fails = canaries.any(|canary| {
+                    self.canary_failing(canary) > 0
+                        || !self.has_healthy_controls(canary)
+                        || restarts(canary) >= 3
+                });
+                ensure(
+                    fails || self.outage_until > 0,
+                    "a healthy service stepped back",
+                )
+            }
+            // It undoes a step back.
+            Move::Advance if asked.finding.cause == Cause::Analysis => {
+                let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
+                ensure(
+                    is_control_bad && step.highest > progress(old),
+                    "a step was cut short",
+                )
+            }
             Move::Advance => {
                 ensure(old.state != State::Paused, "a paused rollout moved on")?;
                 let is_long_enough = elapsed >= 1_000 * planned_seconds(old);
                 ensure(is_long_enough, "a step was shorter than planned")?;
-                let must_pause = old.plan.pause_at.contains(&old.share());
+                let must_pause =
+                    old.plan.pause_at.contains(&old.share()) && step.highest == progress(old);
                 ensure(step.was_paused || !must_pause, "a pause was left out")?;
-                let is_bad = canaries.any(|canary| {
-                    self.canary_failing(canary) > 0 && self.has_healthy_controls(canary)
-                });
                 let ships = progress(old) == old.plan.steps.len();
                 self.counts.shipped += u64::from(ships);
-                ensure(!(ships && is_bad), "the leader shipped a bad release")
+                Ok(())
             }
             Move::RollBack if asked.finding.cause != Cause::CanaryGone => {
                 self.counts.refused_releases += 1;
-                let is_bad = canaries.any(|canary| self.canary_failing(canary) > 0);
+                let is_bad =
+                    canaries.any(|canary| self.canary_failing(canary) > 0 || restarts(canary) > 3);
                 ensure(is_bad, "the leader rolled a healthy release back")
             }
             _ => Ok(()),
         }
     }
 
-    /// Checks that the leaders have not judged more calls or more time than the step has had.
+    /// Checks that the leaders have not judged more calls or more time than the step has had. And
+    /// that no step passes in silence, and no release ships while its last reported calls fail.
     fn check_judged(&self, old: &Rollout, asked: &MoveRollout, elapsed: u64) -> Result<(), String> {
         let checkpoint = RolloutCheckpoint::decode(asked.checkpoint.clone());
         let checkpoint = checkpoint.map_err(|error| error.to_string())?;
-        ensure(checkpoint.step == old.step, "a move is about another step")?;
+        ensure(
+            checkpoint.step == old.position(),
+            "a move is about another step",
+        )?;
         let judged_time = u64::from(checkpoint.intervals * old.plan.step_seconds) * 1_000;
         ensure(judged_time <= elapsed, "time was judged twice")?;
         let before = &self.steps[&old.id].calls_before;
         for (canary, service) in old.canaries.iter().zip(&checkpoint.services) {
-            let made = |group| {
+            let made = |group, of: fn(&Made) -> u64| {
                 let release = release(canary, group);
-                self.calls.get(&release).unwrap_or(&0) - before.get(&release).unwrap_or(&0)
+                self.calls.get(&release).map_or(0, of) - before.get(&release).map_or(0, of)
             };
+            let analysis = service.analysis.clone().unwrap_or_default();
+            let judged = [analysis.canary_calls, analysis.control_calls];
+            if asked.to == Move::Advance && old.step.is_some() {
+                ensure(judged != [0, 0], "a step passed in silence")?;
+                let has_seen_failures = judged[0] > made(&canary.group, |made| made.healthy);
+                let is_bad = has_seen_failures && self.has_healthy_controls(canary);
+                ensure(
+                    !(old.is_at_last_step() && is_bad),
+                    "the leader shipped a bad release",
+                )?;
+            }
+            let made = |group| made(group, |made| made.all);
             let made = [made(&canary.group), canary.controls.iter().map(made).sum()];
-            let analysis = service.analysis.unwrap_or_default();
-            let judged = [analysis.canary().calls, analysis.control().calls];
             if judged[0] > made[0] || judged[1] > made[1] {
                 return Err(format!("{judged:?} calls were judged, {made:?} were made"));
             }
@@ -226,7 +282,12 @@ impl RolloutLedger {
         time: u64,
     ) -> Result<(), String> {
         let has_ended = old.is_some_and(|old| !old.is_live());
-        ensure(!(has_ended && new.is_live()), "a rollout was revived")?;
+        let steps_back =
+            matches!(command, Command::MoveRollout(asked) if asked.to == Move::StepBack);
+        ensure(
+            !(has_ended && new.is_live()) || steps_back,
+            "a rollout was revived",
+        )?;
         let steps_max = match command {
             Command::StartRollout(_) if old.is_none() => 1,
             Command::MoveRollout(asked) if asked.to == Move::Advance => 1,
@@ -235,11 +296,19 @@ impl RolloutLedger {
             _ => 0,
         };
         let (from, to) = (old.map_or(0, progress), progress(new));
-        ensure(to >= from || has_ended, "a rollout went a step back")?;
+        ensure(
+            to + usize::from(steps_back) >= from || !new.is_live(),
+            "a rollout went too far back",
+        )?;
         ensure(to.saturating_sub(from) <= steps_max, "a step was skipped")?;
-        if old.is_none() || to > from {
+        if old.is_none() || to != from {
             let step = CurrentStep {
                 since: time,
+                highest: self
+                    .steps
+                    .get(&new.id)
+                    .map_or(0, |step| step.highest)
+                    .max(to),
                 calls_before: self.calls.clone(),
                 was_paused: false,
             };
@@ -270,10 +339,10 @@ impl RolloutLedger {
 
     fn check_weights(&self, now: &Registry) -> Result<(), String> {
         for rollout in now.rollouts().open() {
-            let Some(step) = rollout.step else {
+            let Some(step) = rollout.position() else {
                 continue;
             };
-            let share = rollout.plan.steps[step as usize];
+            let share = rollout.plan.share(step);
             let mut canaries = rollout.canaries.iter();
             let fits = canaries.all(|canary| now.canary_weight(canary) == share);
             ensure(fits, "the weights are not those of the step")?;

@@ -42,6 +42,8 @@ impl World {
         let state = live.map(|rollout| rollout.state);
         let newest = self.ledger.registry().rollouts().of(&service).next();
         let canary = newest.and_then(|rollout| Some(rollout.canary(&service)?.group.clone()));
+        let is_left_alone =
+            self.ledger.rollouts.has_incidents && newest.is_some_and(|rollout| rollout.is_open());
         let change = Change {
             at_ms: self.now,
             force: self.chance.per_mille(200),
@@ -55,6 +57,7 @@ impl World {
                 group: canary.clone(),
                 checked_step: None,
                 change: change.clone(),
+                check_output: None,
             })
         };
         let roll_back = |group| {
@@ -69,6 +72,7 @@ impl World {
         Some(match (state, self.chance.between(0, 39)) {
             (Some(State::Paused), 20..) => steer(Action::Resume),
             _ if self.healed => return None,
+            _ if is_left_alone => return None,
             (_, 0) => steer(Action::Abort),
             (_, 1) => roll_back(None),
             (_, 2) => roll_back(Some(group)),

@@ -90,6 +90,7 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
                 errors: 1,
                 client_errors: 0,
                 by_rule: false,
+                calls: 0,
             });
         }
         send(&requests, Kind::LoadReports(reports)).await?;

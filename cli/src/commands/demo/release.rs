@@ -62,7 +62,7 @@ async fn refuse_broken_release(scenario: &mut Scenario<'_>) -> Result<(), CliErr
     let is_restored = admin.route(SERVICE).await?.route() == before.route();
     scenario.checks.push(Check::new(
         "a rollout takes the broken release back, and restores the route",
-        end == (RolloutState::RolledBack, RolloutCause::Failures) && is_restored,
+        end == (RolloutState::RolledBack, RolloutCause::Analysis) && is_restored,
         summary(&rollout),
     ));
     scenario.measure("after the rollout of v3").await

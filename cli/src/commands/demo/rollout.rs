@@ -18,9 +18,6 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// Several times the calls that all steps need.
 const CALLS_MAX: u32 = 10_000;
 
-/// More than the default, because all processes compete for the cores of one machine.
-const MAX_SLOWDOWN_PERCENT: u32 = 100;
-
 /// Starts a rollout of a release. Returns it when it has ended and every caller has its last route.
 pub(super) async fn run(scenario: &mut Scenario<'_>, release: &str) -> Result<Rollout, CliError> {
     let start = Start {
@@ -63,7 +60,8 @@ fn plan(phase: Duration) -> Plan {
         steps_basis_points: if is_fast { vec![WHOLE / 2] } else { Vec::new() },
         step_time: Some(Duration::from_secs(if is_fast { 1 } else { 3 })),
         bake: Some(phase * 2),
-        max_slowdown_percent: Some(MAX_SLOWDOWN_PERCENT),
+        // All processes compete for the cores of one machine.
+        ignore: vec!["latency".to_owned()],
         ..Plan::default()
     }
 }

@@ -1,25 +1,26 @@
-//! `--check`: runs a command after each step, and resumes or aborts the rollout by its exit code.
+//! `--check`: runs a command after each step, and steers the rollout by its exit code.
 
-use std::io;
-use std::process::{ExitStatus, Stdio};
+mod shell;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use tokio::process::{Child, Command};
+use tokio_util::task::AbortOnDropHandle;
 use trimtab_admin::AdminClient;
 use trimtab_admin::change::ChangeOptions;
 use trimtab_admin::rollout::{RolloutKey, Steering};
 use trimtab_client::Error;
-use trimtab_proto::v1::{Rollout, RolloutAction, RolloutTarget};
+use trimtab_proto::v1::{Rollout, RolloutAction};
 
+use self::shell::{Ended, Outcome};
 use super::progress::Progress;
 use crate::error::{CliError, ExitCode};
 use crate::output::rollout::{awaited_step, has_ended, release, service, share};
 
 #[derive(Debug, Args)]
 pub(super) struct CheckArgs {
-    /// Run this shell command when a step has passed: exit code 0 continues, any other rolls back.
-    /// It gets TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES and _SHARE. Implies waiting
+    /// Run this shell command when a step has passed. Exit code 0 continues, 75 runs it again, 126
+    /// and 127 pause, and any other rolls back. It gets TRIMTAB_ROLLOUT_ID, _SERVICES, _CANARIES,
+    /// _CONTROLS, _SHARE, _STEP_START and _STEP_SECONDS. Implies waiting
     #[arg(long, value_name = "COMMAND", value_parser = NonEmptyStringValueParser::new())]
     check: Option<String>,
 }
@@ -39,7 +40,8 @@ struct Run {
     step: u32,
     /// For messages: "the check at 5%".
     name: String,
-    shell: Child,
+    task: AbortOnDropHandle<Ended>,
+    ended: Option<Ended>,
 }
 
 // === impl CheckArgs ===
@@ -88,12 +90,17 @@ impl CheckRunner {
         };
         let is_awaited = awaited == Some(run.step);
         // A failed check counts even if a person has continued the rollout since.
-        let counts = |status: &ExitStatus| is_awaited || !(status.success() || has_ended(rollout));
-        let Some(status) = run.shell.try_wait()?.filter(counts) else {
+        let counts = |ended: &&Ended| {
+            is_awaited || matches!(ended.outcome, Outcome::Failed(_)) && !has_ended(rollout)
+        };
+        if run.ended.is_none() && run.task.is_finished() {
+            run.ended = Some((&mut run.task).await.map_err(std::io::Error::from)?);
+        }
+        let Some(ended) = run.ended.as_ref().filter(counts) else {
             self.run.take_if(|_| !is_awaited);
             return Ok(false);
         };
-        let reported = run.report(status, &self.actor, admin, rollout, progress);
+        let reported = run.report(ended, &self.actor, admin, rollout, progress);
         if reported.await? {
             self.run = None;
         }
@@ -127,50 +134,40 @@ impl Run {
         let share = share.unwrap_or_default();
         let name = format!("the check at {share}");
         progress.line(&format!("{name} begins"))?;
-        let list = |field: fn(&RolloutTarget) -> &str| {
-            let names: Vec<&str> = rollout.targets.iter().map(field).collect();
-            names.join(" ")
-        };
-        let mut shell = Command::new("sh");
-        shell
-            .args(["-c", command])
-            .env("TRIMTAB_ROLLOUT_ID", rollout.id.to_string())
-            .env("TRIMTAB_ROLLOUT_SERVICES", list(|target| &target.service))
-            .env("TRIMTAB_ROLLOUT_CANARIES", list(|target| &target.canary))
-            .env("TRIMTAB_ROLLOUT_SHARE", share)
-            .stdin(Stdio::null())
-            // Our stdout has only the result.
-            .stdout(io::stderr());
-        // Otherwise Ctrl-C would end the command, and that would look like a failed check.
-        #[cfg(unix)]
-        shell.process_group(0);
-        let shell = shell.spawn().map_err(|error| {
-            let message = format!("cannot start sh for {name}: {error}. The rollout stays paused");
-            CliError::new(ExitCode::Failed, message)
-        })?;
-        Ok(Self { step, name, shell })
+        let task = AbortOnDropHandle::new(tokio::spawn(shell::run(
+            command.to_owned(),
+            rollout.clone(),
+        )));
+        Ok(Self {
+            step,
+            name,
+            task,
+            ended: None,
+        })
     }
 
-    /// Resumes or aborts the rollout. Returns false if this must be tried again.
+    /// Resumes, pauses or aborts the rollout. Returns false if this must be tried again.
     async fn report(
         &self,
-        status: ExitStatus,
+        ended: &Ended,
         actor: &str,
         admin: &AdminClient,
         rollout: &Rollout,
         progress: &mut Progress,
     ) -> Result<bool, CliError> {
-        let (action, checked_step, reason) = if status.success() {
-            let reason = format!("{} passed", self.name);
-            (RolloutAction::Resume, Some(self.step), reason)
-        } else {
-            let reason = format!("{} failed with {status}", self.name);
-            (RolloutAction::Abort, None, reason)
+        let (action, checked_step, what) = match &ended.outcome {
+            Outcome::Passed => (RolloutAction::Resume, Some(self.step), "passed".to_owned()),
+            Outcome::Failed(status) => {
+                (RolloutAction::Abort, None, format!("failed with {status}"))
+            }
+            Outcome::Unknown(reason) => (RolloutAction::Pause, Some(self.step), reason.clone()),
         };
+        let reason = format!("{} {what}", self.name);
         progress.line(&reason)?;
         let steering = Steering {
             expected_id: Some(rollout.id),
             checked_step,
+            check_output: Some(ended.output.clone()),
             ..Steering::new(service(rollout), action)
         };
         let options = ChangeOptions {
@@ -192,19 +189,5 @@ impl Run {
         }
         let hint = format!("{}, but the rollout is unchanged", options.reason);
         Err(CliError::from(refusal).hint(hint))
-    }
-}
-
-#[cfg(unix)]
-impl Drop for Run {
-    fn drop(&mut self) {
-        use rustix::process::{Pid, Signal, kill_process_group};
-
-        // A shell that was waited for has no id.
-        let id = self.shell.id().and_then(|id| i32::try_from(id).ok());
-        if let Some(group) = id.and_then(Pid::from_raw) {
-            // This fails if all processes of the group have ended.
-            let _ = kill_process_group(group, Signal::TERM);
-        }
     }
 }

@@ -13,6 +13,9 @@ use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
 mod analysis;
 
+/// The JSON has all the output that the rollout keeps.
+const OUTPUT_LINES_MAX: usize = 10;
+
 /// `uses_tls`: this command does.
 pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     let mut text = headline(rollout);
@@ -22,6 +25,20 @@ pub(super) fn text(rollout: &Rollout, uses_tls: bool) -> String {
     text += &steps(rollout);
     for target in &rollout.targets {
         text += &analysis::text(rollout, target);
+    }
+    if !rollout.check_output.trim().is_empty() {
+        let _ = writeln!(
+            text,
+            "{FAINT}the output of the last --check ends with:{FAINT:#}"
+        );
+        let lines: Vec<&str> = rollout.check_output.lines().collect();
+        for line in &lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..] {
+            let _ = writeln!(text, "  | {line}");
+        }
+    }
+    if rollout.can_step_back {
+        let when = "if the whole service gets worse within an hour, and before the teardown";
+        text += &wrapped("step back:", PLAIN, when);
     }
     text + &safety(rollout) + &warnings(rollout) + &next_commands(rollout)
 }
@@ -92,7 +109,7 @@ fn safety(rollout: &Rollout) -> String {
 
 fn evidence(rollout: &Rollout) -> String {
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    let has_calls = analyses.any(|analysis| analysis.canary().calls > 0);
+    let has_calls = analyses.any(|analysis| analysis.canary_calls > 0);
     let result = if rollout.plan().report_only {
         "held, because of --report-only"
     } else {
@@ -157,7 +174,7 @@ fn choices(rollout: &Rollout) -> Vec<(String, &'static str)> {
         RolloutState::Done => Vec::new(),
         RolloutState::RolledBack => {
             let retry = format!("rollout start {} --retry", canaries(rollout));
-            vec![(retry, "to try again")]
+            vec![(retry, "to try again. Add your other flags")]
         }
         RolloutState::TakenOver => vec![(format!("history {service}"), "to see the change")],
     }
@@ -177,30 +194,12 @@ fn teardowns(rollout: &Rollout) -> impl Iterator<Item = (String, &'static str)> 
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use trimtab_proto::v1::JudgedCalls;
-
     use super::*;
     use crate::output::table::WIDTH;
     use crate::testing::rollout;
 
     fn plain(rollout: &Rollout) -> String {
         anstream::adapter::strip_str(&text(rollout, false)).to_string()
-    }
-
-    fn with_latency(latency_mean: Option<Duration>) -> Rollout {
-        let mut rollout = rollout();
-        let analysis = rollout.targets[0].analysis.as_mut().unwrap();
-        for calls in [&mut analysis.canary, &mut analysis.control] {
-            *calls = calls.map(|calls| JudgedCalls {
-                latency_p50: None,
-                latency_p95: None,
-                latency_mean: latency_mean.and_then(|mean| mean.try_into().ok()),
-                ..calls
-            });
-        }
-        rollout
     }
 
     #[test]
@@ -211,11 +210,12 @@ mod tests {
 catalog: v42 at 25%, next 50% in 18 s
 rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
-STEP AT 25%    v42     v41  LIMIT
-calls        3,441  10,323
-failed       0.12%   0.09%  0.20%  4 seen, 7 tolerated
-p50          21 ms   20 ms  41 ms
-p95          58 ms   54 ms      -
+CHECK     ANSWER      AT 25%          v42    v41  LIMIT
+failures  passed      failed calls  0.12%  0.09%  0.20%
+latency   passed      mean          21 ms  20 ms  40 ms
+                      p95           58 ms  54 ms  81 ms
+service   not judged
+service: the usual figures are not known
 evidence: 0% against the release. At 100% it is rolled back
 rollback: v41 can take all calls
   trimtab rollout pause catalog v42  to stay at this step
@@ -242,18 +242,8 @@ rollback: v41 cannot take all calls: too few instances are ready
     }
 
     #[test]
-    fn latency_that_is_estimated_or_unknown_is_named_so() {
-        let shown = plain(&with_latency(Some(Duration::from_millis(20))));
-        assert!(shown.contains("~20 ms"), "{shown}");
-        assert!(shown.contains("estimated"), "{shown}");
-        let shown = plain(&with_latency(None));
-        assert!(shown.contains("unknown"), "{shown}");
-        assert!(!shown.contains("p50"), "{shown}");
-    }
-
-    #[test]
     fn every_line_fits_the_terminal() {
-        let mut rollout = with_latency(Some(Duration::from_millis(20)));
+        let mut rollout = rollout();
         rollout.targets[0].canary = "v42-2026-12-23-build-4711".into();
         rollout.targets[0].controls = vec!["v41-2026-12-22-build-4710".into(); 2];
         rollout.targets.push(rollout.targets[0].clone());

@@ -91,33 +91,36 @@ struct PlanArgs {
     #[arg(long, value_name = "PERCENT", value_parser = slowdown)]
     max_slowdown: Option<u32>,
 
-    /// What happens if the canary is slower than that
-    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfSlower::Hold)]
-    if_slower: IfSlower,
+    /// What happens if a step does not pass in time, for example because the canary is too slow
+    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfHeld::Hold)]
+    if_held: IfHeld,
 
     /// What happens if callers report too few calls. With `continue`, steps pass by time
     #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfNoData::Hold)]
     if_no_data: IfNoData,
 
-    /// Never roll back automatically: hold the rollout, and show the verdict
+    /// Never roll back or step back automatically: hold the rollout, and show the verdict
     #[arg(long)]
     report_only: bool,
 
-    /// Do not judge responses such as 4xx, NOT_FOUND and UNIMPLEMENTED
-    #[arg(long)]
-    ignore_client_errors: bool,
+    /// Checks that do not count, such as latency or statuses. `trimtab rollout status` lists them
+    #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
+    ignore: Vec<String>,
+
+    /// Time limit of --check for one step. After it, the rollout is paused [default: 5m]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration, requires = "check")]
+    check_timeout: Option<Duration>,
 
     /// Tear down the old groups this long after the release is shipped, once they are idle and the
     /// service has no alarm [default: they stay]
-    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration, overrides_with = "teardown_after")]
     teardown_after: Option<Duration>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum IfSlower {
+enum IfHeld {
     Hold,
     Rollback,
-    Continue,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -188,17 +191,17 @@ impl PlanArgs {
             pause_at_basis_points: self.pause_at.iter().map(basis_points).collect(),
             pause_for_checks,
             max_slowdown_percent: self.max_slowdown,
-            if_slower: match self.if_slower {
-                IfSlower::Hold => wire::IfSlower::Hold,
-                IfSlower::Rollback => wire::IfSlower::Rollback,
-                IfSlower::Continue => wire::IfSlower::Continue,
+            if_held: match self.if_held {
+                IfHeld::Hold => wire::IfHeld::Hold,
+                IfHeld::Rollback => wire::IfHeld::Rollback,
             },
             if_no_data: match self.if_no_data {
                 IfNoData::Hold => wire::IfNoData::Hold,
                 IfNoData::Continue => wire::IfNoData::Continue,
             },
             report_only: self.report_only,
-            ignore_client_errors: self.ignore_client_errors,
+            ignore: self.ignore.clone(),
+            check_timeout: self.check_timeout,
             teardown_after: self.teardown_after,
         }
     }

@@ -71,6 +71,8 @@ pub(crate) enum RegistryEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DesiredStatus {
     Absent,
+    /// Absent, because the program has ended by itself.
+    Exited(ChildExit),
     /// STARTING.
     Unready,
     Ready,

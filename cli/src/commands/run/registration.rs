@@ -98,11 +98,8 @@ impl RegistrationTask {
     /// Applies the desired status. Returns false if it must be tried again.
     async fn apply(&mut self, desired: DesiredStatus) -> bool {
         match desired {
-            DesiredStatus::Absent => {
-                let left = self.leave().await;
-                self.send(RegistryEvent::Left(left)).await;
-                true
-            }
+            DesiredStatus::Absent => self.leave(None).await,
+            DesiredStatus::Exited(exit) => self.leave(Some(exit.code())).await,
             DesiredStatus::Draining => {
                 self.drain().await;
                 true
@@ -232,12 +229,19 @@ impl RegistrationTask {
         self.send(RegistryEvent::Drained(laggards)).await;
     }
 
-    async fn leave(&mut self) -> Result<(), String> {
-        match self.registered.take() {
-            Some(registered) => registered.registration.deregister().await,
-            None => Ok(()),
-        }
-        .map_err(|error| error.to_string())
+    async fn leave(&mut self, exit_code: Option<u8>) -> bool {
+        let registration = self
+            .registered
+            .take()
+            .map(|registered| registered.registration);
+        let left = match (registration, exit_code) {
+            (Some(registration), Some(code)) => registration.deregister_exited(code.into()).await,
+            (Some(registration), None) => registration.deregister().await,
+            (None, _) => Ok(()),
+        };
+        self.send(RegistryEvent::Left(left.map_err(|error| error.to_string())))
+            .await;
+        true
     }
 
     async fn send(&self, event: RegistryEvent) {

@@ -426,7 +426,10 @@ impl Supervisor {
     fn leave(&mut self, now: Moment, ending: Ending) {
         self.check_at = None;
         if self.desired != DesiredStatus::Absent {
-            self.set_desired(DesiredStatus::Absent);
+            self.set_desired(match (&ending, &self.stop_reason) {
+                (Ending::Child(exit), None) => DesiredStatus::Exited(*exit),
+                _ => DesiredStatus::Absent,
+            });
         }
         if self.may_be_registered {
             self.state = State::Leaving {

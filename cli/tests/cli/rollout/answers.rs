@@ -18,7 +18,12 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shipped = releases.expect(0, start);
     let said = ["v2 at 10%", "v2 at 50%", "in effect on 1 of 1 callers"];
     assert_says(&shipped.stderr, &said);
-    let shown = ["catalog: v2 SHIPPED", "[100%]", "failed 0.00%", "p50"];
+    let shown = [
+        "catalog: v2 SHIPPED",
+        "[100%]",
+        "failures passed failed calls 0.00%",
+        "p95",
+    ];
     assert_says(&shipped.stdout, &shown);
     assert_says(&shipped.stdout, &["trimtab teardown catalog v1"]);
     assert_eq!(releases.weights("catalog"), only("v2"));
@@ -43,7 +48,11 @@ fn failures_of_one_service_roll_back_all_services() {
     let start = "rollout start catalog=v2 cart=v3 --steps 10%,50% --step-time 1s --wait";
     let ended = releases.expect(ROLLED_BACK, start);
     let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
-    let shown = ["cart=v3 catalog=v2 ROLLED BACK", "failed 30.00%", retry];
+    let shown = [
+        "cart=v3 catalog=v2 ROLLED BACK",
+        "failures REJECTS failed calls 30.00%",
+        retry,
+    ];
     assert_says(&ended.stdout, &shown);
     assert_says(&ended.stderr, &["in effect on", "error: not shipped"]);
     for service in services {
@@ -56,7 +65,7 @@ fn failures_of_one_service_roll_back_all_services() {
     let rollout = &answer["rollout"];
     assert_eq!(
         [&rollout["state"], &rollout["cause"]],
-        ["rolled_back", "failures"]
+        ["rolled_back", "analysis"]
     );
     assert_says(&waited.stderr, &[r#""code":"rolled_back""#]);
 }
@@ -69,10 +78,13 @@ fn slow_release_is_held() {
         ..Faults::default()
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
-    let start = "rollout start catalog v2 --steps 50% --step-time 1s --bake 3s --wait";
+    let start =
+        "rollout start catalog v2 --steps 50% --step-time 1s --bake 3s --ignore service --wait";
     let held = releases.expect(HELD, start);
-    assert_says(&held.stdout, &["v2 HELD at 50%", "p50"]);
-    assert_eq!(releases.rollout()["cause"], "slower");
+    assert_says(
+        &held.stdout,
+        &["v2 HELD at 50%", "latency waits mean 820 ms 20 ms 24 ms"],
+    );
 }
 
 #[test]
@@ -83,7 +95,7 @@ fn release_without_reported_calls_is_held_and_has_an_alarm() {
     let shown = ["v2 HELD at 50%", "rollout promote catalog", "rollout abort"];
     assert_says(&held.stdout, &shown);
     assert_says(&held.stdout, &["evidence: unknown"]);
-    assert_eq!(releases.rollout()["cause"], "no_data");
+    assert_eq!(releases.rollout()["cause"], "analysis");
     let half = json!({"v1": 5_000, "v2": 5_000});
     assert_eq!(releases.weights("catalog"), half);
     for status in ["status --check", "status catalog --check"] {

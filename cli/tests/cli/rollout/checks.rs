@@ -1,11 +1,12 @@
 //! `--check`: a command decides after each step.
 
+use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Signal;
 
 use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
 
 /// A check that runs until it is stopped, or for a minute.
-const HANGS: &str = "trap 'echo stopped; exit 1' TERM; echo running; sleep 60 & wait";
+const HANGS: &str = "trap 'touch stopped; exit 1' TERM; echo running; sleep 60 & wait";
 
 fn start() -> String {
     format!("rollout start catalog v2 {BY_TIME}")
@@ -28,8 +29,15 @@ fn check_runs_after_each_step_and_its_output_stays_out_of_the_json() {
 #[test]
 fn failed_check_rolls_back() {
     let releases = Releases::of(&["catalog"]);
-    let job = releases.job(&start(), Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || exit 3"));
-    let shown = ["ROLLED BACK", "the check at 50% failed with exit status: 3"];
+    let job = releases.job(
+        &start(),
+        Some("[ $TRIMTAB_ROLLOUT_SHARE = 10% ] || { echo too few orders >&2; exit 3; }"),
+    );
+    let shown = [
+        "ROLLED BACK",
+        "the check at 50% failed with exit status: 3",
+        "| too few orders",
+    ];
     assert_says(&job.expect(ROLLED_BACK).stdout, &shown);
     assert_eq!(releases.weights("catalog"), only("v1"));
 }
@@ -41,7 +49,9 @@ fn rollback_stops_the_check_and_ends_the_wait() {
     job.until_said("running");
     releases.expect(0, "rollback catalog");
     assert_eq!(job.process.wait().code(), Some(ROLLED_BACK));
-    job.until_said("stopped");
+    wait_until("the end of the check", || {
+        job.directory.path().join("stopped").exists().then_some(())
+    });
 }
 
 #[test]
@@ -70,4 +80,37 @@ fn check_is_refused_for_a_rollout_without_checks() {
         let refused = releases.expect(5, &format!("rollout {command} --check true"));
         assert_says(&refused.stderr, &["started without --check"]);
     }
+}
+
+#[test]
+fn check_can_ask_again_and_knows_the_control_and_the_start_of_the_step() {
+    let releases = Releases::of(&["catalog"]);
+    let check = "[ $TRIMTAB_ROLLOUT_STEP_SECONDS -ge 4 ] || exit 75; \
+                 echo against $TRIMTAB_ROLLOUT_CONTROLS; \
+                 age=$(($(date +%s) - TRIMTAB_ROLLOUT_STEP_START)); [ $age -ge 4 ] && [ $age -lt 100 ]";
+    releases.job(&start(), Some(check)).expect(0);
+    assert_eq!(releases.rollout()["check_output"], "against v1\n");
+}
+
+#[test]
+fn check_without_an_answer_pauses_and_one_without_a_job_raises_an_alarm() {
+    let releases = Releases::of(&["catalog"]);
+    let start = start() + " --check-timeout 3s";
+    for (check, reason) in [
+        ("./missing", "could not be started"),
+        ("sleep 60", "had no answer within 3 s"),
+    ] {
+        let paused = releases.job(&start, Some(check)).expect(HELD);
+        assert_says(&paused.stdout, &["PAUSED at 10%", reason]);
+        releases.expect(0, "rollout resume catalog");
+    }
+    releases.registry.until(&["status", "catalog"], |status| {
+        status["alarms"][0]["kind"] == "check_overdue"
+    });
+}
+
+#[test]
+fn unknown_name_of_a_check_is_refused_with_the_known_ones() {
+    let refused = Releases::of(&["catalog"]).expect(3, "rollout start catalog v2 --ignore speed");
+    assert_says(&refused.stderr, &["failures, statuses, latency", "speed"]);
 }

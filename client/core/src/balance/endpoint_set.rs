@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rand::Rng;
+use trimtab_proto::COUNTED_INSTANCES_MAX;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::balance::endpoint::{Connection, Endpoint};
@@ -200,6 +201,10 @@ impl<C: Connection> EndpointSet<C> {
             endpoints: self.endpoints.values().map(Arc::clone).collect(),
             warming_up: self.warm_up.groups(now),
         });
+        let is_split = weights.iter().filter(|(_, weight)| *weight > 0).count() > 1;
+        let instances: usize = view.groups.iter().map(|group| group.instances.len()).sum();
+        self.loads
+            .set_counts_instances(is_split && instances <= COUNTED_INSTANCES_MAX);
         self.update_metrics(picker.fallback());
         self.log_fallback(picker.fallback());
         picker

@@ -1,6 +1,7 @@
 //! Counts the calls to one group.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ use crate::outcome::Outcome;
 #[derive(Debug)]
 pub(crate) struct GroupLoad {
     pub(crate) metrics: GroupMetrics,
+    /// Whether the successful calls of each instance are counted too.
+    counts_instances: Arc<AtomicBool>,
     state: Mutex<State>,
 }
 
@@ -36,8 +39,8 @@ pub(crate) struct Counts {
     pub(crate) unreachable: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
-    /// `errors` by instance id.
-    pub(crate) instances: BTreeMap<Arc<str>, Errors>,
+    /// `calls` and `errors` by instance id. Successful calls may be missing.
+    pub(crate) instances: BTreeMap<Arc<str>, (u64, Errors)>,
 }
 
 /// Calls that did not succeed.
@@ -80,7 +83,7 @@ enum Phase {
 }
 
 /// How a call is counted.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Counted {
     Success,
     ClientError,
@@ -90,9 +93,10 @@ enum Counted {
 // === impl GroupLoad ===
 
 impl GroupLoad {
-    pub(super) fn new(metrics: GroupMetrics) -> Self {
+    pub(super) fn new(metrics: GroupMetrics, counts_instances: Arc<AtomicBool>) -> Self {
         Self {
             metrics,
+            counts_instances,
             state: Mutex::default(),
         }
     }
@@ -149,7 +153,11 @@ impl GroupLoad {
         }
         if let Some(counted) = state.end(instance, call, outcome, now) {
             let latency = now.saturating_duration_since(call.started);
-            state.counts.add(instance, counted, latency);
+            let is_named =
+                counted != Counted::Success || self.counts_instances.load(Ordering::Relaxed);
+            state
+                .counts
+                .add(is_named.then_some(instance), counted, latency);
         }
     }
 
@@ -177,7 +185,9 @@ impl GroupLoad {
         let mut state = self.state();
         for call in state.waits.take_hanging(usual, now) {
             let wait = now.saturating_duration_since(call.started);
-            state.counts.add(&call.instance, Counted::Failed, wait);
+            state
+                .counts
+                .add(Some(&call.instance), Counted::Failed, wait);
             state.has_changed = true;
         }
         state.waits.forget_old(now);
@@ -246,16 +256,21 @@ impl State {
 // === impl Counts ===
 
 impl Counts {
-    fn add(&mut self, instance: &Arc<str>, counted: Counted, latency: Duration) {
+    /// A call that has not succeeded must have its instance.
+    fn add(&mut self, instance: Option<&Arc<str>>, counted: Counted, latency: Duration) {
         self.calls += 1;
         self.latency_total += latency;
         self.latencies.count(latency);
+        let Some(instance) = instance else {
+            return;
+        };
         let (failed, client) = match counted {
-            Counted::Success => return,
+            Counted::Success => (0, 0),
             Counted::ClientError => (0, 1),
             Counted::Failed => (1, 0),
         };
-        let of_instance = self.instances.entry(Arc::clone(instance)).or_default();
+        let (calls, of_instance) = self.instances.entry(Arc::clone(instance)).or_default();
+        *calls += 1;
         for errors in [&mut self.errors, of_instance] {
             errors.failed += failed;
             errors.client += client;

@@ -1,14 +1,20 @@
-// The rollout of a service: its steps, the calls of the canary beside those of the control, and its buttons.
+// The rollout of a service: its steps, its checks, and its buttons.
 
 /** @import { Child } from '../dom.js' */
-/** @import { CanaryAnalysis, JudgedCalls, Rollout } from 'trimtab-api' */
+/** @import { CheckFigure, CheckResult, Rollout } from 'trimtab-api' */
 import { steering } from '../actions.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, author, count, duration, latency, percent, ratio, sentence } from '../format.js';
+import { NOTHING, author, count, duration, label, latency, percent, sentence, share } from '../format.js';
 import { groupName } from '../groups.js';
-import { ago, card, notice, warnings } from '../parts.js';
+import { ago, badge, card, notice, warnings } from '../parts.js';
 import { isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
+
+/** @type {Record<string, import('../parts.js').Tone>} */
+const TONES = { passed: 'good', waits: 'warn', rejects: 'bad' };
+
+/** @type {Record<string, (value: number) => string>} */
+const UNITS = { count, ratio: percent, milliseconds: latency };
 
 /** @param {Rollout} rollout */
 export function rolloutCard(rollout) {
@@ -27,6 +33,8 @@ export function rolloutCard(rollout) {
     rollout.message && h('p', {}, sentence(rollout.message)),
     isLive(rollout) && !can_roll_back &&
       notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
+    rollout.check_output && h('details', {}, h('summary', {}, 'Output of the last --check'), h('pre.output', {}, rollout.check_output)),
+    rollout.can_step_back && h('p', {}, 'It steps back if the whole service gets worse within an hour, and before the teardown.'),
     rollout.teardown_in_ms !== null && h('p', {}, `The control is torn down in ${duration(rollout.teardown_in_ms)}.`),
     warnings(rollout.warnings)));
 }
@@ -48,7 +56,7 @@ function buttons(rollout) {
 /** @param {Rollout} rollout */
 function evidence({ evidence_percent: against, targets, plan }) {
   // 0% would look like a good result.
-  if (against === 0 && !targets[0].analysis?.canary?.calls) {
+  if (against === 0 && !targets[0].analysis?.canary_calls) {
     return h('p.muted', {}, 'No evidence yet: no call to the canary was judged in this step.');
   }
   return h('div.evidence', {},
@@ -58,44 +66,31 @@ function evidence({ evidence_percent: against, targets, plan }) {
 }
 
 /** @param {Rollout} rollout */
-function comparison({ targets: [{ service, canary, controls, analysis }], plan }) {
-  if (!analysis?.canary || !analysis.control) return null;
-  const headings = ['This step', groupName(service, canary), controls.map((name) => groupName(service, name)), 'Limit'];
-  const rows = comparedRows(analysis, analysis.canary, analysis.control, !plan?.ignore_client_errors);
+function comparison({ targets: [{ service, canary, controls, analysis }], message }) {
+  if (!analysis) return null;
+  const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
+  const headings = [`At ${share(analysis.basis_points)}`, ...releases, 'Limit'];
   return h('table.comparison', { 'aria-label': 'Canary and control' },
     h('thead', {}, h('tr', {}, headings.map((heading) => h('th', { scope: 'col' }, heading)))),
-    h('tbody', {}, rows));
+    analysis.checks.map((check) => checkRows(check, message)));
 }
 
-/** @type {(analysis: CanaryAnalysis, canary: JudgedCalls, control: JudgedCalls, judgesClients: boolean) => Child} */
-function comparedRows(analysis, canary, control, judgesClients) {
-  /** @type {(name: string, field: 'errors' | 'client_errors', tolerated: number | null) => Child} */
-  const failures = (name, field, tolerated) => row(name, tolerated !== null && canary[field] > Math.round(tolerated), [
-    percent(ratio(canary[field], canary.calls)),
-    percent(ratio(control[field], control.calls)),
-    tolerated === null ? NOTHING : percent(ratio(tolerated, canary.calls)),
-  ]);
-  /** @type {(name: string, kind: 'p50' | 'p95' | 'mean') => Child} */
-  const latencies = (name, kind) => {
-    const [own, limit] = [canary[`latency_${kind}_ms`], analysis[`latency_${kind}_limit_ms`]];
-    const isOver = own !== null && limit !== null && own > limit;
-    return row(name, isOver, [own, control[`latency_${kind}_ms`], limit].map(latency));
-  };
-  return [
-    row('Calls', false, [count(canary.calls), count(control.calls), '']),
-    failures('Failed', 'errors', analysis.tolerated_errors),
-    canary.client_errors + control.client_errors > 0 &&
-      failures('Client errors', 'client_errors', judgesClients ? analysis.tolerated_client_errors : null),
-    canary.latency_mean_ms === null
-      ? [latencies('p50', 'p50'), latencies('p95', 'p95')]
-      : latencies('Mean, estimated', 'mean'),
-  ];
+/** @type {(check: CheckResult, shown: string) => Child} */
+function checkRows({ name, answer, message, figures }, shown) {
+  return h('tbody', { key: name },
+    h('tr.check', {},
+      h('th', { scope: 'rowgroup' }, label(name)),
+      h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
+    figures.map(figureRow),
+    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, sentence(message))));
 }
 
-/** @type {(name: string, isOverLimit: boolean, values: string[]) => Child} */
-function row(name, isOverLimit, [canary, ...others]) {
+/** @param {CheckFigure} figure */
+function figureRow({ name, unit, canary, control, limit }) {
+  const isOver = canary !== null && limit !== null && canary > limit;
+  const [own, ...others] = [canary, control, limit].map((value) => (value === null ? NOTHING : (UNITS[unit] ?? String)(value)));
   return h('tr', { key: name },
-    h('th', { scope: 'row' }, name, isOverLimit && h('span.over', {}, ' over limit')),
-    h('td', { class: isOverLimit && 'over' }, canary),
+    h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' over limit')),
+    h('td', { class: isOver && 'over' }, own),
     others.map((value) => h('td', {}, value)));
 }

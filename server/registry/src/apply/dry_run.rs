@@ -78,6 +78,7 @@ impl Registry {
             | Command::StartRollout(_)
             | Command::SteerRollout(_)
             | Command::MoveRollout(_)
+            | Command::ConfirmNotification(_)
             | Command::SetClusterVersion(_) => self.applied().revision(),
             Command::Shift(asked) => {
                 self.newest_route(asked.shifts.iter().map(|shift| &shift.service))

@@ -11,6 +11,7 @@ use crate::model::outcome::Done;
 use crate::model::outcome::{ExpiryResult, Outcome};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
+use crate::model::rollout::Exit;
 use crate::model::state::Registry;
 use crate::model::validation_error::Invalid;
 
@@ -47,7 +48,15 @@ impl Registry {
         let mut reused = Vec::new();
         for key in &asked.suspect {
             let trusted = |key| Some(self.leased_instance(key)?.suspect_since().is_none());
-            if trusted(key) == Some(true) && self.set_suspect(at, key, events, true) {
+            if trusted(key) != Some(true) {
+                continue;
+            }
+            let exit = Exit {
+                at_ms: asked.at_ms,
+                code: None,
+            };
+            self.record_restart(&key.service, &key.instance, exit);
+            if self.set_suspect(at, key, events, true) {
                 if self.has_lost_address(key) {
                     reused.push(key.clone());
                 }
@@ -65,6 +74,7 @@ impl Registry {
         for key in keys {
             let suspect = |key| Some(self.leased_instance(key)?.suspect_since().is_some());
             if suspect(key) == Some(true) && self.set_suspect(at, key, events, false) {
+                self.forget_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
             }

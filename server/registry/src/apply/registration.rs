@@ -19,6 +19,7 @@ use crate::model::outcome::Outcome;
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::{Position, Revision};
+use crate::model::rollout::Exit;
 use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
@@ -40,6 +41,9 @@ impl Registry {
         // The number of instances of this command that take each address from earlier
         // registrations.
         let mut taken = self.shared_addresses(asked, others)?;
+        for id in iter::once(&asked.instance.id).chain(others.iter().map(|other| &other.id)) {
+            self.record_registration(asked, id);
+        }
         let (service, addresses) = self.service_or_new(&asked.service);
         let attributes = service.share(
             &asked.instance.id,
@@ -147,6 +151,13 @@ impl Registry {
                 revision: service.map_or(at.revision(), Service::revision),
                 existed: false,
             });
+        }
+        if asked.exit_code.is_some() {
+            let exit = Exit {
+                at_ms: asked.at_ms,
+                code: asked.exit_code,
+            };
+            self.record_restart(&key.service, &key.instance, exit);
         }
         let kind = InstanceChangeKind::Deregistered(asked.identity.clone());
         Done {

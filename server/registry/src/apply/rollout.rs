@@ -1,7 +1,9 @@
 //! Changes a rollout together with the weights of its services. The commands are in `rollout/`.
 
 mod leader_move;
+mod notifications;
 mod other_changes;
+mod restarts;
 mod start;
 mod steer;
 
@@ -14,7 +16,8 @@ use crate::model::event::Event;
 use crate::model::history::ChangeKind;
 use crate::model::name::ServiceName;
 use crate::model::outcome::{Done, Outcome, Routed};
-use crate::model::rejection::Rejection;
+use crate::model::policy::FallbackPolicy;
+use crate::model::rejection::{Rejection, RolloutRefusal};
 use crate::model::revision::Position;
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, State};
 use crate::model::route::{BasisPoints, WHOLE};
@@ -34,6 +37,40 @@ impl Registry {
             }
         }
         Ok(())
+    }
+
+    /// Checks that a rollout can return to the step before its current one. Returns that step.
+    ///
+    /// # Errors
+    /// There is none, or a control has too little ready capacity for it.
+    pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
+        let may = rollout.is_live() || rollout.can_step_back && self.keeps_controls(rollout);
+        let step = rollout.position().and_then(|step| step.checked_sub(1));
+        let step = step.filter(|_| may).ok_or(RolloutRefusal::Changed)?;
+        for canary in &rollout.canaries {
+            let planned = self.plan_share(canary, rollout.plan.share(step), &Change::default());
+            planned.map_err(without_min_ready)?;
+        }
+        Ok(step)
+    }
+
+    /// Whether the controls of a rollout that is done may get calls again: they have instances, the
+    /// policy allows a fallback, and no newer rollout has started.
+    pub fn keeps_controls(&self, rollout: &Rollout) -> bool {
+        rollout.canaries.iter().all(|canary| {
+            let Ok((service, route)) = self.current(&canary.service, None) else {
+                return false;
+            };
+            let runs = |name| {
+                service
+                    .group(name)
+                    .is_some_and(|group| group.instances > 0 && !group.retiring)
+            };
+            let newest = self.rollouts.of(&canary.service).next();
+            canary.controls.iter().all(runs)
+                && route.policy.fallback != FallbackPolicy::None
+                && newest.is_some_and(|newest| newest.id == rollout.id)
+        })
     }
 
     /// Gives the canaries the share of a step. After the last step, the rollout is done.
@@ -60,8 +97,9 @@ impl Registry {
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
             rollout.enter(State::Done, Finding::default(), change);
         } else {
-            rollout.step = Some(step);
             rollout.enter(State::Progressing, Finding::default(), change);
+            rollout.step = Some(step);
+            rollout.step_started_at_ms = change.at_ms;
         }
         Ok(done)
     }
@@ -123,6 +161,7 @@ impl Registry {
 
     fn store(&mut self, at: Position, mut rollout: Rollout) -> Arc<Rollout> {
         rollout.revision = at.revision();
+        rollout.notify(self.rollouts.get(rollout.id).map(Arc::as_ref));
         let rollout = Arc::new(rollout);
         self.rollouts.store(Arc::clone(&rollout));
         rollout
@@ -148,6 +187,16 @@ impl Registry {
         let group = canary.group.clone();
         let target = match share {
             WHOLE => Target::SwitchTo(group),
+            // The controls have no weights to scale. They get those of a rollback.
+            _ if current.weights.only() == Some(&group) => {
+                let (earlier, share) = (
+                    self.plan_roll_back(canary, false)?.new,
+                    BasisPoints::new(share)?,
+                );
+                let weights =
+                    earlier.and_then(|earlier| earlier.route.weights.with_share(&group, share));
+                Target::Weights(weights.ok_or(RolloutRefusal::Changed)?)
+            }
             _ => {
                 let share = Share::BasisPoints(BasisPoints::new(share)?);
                 Target::Canary { group, share }
@@ -226,6 +275,7 @@ impl Rollout {
         self.state = state;
         self.finding = finding;
         self.changed_at_ms = change.at_ms;
+        self.can_step_back = false;
         self.awaits_teardown &= state == State::Done;
     }
 }
@@ -241,4 +291,14 @@ fn by_operator(verb: &str, change: &Change) -> Finding {
         message += &format!(" ({})", change.reason);
     }
     Finding::new(Cause::Operator, message)
+}
+
+/// The usual rejection offers `min_ready`, which a rollout does not have.
+fn without_min_ready(rejection: Rejection) -> Rejection {
+    match rejection {
+        Rejection::TooFewReady(shortage) => {
+            RolloutRefusal::NotReady(format!("{shortage}. Start more instances")).into()
+        }
+        other => other,
+    }
 }

@@ -36,7 +36,13 @@ impl Registry {
         // not end and return when its instances are replaced.
         for instance in &asked.put {
             match self.put(at.revision(), asked, instance, &mut events) {
-                Ok(new) => added.extend(new),
+                Ok(new) => {
+                    added.extend(new);
+                    if let Some(exit) = self.new_exit(name, instance) {
+                        self.record_restart(name, &instance.id, exit);
+                        changed = true;
+                    }
+                }
                 Err(rejection) => refused.push((instance.id.clone(), rejection)),
             }
         }

@@ -4,10 +4,10 @@ use super::{
     DecodeError, Field, Message, Wire, enumeration, message, oneof, required_message, unknown,
 };
 use crate::model::command::{
-    AdjustInstance, Adjustment, AllowSource, Change, Command, Deregister, ExpireLeases, Expiry,
-    Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource, Revoke, Rollback,
-    RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout, SteerRollout,
-    SyncInstances, Target, Teardown, Undo,
+    AdjustInstance, Adjustment, AllowSource, Change, Command, ConfirmNotification, Deregister,
+    ExpireLeases, Expiry, Forget, KnownRoute, MoveRollout, Register, RegisterBatch, RemoveSource,
+    Revoke, Rollback, RollbackTarget, ServiceShift, SetStatus, Share, Shift, StartRollout,
+    SteerRollout, SyncInstances, Target, Teardown, Undo,
 };
 use crate::model::instance::{BatchInstance, Capacity, DeclaredStatus, InstanceSpec, LeaseKey};
 use crate::model::route::{BasisPoints, Weights};
@@ -33,6 +33,7 @@ oneof!(Command {
     16 SyncInstances: Wire<SyncInstances> = [message],
     17 AllowSource: Wire<AllowSource> = [message],
     18 RemoveSource: Wire<RemoveSource> = [message],
+    19 ConfirmNotification: Wire<ConfirmNotification> = [message],
 });
 
 message!(Register {
@@ -106,6 +107,7 @@ message!(Deregister {
     1 lease: Option<Wire<LeaseKey>> = [message, optional],
     2 at_ms: u64 = [uint64],
     3 identity: String = [string],
+    4 exit_code: Option<u32> = [uint32, optional],
 });
 
 message!(ExpireLeases {

@@ -3,9 +3,12 @@
 use prost::bytes::Bytes;
 
 use super::{DecodeError, Field, Message, Wire, enumeration, message, required_message, unknown};
-use crate::model::command::{Change, MoveRollout, NewCanary, StartRollout, SteerRollout};
+use crate::model::command::{
+    Change, ConfirmNotification, MoveRollout, NewCanary, StartRollout, SteerRollout,
+};
 use crate::model::rollout::{
-    Action, Canary, Cause, Finding, IfNoData, IfSlower, Move, Plan, Rollout, State,
+    Action, Canary, Cause, Exit, Finding, IfHeld, IfNoData, Move, Notification, NotificationKind,
+    Plan, Restart, Rollout, State,
 };
 use crate::model::text::Author;
 
@@ -28,6 +31,7 @@ message!(SteerRollout {
     4 checked_step: Option<u32> = [uint32, optional],
     5 change: Option<Wire<Change>> = [message, optional],
     6 group: Option<String> = [string, optional],
+    7 check_output: Option<String> = [string, optional],
 });
 
 enumeration!(Action {
@@ -56,6 +60,8 @@ enumeration!(Move {
     4 Advance,
     5 RollBack,
     6 EndTeardown,
+    7 StepBack,
+    8 Finalize,
 });
 
 message!(Rollout {
@@ -74,6 +80,31 @@ message!(Rollout {
     13 route_revision: u64 = [uint64],
     14 awaits_teardown: bool = [bool],
     15 checkpoint: Bytes = [bytes = "bytes"],
+    16 can_step_back: bool = [bool],
+    17 step_started_at_ms: u64 = [uint64],
+    18 check_output: String = [string],
+    19 notifications: Vec<Wire<Notification>> = [message, repeated],
+});
+
+message!(Notification {
+    1 revision: u64 = [uint64],
+    2 at_ms: u64 = [uint64],
+    3 kind: u32 = [uint32],
+    4 share: u32 = [uint32],
+    5 message: String = [string],
+});
+
+enumeration!(NotificationKind {
+    0 Started,
+    1 SteppedBack,
+    2 Held,
+    3 RolledBack,
+    4 Shipped,
+});
+
+message!(ConfirmNotification {
+    1 id: u64 = [uint64],
+    2 revision: u64 = [uint64],
 });
 
 message!(Canary {
@@ -81,6 +112,18 @@ message!(Canary {
     2 group: String = [string],
     3 controls: Vec<String> = [string, repeated],
     4 control_capacity: u64 = [uint64],
+    5 restarts: Vec<Wire<Restart>> = [message, repeated],
+});
+
+message!(Restart {
+    1 instance: String = [string],
+    2 is_of_canary: bool = [bool],
+    3 exit: Option<Wire<Exit>> = [message, optional],
+});
+
+message!(Exit {
+    1 at_ms: u64 = [uint64],
+    2 code: Option<u32> = [uint32, optional],
 });
 
 message!(Plan {
@@ -90,17 +133,17 @@ message!(Plan {
     4 pause_at: Vec<u32> = [uint32, repeated],
     5 pause_for_checks: bool = [bool],
     6 max_slowdown_percent: u32 = [uint32],
-    7 if_slower: u32 = [uint32],
+    7 if_held: u32 = [uint32],
     8 if_no_data: u32 = [uint32],
     9 report_only: bool = [bool],
-    10 ignore_client_errors: bool = [bool],
+    10 ignore: Vec<String> = [string, repeated],
     11 teardown_after_seconds: Option<u32> = [uint32, optional],
+    12 check_timeout_seconds: u32 = [uint32],
 });
 
-enumeration!(IfSlower {
+enumeration!(IfHeld {
     0 Hold,
     1 RollBack,
-    2 Continue,
 });
 
 enumeration!(IfNoData {
@@ -128,15 +171,9 @@ enumeration!(Cause {
     1 Operator,
     2 Check,
     3 PauseAt,
-    4 Failures,
-    5 ClientErrors,
-    6 InstanceFails,
-    7 Slower,
-    8 TooFewCalls,
-    9 NoData,
-    10 Unreachable,
-    11 CanaryTooSmall,
-    12 ControlTooSmall,
-    13 CanaryGone,
-    14 Restored,
+    4 Analysis,
+    5 CanaryTooSmall,
+    6 ControlTooSmall,
+    7 CanaryGone,
+    8 Restored,
 });

@@ -7,6 +7,7 @@ use crate::model::command::{
     AllowSource, Change, KnownRoute, KnownService, RemoveSource, SyncInstances, SyncedInstance,
 };
 use crate::model::instance::Status;
+use crate::model::rollout::Exit;
 use crate::model::source::{Allowed, Origin, SourceNamespace};
 
 message!(SyncInstances {
@@ -31,6 +32,7 @@ message!(SyncedInstance {
     8 tls_identity: Option<String> = [string, optional],
     9 namespace: String = [string],
     10 workload: String = [string],
+    11 last_exit: Option<Wire<Exit>> = [message, optional],
 });
 
 enumeration!(Status {

@@ -2,8 +2,9 @@
 
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{ServiceShift, Target, Teardown};
+use crate::model::instance::Capacity;
 use crate::model::name::{GroupName, ServiceName};
-use crate::model::rejection::{RolloutRefusal, percent};
+use crate::model::rejection::{Needed, RolloutRefusal, percent};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
 use crate::model::route::{Route, WHOLE};
 use crate::model::service::Service;
@@ -94,8 +95,29 @@ impl Service {
             _ => format!("its ready capacity is {ready}, and was {before} before the rollout"),
         };
         let (control, service) = (canary.control_names(), &canary.service);
-        let message = format!("{control} of service {service} cannot take all calls back: {has}");
+        let cure = self.cure(&canary.controls, before - before / 4);
+        let message =
+            format!("{control} of service {service} cannot take all calls back: {has}. {cure}");
         Err(Finding::new(Cause::ControlTooSmall, message))
+    }
+
+    /// Says how many instances some groups lack for a ready capacity.
+    fn cure(&self, groups: &[GroupName], needed: u64) -> String {
+        let own = self
+            .instances()
+            .find(|instance| groups.contains(instance.group()));
+        let each = own.map_or(Capacity::default().get(), |instance| instance.capacity());
+        let missing = match needed
+            .saturating_sub(self.capacity_of(groups))
+            .div_ceil(each.into())
+        {
+            0 | 1 => "1 ready instance is".to_owned(),
+            count => format!("{count} ready instances are"),
+        };
+        format!(
+            "{missing} missing. An autoscaler that follows the load adds none, so fix the size of \
+             both releases during a rollout"
+        )
     }
 
     /// The ready capacity of some groups.
@@ -106,14 +128,13 @@ impl Service {
     }
 
     fn check_canary(&self, canary: &Canary, share: u32, is_bake: bool) -> Result<(), Finding> {
-        let too_small = |message| Err(Finding::new(Cause::CanaryTooSmall, message));
-        let tallies = self.tally();
-        let shortage = self.route().and_then(|route| {
-            CapacityGuard::new(self, route, &tallies).shortage(&canary.group, share, None, false)
-        });
-        if let Some(shortage) = shortage {
-            return too_small(shortage.to_string());
-        }
+        let too_small = |message: String, needed| {
+            let cure = self.cure(std::slice::from_ref(&canary.group), needed);
+            Err(Finding::new(
+                Cause::CanaryTooSmall,
+                format!("{message}. {cure}"),
+            ))
+        };
         // The bake compares latencies. So the instances of both sides must have about the same
         // load.
         let control = self.capacity_of(&canary.controls);
@@ -121,14 +142,28 @@ impl Service {
         let needed = (control * u64::from(share) * 9).div_ceil(rest * 10);
         let ready = self.capacity_of(std::slice::from_ref(&canary.group));
         if is_bake && ready < needed {
-            return too_small(format!(
-                "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
+            return too_small(
+                format!(
+                    "group {} of service {} has ready capacity {ready}, and needs {needed} for the bake \
                  at {}%: its instances must have about the same load as those of {}",
-                canary.group,
-                canary.service,
-                percent(share),
-                canary.control_names(),
-            ));
+                    canary.group,
+                    canary.service,
+                    percent(share),
+                    canary.control_names(),
+                ),
+                needed,
+            );
+        }
+        let tallies = self.tally();
+        let shortage = self.route().and_then(|route| {
+            CapacityGuard::new(self, route, &tallies).shortage(&canary.group, share, None, false)
+        });
+        if let Some(shortage) = shortage {
+            let needed = match shortage.needed {
+                Needed::Capacity { needed, .. } => needed,
+                Needed::Instances(_) => 1,
+            };
+            return too_small(shortage.to_string(), needed);
         }
         Ok(())
     }

@@ -55,6 +55,8 @@ pub enum Command {
     SteerRollout(SteerRollout),
     /// Apply a decision of the leader about a rollout.
     MoveRollout(MoveRollout),
+    /// Record that the webhook has received a notification.
+    ConfirmNotification(ConfirmNotification),
     /// Change the instances of a source.
     SyncInstances(SyncInstances),
     /// Allow or deny a namespace of a source in a service.
@@ -87,6 +89,7 @@ impl Command {
             Self::SetStatus(_)
             | Self::ExpireLeases(_)
             | Self::MoveRollout(_)
+            | Self::ConfirmNotification(_)
             | Self::SetClusterVersion(_) => None,
         }
     }
@@ -195,6 +198,8 @@ pub struct Deregister {
     pub at_ms: u64,
     /// The identity of the client. Empty without TLS.
     pub identity: Identity,
+    /// Set if its program has ended by itself.
+    pub exit_code: Option<u32>,
 }
 
 /// The leader's decisions about leases. Applied only in the term of that leader. A lease that has
@@ -454,6 +459,8 @@ pub struct SteerRollout {
     pub group: Option<GroupName>,
     /// The request is refused unless the rollout waits for a check at this step.
     pub checked_step: Option<u32>,
+    /// The end of the output of a deploy job's check.
+    pub check_output: Option<String>,
     /// Author, reason, time and request id.
     pub change: Change,
 }
@@ -476,4 +483,13 @@ pub struct MoveRollout {
     pub checkpoint: Bytes,
     /// The time of the decision, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+}
+
+/// Drops a notification of a rollout, and all earlier ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConfirmNotification {
+    /// The rollout.
+    pub id: Revision,
+    /// The revision of the notification.
+    pub revision: Revision,
 }

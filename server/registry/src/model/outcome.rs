@@ -82,7 +82,7 @@ pub enum Outcome {
         /// The instances that they had registered. They are removed.
         removed: Vec<LeaseKey>,
     },
-    /// The outcome of `StartRollout`, `SteerRollout` and `MoveRollout`.
+    /// The outcome of all commands about rollouts.
     Rollout {
         /// The rollout after the command. Its id is 0 in the dry run of a start.
         rollout: Arc<Rollout>,

@@ -1,6 +1,8 @@
 //! A rollout: it moves the calls of services to new groups in steps.
 
+mod notification;
 mod plan;
+mod restart;
 
 use std::fmt;
 
@@ -11,7 +13,9 @@ use crate::model::revision::Revision;
 use crate::model::route::WHOLE;
 use crate::model::text::{Author, Reason};
 
-pub use plan::{IfNoData, IfSlower, Plan};
+pub use notification::{Notification, NotificationKind};
+pub use plan::{IfHeld, IfNoData, Plan};
+pub use restart::{Exit, Restart};
 
 /// The highest share that a rollout gives a canary without reported calls, or while its control
 /// cannot take all calls back. In parts per 10,000.
@@ -49,6 +53,14 @@ pub struct Rollout {
     pub route_revision: Revision,
     /// Whether it is done, and its controls are still to be torn down.
     pub awaits_teardown: bool,
+    /// Whether it is done, and still steps back if a service gets worse.
+    pub can_step_back: bool,
+    /// The start of the current step, in milliseconds since the Unix epoch.
+    pub step_started_at_ms: u64,
+    /// The end of the output of a deploy job's last check.
+    pub check_output: String,
+    /// Its newest changes that no webhook has received, oldest first.
+    pub notifications: Vec<Notification>,
     /// The state of the leader's analysis at its last move. The state machine does not read it.
     pub checkpoint: Bytes,
 }
@@ -64,6 +76,8 @@ pub struct Canary {
     pub controls: Vec<GroupName>,
     /// Their ready capacity before the first step.
     pub control_capacity: u64,
+    /// The newest restarts in the canary and its controls, oldest first.
+    pub restarts: Vec<Restart>,
 }
 
 /// The state of a rollout. The last three are ends.
@@ -97,20 +111,8 @@ pub enum Cause {
     Check,
     /// The step has passed, and the plan pauses there.
     PauseAt,
-    /// A canary fails more calls than tolerated.
-    Failures,
-    /// A canary returns more client errors than tolerated.
-    ClientErrors,
-    /// Most failed calls of a canary are those of one instance.
-    InstanceFails,
-    /// A canary is slower than the limit.
-    Slower,
-    /// The reported calls are too few to decide.
-    TooFewCalls,
-    /// No calls were reported.
-    NoData,
-    /// A canary gets less than half of its share.
-    Unreachable,
+    /// A check of the analysis has not passed.
+    Analysis,
     /// A canary has too little ready capacity for the next step.
     CanaryTooSmall,
     /// A control has too little ready capacity to take all calls back.
@@ -162,6 +164,10 @@ pub enum Move {
     RollBack,
     /// Record that the controls are torn down.
     EndTeardown,
+    /// Return to the step before. A rollout that is done returns to its last step.
+    StepBack,
+    /// Record that a rollout that is done no longer steps back.
+    Finalize,
 }
 
 impl Rollout {
@@ -175,7 +181,20 @@ impl Rollout {
 
     /// Whether the leader has work to do for it.
     pub fn is_open(&self) -> bool {
-        self.is_live() || self.awaits_teardown
+        self.is_judged() || self.awaits_teardown
+    }
+
+    /// Whether the leader may still change its weights.
+    pub fn is_judged(&self) -> bool {
+        self.is_live() || self.can_step_back
+    }
+
+    /// As `step`, but the number of steps while it is done.
+    pub fn position(&self) -> Option<u32> {
+        match self.state {
+            State::Done => Some(self.plan.steps.len() as u32),
+            _ => self.step,
+        }
     }
 
     /// The canary of a service.

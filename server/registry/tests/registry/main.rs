@@ -24,6 +24,7 @@ mod revocation;
 mod rollback;
 mod rollout;
 mod rollout_events;
+mod rollout_records;
 mod rules;
 mod shift;
 mod snapshot;

@@ -38,6 +38,7 @@ pub(crate) fn steering(of: &str, action: Action, change: Change) -> SteerRollout
         group: None,
         checked_step: None,
         change,
+        check_output: None,
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) fn pod(in_group: &str, id: &str, status: Status) -> SyncedInstance {
         tls_identity: None,
         namespace: "shop".parse().unwrap(),
         workload: format!("deployment/{in_group}").parse().unwrap(),
+        last_exit: None,
     }
 }
 

@@ -290,6 +290,8 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
         Move::Advance,
         Move::RollBack,
         Move::EndTeardown,
+        Move::StepBack,
+        Move::Finalize,
     ];
     prop_oneof![
         (services(), select(&GROUPS), any::<bool>(), changes())

@@ -302,6 +302,7 @@ pub(crate) fn deregister(lease: LeaseKey) -> Command {
         lease,
         at_ms,
         identity: Identity::default(),
+        exit_code: None,
     })
 }
 

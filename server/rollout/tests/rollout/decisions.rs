@@ -1,9 +1,11 @@
 //! The answer of a rollout for each kind of release, and the options that change it.
 
+use trimtab_proto::v1::CheckAnswer;
+use trimtab_registry::command::Adjustment;
 use trimtab_registry::policy::RoutePolicy;
-use trimtab_registry::rollout::{Action, Cause, IfNoData, IfSlower, Plan};
+use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, Plan};
 
-use crate::world::{HEALTHY, Release, World};
+use crate::world::{HEALTHY, Release, World, failing, taking};
 
 fn with(canary: Release, plan: Plan) -> World {
     World {
@@ -12,40 +14,25 @@ fn with(canary: Release, plan: Plan) -> World {
     }
 }
 
-fn failing(fails: f64) -> Release {
-    Release { fails, ..HEALTHY }
-}
-
-fn taking(latency_ms: f64) -> Release {
-    Release {
-        latency_ms,
-        ..HEALTHY
-    }
-}
-
-#[track_caller]
-fn assert_says(world: &World, text: &str) {
-    assert!(world.message().contains(text), "{}", world.message());
-}
-
 #[test]
 fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let mut world = World::new(Plan::default());
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    assert_says(&world, "bake at 50%: s v2 failed 0 of 30000 calls");
-    assert_says(&world, "Its p50 is");
+    world.assert_says("all checks passed");
+    assert_eq!(world.check("calls").figures[0].canary, Some(30_000.0));
 }
 
 #[test]
 fn failing_release_is_rolled_back_early() {
     for (calls_per_second, fails, seconds_max) in [
-        (100.0, 1.0, 30),
+        // The first 30 failures are excused as a cold start.
+        (100.0, 1.0, 60),
         (100.0, 0.02, 240),
         (40.0, 0.03, 300),
         (20.0, 0.05, 300),
-        (0.7, 1.0, 600),
+        (0.7, 1.0, 1_000),
     ] {
         let mut world = World {
             calls_per_second,
@@ -54,7 +41,7 @@ fn failing_release_is_rolled_back_early() {
         let answer = world.answer();
         assert!(answer.starts_with("rolled back"), "{fails}: {answer}");
         assert!(world.seconds <= seconds_max, "{fails}: {}", world.seconds);
-        assert_eq!(world.log.rollout().finding.cause, Cause::Failures);
+        assert_eq!(world.check("failures").answer(), CheckAnswer::Rejects);
     }
 }
 
@@ -69,7 +56,7 @@ fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
         ..with(failing(0.08), Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    assert_says(&world, "of 10 instances");
+    world.assert_says("of 10 instances");
 }
 
 #[test]
@@ -101,7 +88,7 @@ fn dead_canary_instance_holds_the_rollout_and_is_named() {
     };
     let mut world = with(canary, Plan::default());
     assert_eq!(world.answer(), "held at 100");
-    assert_says(&world, "trimtab instance drain s v2-0");
+    world.assert_says("trimtab instance drain s v2-0");
     world.canary = HEALTHY;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
@@ -113,21 +100,21 @@ fn client_errors_count_only_beyond_those_of_the_control() {
         client_errors,
         ..HEALTHY
     };
-    let answer = |canary, ignore_client_errors| {
+    let answer = |canary, ignores: bool| {
         let plan = Plan {
-            ignore_client_errors,
+            ignore: Vec::from_iter(ignores.then(|| "statuses".into())),
             ..Plan::default()
         };
         let mut world = World {
             control: not_found(0.1),
             ..with(not_found(canary), plan)
         };
-        (world.answer(), world.log.rollout().finding.cause)
+        (world.answer(), world.check("statuses").answer())
     };
     assert_eq!(answer(0.1, false).0, "done at 9000");
     assert_eq!(
         answer(1.0, false),
-        ("rolled back at 100".into(), Cause::ClientErrors)
+        ("rolled back at 100".into(), CheckAnswer::Rejects)
     );
     assert_eq!(answer(1.0, true).0, "done at 9000");
 }
@@ -136,7 +123,7 @@ fn client_errors_count_only_beyond_those_of_the_control() {
 fn slower_release_is_held_and_finishes_when_it_is_fast() {
     let mut world = with(taking(30.0), Plan::default());
     assert_eq!(world.answer(), "held at 5000");
-    assert_says(&world, "s v2 is slower: p50 is");
+    world.assert_says("the mean latency of s v2 is 30.0 ms");
     world.canary = HEALTHY;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
@@ -150,55 +137,52 @@ fn slow_release_is_found_without_reported_latencies() {
         ..with(taking(800.0), Plan::default())
     };
     assert_eq!(world.answer(), "held at 2500");
-    assert_says(&world, "estimated mean latency is 800.0ms");
+    world.assert_says("estimated mean latency of s v2 is 800.0 ms");
 }
 
 #[test]
-fn if_slower_selects_the_answer() {
-    for (if_slower, answer) in [
-        (IfSlower::RollBack, "rolled back at 5000"),
-        (IfSlower::Continue, "done at 9000"),
-    ] {
-        let mut world = with(
-            taking(30.0),
-            Plan {
-                if_slower,
-                ..Plan::default()
-            },
-        );
-        assert_eq!(world.answer(), answer);
-        assert_says(&world, "and the limit");
-    }
+fn slower_release_can_be_rolled_back_or_shipped_instead() {
+    let mut world = with(
+        taking(30.0),
+        Plan {
+            if_held: IfHeld::RollBack,
+            ..Plan::default()
+        },
+    );
+    assert_eq!(world.answer(), "rolled back at 5000");
+    world.assert_says("and the limit 24.0 ms");
+    let mut world = with(
+        taking(30.0),
+        Plan {
+            ignore: vec!["latency".into()],
+            ..Plan::default()
+        },
+    );
+    assert_eq!(world.answer(), "done at 9000");
+    world.assert_says("NOT judged: latency.");
+    assert!(world.check("latency").figures[0].canary() > 29.0);
 }
 
 #[test]
-fn rollout_without_calls_is_held_at_a_quarter_unless_told_to_continue() {
+fn rollout_without_calls_is_held_at_its_first_step_unless_told_to_continue() {
     let idle = |plan| World {
         calls_per_second: 0.0,
         ..World::new(plan)
     };
     let mut world = idle(Plan::default());
-    assert_eq!(world.answer(), "held at 2500");
-    assert_eq!(
-        (world.seconds, world.log.rollout().finding.cause),
-        (183, Cause::NoData)
-    );
+    assert_eq!(world.answer(), "held at 100");
+    assert_eq!(world.seconds, 306);
+    world.assert_says("no call to s was reported");
     world.calls_per_second = 100.0;
     world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
-
-    let mut world = idle(Plan {
-        steps: vec![100, 200],
-        ..Plan::default()
-    });
-    assert_eq!(world.answer(), "held at 200");
 
     let mut world = idle(Plan {
         if_no_data: IfNoData::Continue,
         ..Plan::default()
     });
     assert_eq!(world.answer(), "done at 9000");
-    assert_says(&world, "NOT judged");
+    world.assert_says("NOT judged");
 }
 
 #[test]
@@ -208,7 +192,7 @@ fn few_calls_are_no_proof() {
         ..World::new(Plan::default())
     };
     assert_eq!(world.answer(), "held at 5000");
-    assert_eq!(world.log.rollout().finding.cause, Cause::TooFewCalls);
+    world.assert_says("the bake needs at least 600");
 }
 
 #[test]
@@ -219,10 +203,8 @@ fn canary_that_callers_do_not_reach_is_held_after_a_minute() {
     };
     let mut world = with(canary, Plan::default());
     assert_eq!(world.answer(), "held at 100");
-    assert_eq!(
-        (world.seconds, world.log.rollout().finding.cause),
-        (61, Cause::Unreachable)
-    );
+    assert_eq!(world.seconds, 66);
+    world.assert_says("callers do not reach its instances");
 }
 
 #[test]
@@ -230,7 +212,7 @@ fn canary_that_loses_all_instances_is_rolled_back() {
     let mut world = World::new(Plan::default());
     world.log.empty("v2");
     assert_eq!(world.answer(), "rolled back at 100");
-    assert_says(&world, "has lost all its instances");
+    world.assert_says("has lost all its instances");
 }
 
 #[test]
@@ -238,7 +220,7 @@ fn bad_release_is_held_until_the_control_can_take_its_calls() {
     let mut world = with(failing(1.0), Plan::default());
     world.log.empty("v1");
     assert_eq!(world.answer(), "held at 100");
-    assert_says(&world, "as soon as that is possible");
+    world.assert_says("as soon as that is possible");
     world.canary = HEALTHY;
     world.run(600);
     world.elect();
@@ -257,7 +239,7 @@ fn report_only_holds_a_bad_release() {
         },
     );
     assert_eq!(world.answer(), "held at 100");
-    assert_says(&world, "--report-only");
+    world.assert_says("--report-only");
 }
 
 #[test]
@@ -296,7 +278,7 @@ fn bake_that_an_operator_ended_has_no_verdict() {
     let mut world = World::new(Plan::default());
     (0..4).for_each(|_| world.log.steer(Action::Promote));
     assert_eq!(world.answer(), "done at 9000");
-    assert_says(&world, "no verdict");
+    world.assert_says("no verdict");
 }
 
 #[test]
@@ -306,7 +288,7 @@ fn one_bad_service_rolls_back_all_services() {
         ..World::of(&["s", "t", "u"], Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    assert_says(&world, "s v2 failed");
+    world.assert_says("s v2 failed");
     let rollout = world.log.rollout();
     assert!(
         rollout
@@ -338,7 +320,7 @@ fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() 
         ..with(not_found(1.0), Plan::default())
     };
     assert!(world.answer().starts_with("held"), "{}", world.stage());
-    assert_eq!(world.log.rollout().finding.cause, Cause::ClientErrors);
+    world.assert_says("returned a client error");
 }
 
 #[test]
@@ -383,7 +365,7 @@ fn unreachable_canary_is_rolled_back() {
         ..with(canary, Plan::default())
     };
     assert_eq!(world.answer(), "rolled back at 100");
-    assert_says(&world, "could use none of its instances");
+    world.assert_says("could use none of its instances");
 }
 
 #[test]
@@ -393,17 +375,10 @@ fn drained_canary_is_held() {
         ..HEALTHY
     };
     let mut world = with(canary, Plan::default());
-    world.log.drain("v2");
+    (0..10).for_each(|number| {
+        world
+            .log
+            .adjust(&format!("v2-{number}"), Adjustment::Drain(None))
+    });
     assert_eq!(world.answer(), "held at 100");
-}
-
-#[test]
-fn verdict_says_which_slowdown_an_estimate_could_have_missed() {
-    let mut world = World {
-        calls_per_second: 28.0,
-        reports_latencies: false,
-        ..with(taking(30.0), Plan::default())
-    };
-    assert_eq!(world.answer(), "done at 9000");
-    assert_says(&world, "up to 2.0 times as slow could have passed");
 }

@@ -8,7 +8,11 @@ use crate::world::{HEALTHY, Release, World};
 /// The calls to the canary that the current step has judged.
 fn judged_calls(world: &World) -> u64 {
     let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
-    checkpoint.services[0].analysis.unwrap().canary().calls
+    checkpoint.services[0]
+        .analysis
+        .as_ref()
+        .unwrap()
+        .canary_calls
 }
 
 fn in_the_bake() -> World {
@@ -31,7 +35,7 @@ fn new_leader_fills_the_window_of_latencies_before_the_step_passes() {
     let mut world = in_the_bake();
     world.run(590);
     world.elect();
-    assert_eq!(world.run_to_next_stage(), 181);
+    assert_eq!(world.run_to_next_stage(), 301);
 }
 
 #[test]
@@ -44,7 +48,6 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
         canary,
         ..World::new(Plan::default())
     };
-    world.run_until(|world| world.stage() == "progressing at 500");
     let evidence = |world: &World| {
         world
             .controller
@@ -52,6 +55,8 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
             .unwrap()
             .evidence_percent
     };
+    world.run(1);
+    world.run_until(|world| evidence(world) > 20);
     let before = evidence(&world);
     world.elect();
     world.run(1);

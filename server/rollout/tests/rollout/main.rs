@@ -7,8 +7,12 @@
 )]
 
 mod decisions;
-mod false_rollbacks;
+mod evidence;
 mod leader;
+mod noisy_service;
 mod registry;
+mod restarts;
+mod simulated;
+mod step_back;
 mod vectors;
 mod world;

@@ -12,37 +12,47 @@ use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
 use trimtab_registry::state::Registry;
 
-/// The number of instances of each group. Their ids are like "v2-0".
-pub(crate) const INSTANCES: usize = 10;
-
 #[derive(Clone)]
 pub(crate) struct Log {
     pub(crate) registry: Registry,
     pub(crate) term: u64,
+    /// The number of instances of each group. Instance "v2-0" is in zone "z0".
+    pub(crate) instances: usize,
+    pub(crate) now_ms: u64,
 }
 
 impl Log {
-    /// Starts one rollout for these services. The first one must be "s".
-    pub(crate) fn start(services: &[&str], plan: Plan) -> Self {
+    /// Registers v1 and v2 of these services. The first one must be "s".
+    pub(crate) fn new(services: &[&str], instances: usize) -> Self {
         let mut log = Self {
             registry: Registry::new(),
             term: 1,
+            instances,
+            now_ms: 0,
         };
         for service in services {
             log.grow(service, "v1");
             log.grow(service, "v2");
         }
-        let canaries = services.iter().map(|service| NewCanary {
-            service: service.parse().unwrap(),
+        log
+    }
+
+    /// Starts one rollout for all services.
+    pub(crate) fn start(&mut self, plan: Plan) {
+        let canaries = self.registry.services().map(|service| NewCanary {
+            service: service.name().clone(),
             group: "v2".parse().unwrap(),
         });
-        log.apply(&Command::StartRollout(StartRollout {
-            canaries: canaries.collect(),
+        let canaries = canaries.collect();
+        self.apply(&Command::StartRollout(StartRollout {
+            canaries,
             plan,
             replace: false,
-            change: Change::default(),
+            change: Change {
+                at_ms: self.now_ms,
+                ..Change::default()
+            },
         }));
-        log
     }
 
     pub(crate) fn apply(&mut self, command: &Command) {
@@ -52,60 +62,63 @@ impl Log {
     }
 
     pub(crate) fn grow(&mut self, service: &str, group: &str) {
-        for number in 0..INSTANCES {
-            let instance = InstanceSpec {
-                id: format!("{group}-{number}").parse().unwrap(),
-                group: group.parse().unwrap(),
-                address: format!("{service}-{group}-{number}.test:80")
-                    .parse()
-                    .unwrap(),
-                zone: "a".parse().unwrap(),
-                capacity: Default::default(),
-                metadata: Default::default(),
-                status: DeclaredStatus::Ready,
-                process_id: None,
-                first_lease: None,
-                tls_identity: None,
-                may_take_address: true,
-                registered_by: Default::default(),
-            };
-            self.apply(&Command::Register(Register {
-                service: service.parse().unwrap(),
-                instance,
-                ttl: Default::default(),
-                at_ms: 0,
-                known_route: None,
-            }));
-        }
+        (0..self.instances).for_each(|number| self.register(service, group, number));
+    }
+
+    /// Registers a new process. It replaces a process that has the same id.
+    pub(crate) fn register(&mut self, service: &str, group: &str, number: usize) {
+        let instance = InstanceSpec {
+            id: format!("{group}-{number}").parse().unwrap(),
+            group: group.parse().unwrap(),
+            address: format!("{service}-{group}-{number}.test:80")
+                .parse()
+                .unwrap(),
+            zone: format!("z{}", number % 3).parse().unwrap(),
+            capacity: Default::default(),
+            metadata: Default::default(),
+            status: DeclaredStatus::Ready,
+            process_id: (self.registry.applied().index as u32 + 1).try_into().ok(),
+            first_lease: None,
+            tls_identity: None,
+            may_take_address: true,
+            registered_by: Default::default(),
+        };
+        self.apply(&Command::Register(Register {
+            service: service.parse().unwrap(),
+            instance,
+            ttl: Default::default(),
+            at_ms: self.now_ms,
+            known_route: None,
+        }));
     }
 
     /// Removes all instances of a group of "s".
     pub(crate) fn empty(&mut self, group: &str) {
-        let registry = self.registry.clone();
-        let service = registry.service(&"s".parse().unwrap()).unwrap();
-        for instance in service
-            .instances()
-            .filter(|instance| instance.group().as_str() == group)
-        {
-            self.apply(&Command::Deregister(Deregister {
-                lease: instance.lease_key(service.name()),
-                at_ms: 0,
-                identity: Default::default(),
-            }));
-        }
+        (0..self.instances).for_each(|number| self.remove(&format!("{group}-{number}"), None));
     }
 
-    /// Drains all instances of a group of "s".
-    pub(crate) fn drain(&mut self, group: &str) {
-        for number in 0..INSTANCES {
-            self.apply(&Command::AdjustInstance(AdjustInstance {
-                service: "s".parse().unwrap(),
-                instance: format!("{group}-{number}").parse().unwrap(),
-                adjustment: Adjustment::Drain(None),
-                expected: None,
-                change: Change::default(),
-            }));
-        }
+    pub(crate) fn remove(&mut self, id: &str, exit_code: Option<u32>) {
+        let service = self.registry.service(&"s".parse().unwrap()).unwrap();
+        let lease = service
+            .instance(&id.parse().unwrap())
+            .unwrap()
+            .lease_key(service.name());
+        self.apply(&Command::Deregister(Deregister {
+            lease,
+            at_ms: self.now_ms,
+            identity: Default::default(),
+            exit_code,
+        }));
+    }
+
+    pub(crate) fn adjust(&mut self, id: &str, adjustment: Adjustment) {
+        self.apply(&Command::AdjustInstance(AdjustInstance {
+            service: "s".parse().unwrap(),
+            instance: id.parse().unwrap(),
+            adjustment,
+            expected: None,
+            change: Change::default(),
+        }));
     }
 
     pub(crate) fn set_policy(&mut self, policy: RoutePolicy) {
@@ -129,6 +142,7 @@ impl Log {
             group: None,
             checked_step: None,
             change: Change::default(),
+            check_output: None,
         }));
     }
 

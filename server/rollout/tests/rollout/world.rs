@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_load::history::History;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
+use trimtab_proto::v1::CheckResult;
 use trimtab_registry::command::Command;
+use trimtab_registry::instance::Status;
 use trimtab_registry::rollout::{Plan, State};
-use trimtab_rollout::{Controller, Decision};
+use trimtab_rollout::{Controller, Decision, stored_checkpoint};
 
-use crate::registry::{INSTANCES, Log};
+use crate::registry::Log;
 
 /// How a release answers the calls of service "s". Other services are healthy.
 #[derive(Clone, Copy, Debug)]
@@ -20,8 +23,13 @@ pub(crate) struct Release {
     pub(crate) client_errors: f64,
     /// Whether its first instance fails all calls.
     pub(crate) has_dead_instance: bool,
-    /// The median. The latencies are spread from 0.6 to 1.5 times this.
+    /// The first calls of each instance that fail.
+    pub(crate) cold_failures: f64,
+    /// The mean, and the part of it by which single calls differ at most.
     pub(crate) latency_ms: f64,
+    pub(crate) spread: f64,
+    /// The streams that stay open.
+    pub(crate) streams: f64,
     /// Whether it gets its share of the calls.
     pub(crate) is_reached: bool,
 }
@@ -30,9 +38,23 @@ pub(crate) const HEALTHY: Release = Release {
     fails: 0.0,
     client_errors: 0.0,
     has_dead_instance: false,
+    cold_failures: 0.0,
     latency_ms: 20.0,
+    spread: 0.5,
+    streams: 0.0,
     is_reached: true,
 };
+
+pub(crate) fn failing(fails: f64) -> Release {
+    Release { fails, ..HEALTHY }
+}
+
+pub(crate) fn taking(latency_ms: f64) -> Release {
+    Release {
+        latency_ms,
+        ..HEALTHY
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Replica {
@@ -50,7 +72,8 @@ struct Totals {
     client_errors: f64,
     unreachable: f64,
     in_flight_millis: f64,
-    buckets: [f64; BUCKETS],
+    latency_micros: f64,
+    buckets: Vec<f64>,
 }
 
 pub(crate) struct World {
@@ -64,6 +87,9 @@ pub(crate) struct World {
     pub(crate) reports_unreachable: bool,
     pub(crate) canary: Release,
     pub(crate) control: Release,
+    /// The part of all calls that also fail, by the share of the canary.
+    pub(crate) shared_failures: fn(f64) -> f64,
+    pub(crate) history: History,
     pub(crate) seconds: u32,
     /// The groups whose teardown was decided in the last second.
     pub(crate) teardowns: Vec<String>,
@@ -75,8 +101,34 @@ impl World {
     }
 
     pub(crate) fn of(services: &[&str], plan: Plan) -> Self {
+        let mut world = Self::before_rollout(Log::new(services, 10));
+        world.log.start(plan);
+        world
+    }
+
+    /// A service with 20 calls a second. It has had them for ten minutes, when a rollout with the
+    /// default plan starts.
+    pub(crate) fn small(instances: usize, control: Release) -> Self {
+        let mut world = Self {
+            calls_per_second: 20.0,
+            reports_unreachable: true,
+            control,
+            ..Self::before_rollout(Log::new(&["s"], instances))
+        };
+        for _ in 0..120 {
+            world.run(5);
+            world.history.add(world.log.now_ms, &world.poll());
+        }
+        world.seconds = 0;
+        world.log.start(Plan::default());
+        world
+    }
+
+    fn before_rollout(log: Log) -> Self {
         Self {
-            log: Log::start(services, plan),
+            log,
+            shared_failures: |_| 0.0,
+            history: History::default(),
             controller: Controller::new(1),
             replicas: Default::default(),
             calls_per_second: 100.0,
@@ -102,6 +154,32 @@ impl World {
 
     pub(crate) fn message(&self) -> String {
         self.log.rollout().finding.message.clone()
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_says(&self, text: &str) {
+        assert!(self.message().contains(text), "{}", self.message());
+    }
+
+    /// The stored result of a check of "s". When the rollout is done, that of the bake.
+    pub(crate) fn check(&self, name: &str) -> CheckResult {
+        let rollout = self.log.rollout();
+        let service = stored_checkpoint(&rollout).services.remove(0);
+        let analysis = if rollout.state == State::Done {
+            service.bake
+        } else {
+            service.analysis
+        };
+        analysis
+            .unwrap()
+            .checks
+            .into_iter()
+            .find(|check| check.name == name)
+            .unwrap()
+    }
+
+    pub(crate) fn run_to(&mut self, stage: &str) {
+        self.run_until(|world| world.stage() == stage);
     }
 
     pub(crate) fn run(&mut self, seconds: u32) {
@@ -132,16 +210,13 @@ impl World {
 
     fn tick(&mut self) {
         self.seconds += 1;
+        self.log.now_ms += 1_000;
         self.call();
         let registry = self.log.registry.clone();
-        let mut poll = Poll::default();
-        if !self.controller.tick(&registry).is_empty() {
-            for (id, replica) in (1..).zip(&self.replicas) {
-                poll.add(id, (!replica.is_silent).then(|| replica.answer()));
-            }
-        }
+        let is_due = !self.controller.tick(&registry, &self.history).is_empty();
+        let poll = if is_due { self.poll() } else { Poll::default() };
         self.teardowns.clear();
-        for decision in self.controller.judge(&registry, &poll, 0) {
+        for decision in self.controller.judge(&registry, &poll, self.log.now_ms) {
             match decision {
                 Decision::Move(command) => self.log.apply(&Command::MoveRollout(command)),
                 Decision::TearDown { group, .. } => self.teardowns.push(group.to_string()),
@@ -149,21 +224,42 @@ impl World {
         }
     }
 
+    fn poll(&self) -> Poll {
+        let mut poll = Poll::default();
+        for (id, replica) in (1..).zip(&self.replicas) {
+            poll.add(id, (!replica.is_silent).then(|| replica.answer()));
+        }
+        poll
+    }
+
+    /// The control takes the calls that do not reach the canary.
     fn call(&mut self) {
-        for canary in &self.log.rollout().canaries {
-            let service = canary.service.as_str();
-            let share = f64::from(self.log.registry.canary_weight(canary)) / 10_000.0;
-            let sides = [
+        for service in self.log.registry.services() {
+            let name = service.name().as_str();
+            let share = f64::from(service.weight(&"v2".parse().unwrap())) / 10_000.0;
+            let mut calls = 0.0;
+            for (group, own_share, release) in [
                 ("v2", share, self.canary),
                 ("v1", 1.0 - share, self.control),
-            ];
-            for (group, share, release) in sides {
-                let release = if service == "s" { release } else { HEALTHY };
-                let (calls, replica) = (self.calls_per_second * share, &mut self.replicas[1]);
-                if release.is_reached {
-                    replica.add(service, group, calls, release, self.reports_latencies);
+            ] {
+                let mut release = if name == "s" { release } else { HEALTHY };
+                release.fails += (self.shared_failures)(share);
+                let ready = service.instances().filter(|instance| {
+                    instance.group().as_str() == group && instance.status() == Status::Ready
+                });
+                let ready: Vec<&str> = ready.map(|instance| instance.id().as_str()).collect();
+                let replica = &mut self.replicas[1];
+                calls += self.calls_per_second * own_share;
+                if release.is_reached && (!ready.is_empty() || group == "v1") {
+                    replica.add(
+                        (name, group),
+                        &ready,
+                        std::mem::take(&mut calls),
+                        release,
+                        self.reports_latencies,
+                    );
                 } else if self.reports_unreachable {
-                    let totals = replica.totals.entry((service.into(), group, String::new()));
+                    let totals = replica.totals.entry((name.into(), group, String::new()));
                     totals.or_default().unreachable += calls;
                 }
             }
@@ -179,39 +275,58 @@ impl Replica {
 
     fn add(
         &mut self,
-        service: &str,
-        group: &'static str,
+        (service, group): (&str, &'static str),
+        instances: &[&str],
         calls: f64,
         release: Release,
         is_timed: bool,
     ) {
-        let mut failed = 0.0;
-        for number in 0..INSTANCES {
-            let is_dead = number == 0 && release.has_dead_instance;
-            let errors = calls / INSTANCES as f64 * if is_dead { 1.0 } else { release.fails };
-            if errors > 0.0 {
-                let totals =
-                    self.totals
-                        .entry((service.into(), group, format!("{group}-{number}")));
-                // Different offsets, so that the instances do not all fail in the same second.
-                let totals = totals.or_insert_with(|| Totals {
-                    errors: number as f64 / INSTANCES as f64,
-                    ..Totals::default()
-                });
-                failed += (totals.errors + errors).floor() - totals.errors.floor();
-                totals.errors += errors;
-            }
-        }
-        let totals = self.totals.entry((service.into(), group, String::new()));
-        let totals = totals.or_default();
-        totals.calls += calls;
-        totals.errors += failed;
+        let totals = self
+            .totals
+            .entry((service.into(), group, String::new()))
+            .or_default();
+        let numbers = totals.calls as usize..(totals.calls + calls + 1e-6) as usize;
+        totals.calls += calls + 1e-6;
         totals.client_errors += calls * release.client_errors;
-        totals.in_flight_millis += calls * release.latency_ms;
-        for tenths in (6..16).filter(|_| is_timed) {
-            let latency = Duration::from_secs_f64(release.latency_ms * f64::from(tenths) / 1e4);
-            totals.buckets[bucket(latency)] += calls / 10.0;
+        totals.in_flight_millis += calls * release.latency_ms + release.streams * 1e3;
+        for number in numbers.clone().filter(|_| is_timed) {
+            let micros = release.latency_ms
+                * 1e3
+                * (1.0 + release.spread * ((number % 5) as f64 / 2.0 - 1.0));
+            totals.buckets.resize(BUCKETS, 0.0);
+            totals.buckets[bucket(Duration::from_micros(micros as u64))] += 1.0;
+            totals.latency_micros += micros;
         }
+        let mut failed = 0.0;
+        for (index, id) in instances.iter().enumerate() {
+            // Different offsets, so that the instances do not all fail in the same second.
+            let new = || Totals {
+                errors: index as f64 / instances.len() as f64,
+                ..Totals::default()
+            };
+            let totals = self
+                .totals
+                .entry((service.into(), group, (*id).into()))
+                .or_insert_with(new);
+            let is_dead = id.ends_with("-0") && release.has_dead_instance;
+            let before = totals.errors.floor();
+            for _ in numbers
+                .clone()
+                .filter(|number| number % instances.len() == index)
+            {
+                totals.errors += if is_dead || totals.calls < release.cold_failures {
+                    1.0
+                } else {
+                    release.fails
+                };
+                totals.calls += 1.0;
+            }
+            failed += totals.errors.floor() - before;
+        }
+        self.totals
+            .entry((service.into(), group, String::new()))
+            .or_default()
+            .errors += failed;
     }
 
     fn answer(&self) -> LoadResponse {
@@ -228,7 +343,8 @@ impl Replica {
                     client_errors: totals.client_errors as u64,
                     unreachable: totals.unreachable as u64,
                     in_flight_millis: totals.in_flight_millis as u64,
-                    latency_buckets: totals.buckets.map(|count| count as u64).to_vec(),
+                    latency_buckets: totals.buckets.iter().map(|count| *count as u64).collect(),
+                    latency_micros: totals.latency_micros as u64,
                     ..CallTotals::default()
                 }),
                 ..LoadTotals::default()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use trimtab_load::faulty_instances::Diagnosis;
 use trimtab_load::load::{Called, Load};
-use trimtab_load::rate::{FAILED_MIN, Fault, Rate, may_be_chance, much_faster};
+use trimtab_load::rate::{FAILED_MIN, Fault, Rate, may_be_chance, misses_share, much_faster};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind};
@@ -126,8 +126,9 @@ impl<'a> Calls<'a> {
             let calls = load.calls_by_weight(&Some(group.clone()));
             let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
             let seen = calls as f64 / all as f64;
-            let is_far = seen < intended / 2.0 || seen > 2.0 * intended + SHARE_TOLERANCE;
-            if !is_far || may_be_chance(calls, all, intended) {
+            let has_too_many =
+                seen > 2.0 * intended + SHARE_TOLERANCE && !may_be_chance(calls, all, intended);
+            if !has_too_many && !misses_share(calls, all, intended) {
                 return None;
             }
             let message = format!(

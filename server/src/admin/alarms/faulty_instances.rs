@@ -17,9 +17,9 @@ pub(in crate::admin) fn alarms(view: &ServiceView, load: &ServiceLoad) -> Vec<Al
     let (mut alarms, mut named) = (Vec::new(), BTreeSet::new());
     for fault in Fault::ALL {
         for faulty in Diagnosis::of(view, load, fault).faulty {
-            let instance = view.instances.get(faulty.id);
+            let instance = view.instances.get(&faulty.id);
             let is_ready = instance.is_some_and(|instance| instance.status() == Status::Ready);
-            if is_ready && named.insert(faulty.id) {
+            if is_ready && named.insert(faulty.id.clone()) {
                 alarms.push(instance_fails(view, fault, &faulty));
             }
         }

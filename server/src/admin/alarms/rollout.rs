@@ -2,14 +2,17 @@
 
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Rollout, SAFE_SHARE_MAX, State};
+use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
 
 use super::{alarm, command};
 use crate::convert;
 
+/// The time in which a job begins a check and reports its result, besides the check itself.
+const REPORTED_WITHIN_MS: u64 = 5_000;
+
 /// The alarms of a live rollout that concern one of its services.
-pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service) -> Vec<Alarm> {
+pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64) -> Vec<Alarm> {
     let Some(canary) = rollout.canary(service.name()) else {
         return Vec::new();
     };
@@ -24,6 +27,22 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service) -> Vec<Alar
             advice: "To see the figures, and then promote or abort it".to_owned(),
             action: command(format!("trimtab rollout status {name}")),
             ..alarm(AlarmKind::RolloutHeld, message)
+        });
+    }
+    let limit = rollout.plan.check_timeout_seconds;
+    let due_ms = rollout.changed_at_ms + u64::from(limit) * 1_000 + REPORTED_WITHIN_MS;
+    if rollout.state == State::Paused && rollout.finding.cause == Cause::Check && now_ms > due_ms {
+        let message = format!(
+            "the rollout of {group} has waited for the check of its deploy job for more than {limit} s"
+        );
+        alarms.push(Alarm {
+            group: group.to_string(),
+            since: Some(convert::timestamp(due_ms)),
+            advice: "If that job has ended, run the check in a new one".to_owned(),
+            action: command(format!(
+                "trimtab rollout wait {name} {group} --check COMMAND"
+            )),
+            ..alarm(AlarmKind::CheckOverdue, message)
         });
     }
     if let Err(finding) = service.check_control(canary) {
@@ -41,10 +60,10 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service) -> Vec<Alar
 }
 
 /// Whether an alarm compares releases. A live rollout does that by its own rule, and one screen
-/// must not show two verdicts.
+/// must not show two verdicts. `release_fails` stays, because a rollout may be unable to act.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
     matches!(
         alarm.kind(),
-        AlarmKind::ReleaseFails | AlarmKind::ReleaseSlow | AlarmKind::ShareMissed
+        AlarmKind::ReleaseSlow | AlarmKind::ShareMissed
     )
 }

@@ -303,7 +303,11 @@ impl Registration for RegistrationService {
         request: Request<DeregisterRequest>,
     ) -> Result<Response<DeregisterResponse>, Status> {
         let client = ClientConnection::of(request.extensions())?;
-        let DeregisterRequest { lease, cluster_id } = request.into_inner();
+        let DeregisterRequest {
+            lease,
+            cluster_id,
+            exit_code,
+        } = request.into_inner();
         self.context.require_registry(&client, cluster_id)?;
         let Some(lease) = lease else {
             return Err(from_invalid(Invalid::new("lease", "", "must be set")));
@@ -315,6 +319,7 @@ impl Registration for RegistrationService {
             lease,
             at_ms: self.context.now_ms(),
             identity: client.proven()?,
+            exit_code,
         });
         match self.propose(command).await? {
             Outcome::Deregistered { revision, .. } => Ok(Response::new(DeregisterResponse {

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 use trimtab_load::load::called;
+use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1::{
     Absent, Hello, LoadReports, Subscribe, Unchanged, WatchRequest, WatchResponse, Welcome,
     watch_request, watch_response,
@@ -31,9 +32,6 @@ use crate::{convert, load, sparse_map};
 
 pub const SUBSCRIPTIONS_MAX: usize = 1_024;
 pub const LOADS_PER_REPORT_MAX: usize = 1_024;
-
-/// Maximum number of failing instances that are read from one report.
-const INSTANCE_ERRORS_MAX: usize = 64;
 
 const CALLER_NAME_BYTES_MAX: usize = 128;
 
@@ -308,7 +306,7 @@ impl WatchStream {
                 in_flight.push(((service, group), calls));
             }
         }
-        for failed in reports.instance_errors.iter().take(INSTANCE_ERRORS_MAX) {
+        for failed in reports.instance_errors.iter().take(REPORTED_INSTANCES_MAX) {
             let service = ServiceName::parse(&failed.service).map_err(from_invalid)?;
             let instance = InstanceId::parse(&failed.instance_id).map_err(from_invalid)?;
             let latest = self.views.latest(&service);

@@ -45,19 +45,19 @@ struct Plan {
     pause_at_basis_points: Vec<u32>,
     pause_for_checks: bool,
     max_slowdown_percent: Option<u32>,
-    if_slower: Option<IfSlower>,
+    if_held: Option<IfHeld>,
     if_no_data: Option<IfNoData>,
     report_only: bool,
-    ignore_client_errors: bool,
+    ignore: Vec<String>,
+    check_timeout_ms: Option<u64>,
     teardown_after_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum IfSlower {
-    Hold = v1::IfSlower::Hold as isize,
-    Rollback = v1::IfSlower::Rollback as isize,
-    Continue = v1::IfSlower::Continue as isize,
+enum IfHeld {
+    Hold = v1::IfHeld::Hold as isize,
+    Rollback = v1::IfHeld::Rollback as isize,
 }
 
 #[derive(Deserialize)]
@@ -130,10 +130,11 @@ pub(super) async fn start(
             pause_at_basis_points: plan.pause_at_basis_points,
             pause_for_checks: plan.pause_for_checks,
             max_slowdown_percent: plan.max_slowdown_percent,
-            if_slower: plan.if_slower.map_or(0, |choice| choice as i32),
+            if_held: plan.if_held.map_or(0, |choice| choice as i32),
             if_no_data: plan.if_no_data.map_or(0, |choice| choice as i32),
             report_only: plan.report_only,
-            ignore_client_errors: plan.ignore_client_errors,
+            ignore: plan.ignore,
+            check_timeout: millis(plan.check_timeout_ms),
             teardown_after: millis(plan.teardown_after_ms),
         }),
         replace,
@@ -208,6 +209,7 @@ async fn steer<T>(
         group: group.map(|group| group.to_string()).unwrap_or_default(),
         checked_step,
         options: change.options,
+        check_output: None,
     };
     Ok(Json(admin.steer_rollout(change.client, request).await?))
 }

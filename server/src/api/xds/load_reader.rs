@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_load::load::Load;
+use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::xds::load_stats::v3::{ClusterStats, UpstreamLocalityStats};
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
@@ -138,6 +139,7 @@ impl LoadReader {
             errors,
             // gRPC clients report each status but OK as an error.
             ambiguous_errors: if self.is_envoy { 0 } else { errors },
+            calls_without_status: if self.is_envoy { 0 } else { calls },
             client_errors: client_errors::count(stats),
             time_in_flight: time_in_flight(stats.total_requests_in_progress),
             last_call_age: (calls > 0).then_some(Duration::ZERO),
@@ -227,13 +229,16 @@ impl Report {
                 instance,
                 ..subject.clone()
             };
-            let faults = Load {
-                calls: load.errors.saturating_add(load.client_errors),
+            let view = target.view;
+            let is_split = view.effective_route().weights.only().is_none();
+            let has_all = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
+            let of_instance = Load {
+                calls: if has_all { load.calls } else { load.faults() },
                 errors: load.errors,
                 client_errors: load.client_errors,
                 ..Load::default()
             };
-            self.add(subject, faults);
+            self.add(subject, of_instance);
         }
         self.add(subject, load);
     }

@@ -184,7 +184,7 @@ proptest! {
                 }
                 Step::Leave(i) => {
                     let lease = keys[i].clone();
-                    leader.apply(&Command::Deregister(Deregister { lease, at_ms: 0, identity: Identity::default() }));
+                    leader.apply(&Command::Deregister(Deregister { lease, at_ms: 0, identity: Identity::default(), exit_code: None }));
                 }
                 Step::Drain(i) => {
                     let (lease, status) = (keys[i].clone(), DeclaredStatus::Draining);

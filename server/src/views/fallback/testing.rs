@@ -140,6 +140,7 @@ impl Catalog {
             lease,
             at_ms: 0,
             identity: Identity::default(),
+            exit_code: None,
         }));
     }
 

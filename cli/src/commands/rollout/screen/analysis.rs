@@ -1,19 +1,22 @@
-//! Shows the calls of a canary beside those of its control, with the limits.
+//! Shows the checks of one service: their answers, their figures and their reasons.
 
 use std::time::Duration;
 
-use trimtab_proto::v1::{CanaryAnalysis, JudgedCalls, Rollout, RolloutTarget};
+use anstyle::Style;
+use trimtab_proto::v1::{
+    CheckAnswer, CheckFigure, CheckResult, FigureUnit, Rollout, RolloutTarget,
+};
 
 use crate::output::format::{format_count, format_duration};
-use crate::output::rollout::share;
-use crate::output::table::{Cell, FAINT, NOTHING, NOTICE, PLAIN, Table, wrapped};
+use crate::output::percent::Percent;
+use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
 
 /// Longer names of groups do not fit into the heading of a column.
 const HEADING_CHARS_MAX: usize = 10;
 
 /// The text is empty before the first interval is judged.
 pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
-    let (Some(analysis), Some(share)) = (&target.analysis, share(rollout)) else {
+    let Some(analysis) = &target.analysis else {
         return String::new();
     };
     let names = [target.canary.clone(), target.controls.join("+")];
@@ -26,124 +29,55 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
         text = wrapped(&format!("{}:", target.service), PLAIN, &legend);
         [">CANARY".to_owned(), ">CONTROL".to_owned()]
     };
-    let step = format!("STEP AT {share}");
-    let mut table = Table::new(&[&step, &canary, &control, ">LIMIT", ""]);
-    count_rows(&mut table, analysis, !rollout.plan().ignore_client_errors);
-    latency_rows(&mut table, analysis);
-    text + &table.render()
-}
-
-fn count_rows(table: &mut Table, analysis: &CanaryAnalysis, judges_client_errors: bool) {
-    let (canary, control) = (analysis.canary(), analysis.control());
-    table.row([
-        "calls".into(),
-        format_count(canary.calls).into(),
-        format_count(control.calls).into(),
-    ]);
-    let tolerated = Some(analysis.tolerated_errors);
-    table.row(rate_row(
-        "failed",
-        analysis,
-        |calls| calls.errors,
-        tolerated,
-    ));
-    if canary.client_errors > 0 || control.client_errors > 0 {
-        let tolerated = judges_client_errors.then_some(analysis.tolerated_client_errors);
-        let count = |calls: &JudgedCalls| calls.client_errors;
-        table.row(rate_row("client errors", analysis, count, tolerated));
-    }
-}
-
-/// `tolerated` is `None` if this count is not judged.
-fn rate_row(
-    name: &str,
-    analysis: &CanaryAnalysis,
-    count: fn(&JudgedCalls) -> u64,
-    tolerated: Option<f64>,
-) -> [Cell; 5] {
-    let (canary, control) = (analysis.canary(), analysis.control());
-    let seen = count(canary);
-    let (limit, note) = match tolerated {
-        Some(tolerated) => {
-            let (seen, whole) = (format_count(seen), format_count(tolerated.round() as u64));
-            let note = format!("{seen} seen, {whole} tolerated");
-            (rate(tolerated, canary), note)
-        }
-        None => (NOTHING.to_owned(), "not judged".to_owned()),
-    };
-    let is_over = tolerated.is_some_and(|tolerated| seen as f64 > tolerated.round());
-    [
-        name.into(),
-        canary_cell(rate(seen as f64, canary), is_over),
-        rate(count(control) as f64, control).into(),
-        limit.into(),
-        Cell::styled(note, FAINT),
-    ]
-}
-
-fn rate(count: f64, of: &JudgedCalls) -> String {
-    match of.calls {
-        0 => NOTHING.to_owned(),
-        calls => format!("{:.2}%", count / calls as f64 * 100.0),
-    }
-}
-
-fn latency_rows(table: &mut Table, analysis: &CanaryAnalysis) {
-    let (canary, control) = (analysis.canary(), analysis.control());
-    let both = |latency: fn(&JudgedCalls) -> Option<Duration>| [latency(canary), latency(control)];
-    let (p50, p95) = (
-        both(JudgedCalls::latency_p50),
-        both(JudgedCalls::latency_p95),
-    );
-    let mean = both(JudgedCalls::latency_mean);
-    if canary.latency_p50.is_some() {
-        table.row(latency_row(
-            "p50",
-            "",
-            p50,
-            analysis.latency_p50_limit(),
-            "",
-        ));
-        table.row(latency_row(
-            "p95",
-            "",
-            p95,
-            analysis.latency_p95_limit(),
-            "",
-        ));
-    } else if canary.latency_mean.is_some() {
-        let (limit, note) = (
-            analysis.latency_mean_limit(),
-            "estimated from calls in flight",
+    let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
+    let mut table = Table::new(&["CHECK", "ANSWER", &step, &canary, &control, ">LIMIT"]);
+    let mut reasons = String::new();
+    for check in &analysis.checks {
+        let (answer, style) = answer(check);
+        let mut figures = check.figures.iter().map(cells);
+        let first = [check.name.as_str().into(), Cell::styled(answer, style)];
+        table.row_of(
+            first
+                .into_iter()
+                .chain(figures.next().into_iter().flatten())
+                .collect(),
         );
-        table.row(latency_row("mean latency", "~", mean, limit, note));
-    } else {
-        let note = "unknown: too few reports";
-        table.row(latency_row("latency", "", [None, None], None, note));
+        for figure in figures {
+            table.row_of(["".into(), "".into()].into_iter().chain(figure).collect());
+        }
+        // The headline has the reason that decides.
+        if !rollout.message.contains(&check.message) {
+            reasons += &wrapped(&format!("{}:", check.name), style, &check.message);
+        }
+    }
+    text + &table.render() + &reasons
+}
+
+fn answer(check: &CheckResult) -> (&'static str, Style) {
+    match check.answer() {
+        CheckAnswer::Passed => ("passed", GOOD),
+        CheckAnswer::Waits => ("waits", NOTICE),
+        CheckAnswer::Rejects => ("REJECTS", BAD),
+        CheckAnswer::NotJudged => ("not judged", NOTICE),
+        CheckAnswer::Unspecified => ("unknown", NOTICE),
     }
 }
 
-/// `prefix` stands before each latency.
-fn latency_row(
-    name: &str,
-    prefix: &str,
-    [canary, control]: [Option<Duration>; 2],
-    limit: Option<Duration>,
-    note: &str,
-) -> [Cell; 5] {
-    let shown = |latency: Option<Duration>| match latency {
-        Some(latency) => format!("{prefix}{}", format_duration(latency)),
-        None => NOTHING.to_owned(),
+fn cells(figure: &CheckFigure) -> [Cell; 4] {
+    let shown = |value: Option<f64>| match (value, figure.unit()) {
+        (None, _) => NOTHING.to_owned(),
+        (Some(count), FigureUnit::Count) => format_count(count as u64),
+        (Some(part), FigureUnit::Ratio) => format!("{:.2}%", part * 100.0),
+        (Some(millis), FigureUnit::Milliseconds) => {
+            format_duration(Duration::from_micros((millis * 1e3) as u64))
+        }
+        (Some(value), FigureUnit::Unspecified) => format!("{value:.2}"),
     };
+    let is_over = figure.limit.is_some() && figure.canary > figure.limit;
     [
-        name.into(),
-        canary_cell(shown(canary), limit.is_some() && canary > limit),
-        shown(control).into(),
-        shown(limit).into(),
-        Cell::styled(note, FAINT),
+        figure.name.as_str().into(),
+        Cell::styled(shown(figure.canary), if is_over { NOTICE } else { PLAIN }),
+        shown(figure.control).into(),
+        shown(figure.limit).into(),
     ]
-}
-
-fn canary_cell(text: String, is_over_limit: bool) -> Cell {
-    Cell::styled(text, if is_over_limit { NOTICE } else { PLAIN })
 }

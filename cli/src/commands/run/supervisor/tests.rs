@@ -90,6 +90,10 @@ impl World {
                     self.lives = true;
                 }
                 Effect::Check | Effect::Count(_) | Effect::ReportCertificate(_) => {}
+                Effect::SetStatus(DesiredStatus::Exited(_)) => {
+                    assert!(!self.lives, "exited, but it runs");
+                    self.status = DesiredStatus::Absent;
+                }
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
                         assert!(self.lives, "{status:?} of one that is dead");

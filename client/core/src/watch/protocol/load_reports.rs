@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1 as wire;
 use wire::watch_request::Kind as Request;
 
@@ -14,9 +15,6 @@ use crate::watch::subscriptions::{Subscriptions, WatchedService};
 
 /// The maximum number of load reports in one message.
 const LOADS_MAX: usize = 1_024;
-
-/// The maximum number of failing instances in one message.
-const INSTANCE_ERRORS_MAX: usize = 64;
 
 /// The time between load reports, if the replica does not set it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -83,9 +81,10 @@ fn take_reports<'a>(
         let service = of_service.service();
         for report in of_service.report(now, all) {
             let instances = report.counts.instances.iter();
-            instance_errors.extend(instances.map(|(id, errors)| wire::InstanceErrors {
+            instance_errors.extend(instances.map(|(id, (calls, errors))| wire::InstanceErrors {
                 service: service.to_string(),
                 instance_id: id.to_string(),
+                calls: *calls,
                 errors: errors.failed,
                 client_errors: errors.client,
                 by_rule: report.by_rule,
@@ -94,7 +93,7 @@ fn take_reports<'a>(
         }
     }
     instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
-    instance_errors.truncate(INSTANCE_ERRORS_MAX);
+    instance_errors.truncate(REPORTED_INSTANCES_MAX);
     let reports = loads.chunks(LOADS_MAX).map(|part| wire::LoadReports {
         loads: part.to_vec(),
         instance_errors: std::mem::take(&mut instance_errors),

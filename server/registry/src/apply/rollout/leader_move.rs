@@ -4,7 +4,7 @@ use crate::model::command::{Change, MoveRollout};
 use crate::model::outcome::Done;
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::Position;
-use crate::model::rollout::{Finding, Move, Rollout, State};
+use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 use crate::model::text::{Actor, Author, REASON_BYTES_MAX, Reason};
 
@@ -25,10 +25,19 @@ impl Registry {
         let finding = asked.finding.clone();
         let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
         let is_running = rollout.is_live() && rollout.state != State::Paused;
+        // If the analysis ends with a finding, an operator must decide about the controls.
+        let has_passed = finding.cause == Cause::None;
         let done = match asked.to {
             Move::Stay if rollout.is_open() => self.no_change(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
+            }
+            Move::Hold if rollout.can_step_back => {
+                let before = std::mem::replace(&mut rollout.finding, finding);
+                if before.cause != rollout.finding.cause {
+                    rollout.add_notification(NotificationKind::Held, at.revision(), asked.at_ms);
+                }
+                self.no_change(at)
             }
             Move::Continue if is_running => {
                 let state = rollout.running_state();
@@ -43,7 +52,22 @@ impl Registry {
                 let step = rollout.next_step();
                 let done = self.go_to_step(at, &mut rollout, step, change)?;
                 rollout.finding = finding;
+                // Not after a promotion: that overrules the analysis.
+                rollout.can_step_back =
+                    has_passed && rollout.state == State::Done && self.keeps_controls(&rollout);
+                rollout.awaits_teardown &= has_passed;
                 done
+            }
+            Move::StepBack if rollout.state != State::Paused => {
+                let step = self.check_step_back(&rollout)?;
+                let done = self.go_to_step(at, &mut rollout, step, change)?;
+                rollout.finding = finding;
+                done
+            }
+            Move::Finalize if rollout.can_step_back => {
+                rollout.can_step_back = false;
+                rollout.awaits_teardown &= has_passed;
+                self.no_change(at)
             }
             Move::RollBack if rollout.is_live() => {
                 self.check_roll_back(&rollout)?;
@@ -83,7 +107,10 @@ impl Rollout {
 fn reason(rollout: &Rollout, asked: &MoveRollout) -> String {
     match (asked.to, rollout.step) {
         (Move::Advance, None) => "the first step".to_owned(),
-        (Move::Advance, Some(_)) => format!("the step at {}% passed", percent(rollout.share())),
+        (Move::Advance, Some(_)) if asked.finding.cause == Cause::None => {
+            format!("the step at {}% passed", percent(rollout.share()))
+        }
+        (Move::StepBack, _) => format!("a step back: {}", asked.finding.message),
         _ => asked.finding.message.clone(),
     }
 }

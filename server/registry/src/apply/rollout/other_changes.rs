@@ -103,6 +103,13 @@ impl Registry {
     /// includes a switch to the group that has all calls before the first step.
     pub(crate) fn end_switched(&mut self, at: Position, asked: &Shift, done: &mut Done<Routed>) {
         for shift in &asked.shifts {
+            // A step back must not undo an operator's choice, even one that changed no weight.
+            let newest = self.rollouts.of(&shift.service).next();
+            if let Some(shipped) = newest.filter(|rollout| rollout.can_step_back) {
+                let mut shipped = Rollout::clone(shipped);
+                shipped.can_step_back = false;
+                self.rollouts.store(Arc::new(shipped));
+            }
             let (Target::SwitchTo(group), Some(live)) =
                 (&shift.target, self.rollouts.live(&shift.service))
             else {
@@ -151,9 +158,11 @@ impl Registry {
                 changed.route_revision = at.revision();
                 let time = rollout.own_change("", change.at_ms);
                 self.end(at, changed, is_complete, finding, &time);
-            } else if rollout.awaits_teardown && uses_control {
-                changed.awaits_teardown = false;
-                self.store(at, changed);
+            } else if rollout.is_open() {
+                changed.awaits_teardown &= !uses_control;
+                changed.can_step_back = false;
+                // It keeps its revision, which shows that the route is newer.
+                self.rollouts.store(Arc::new(changed));
             }
         }
     }
@@ -164,6 +173,7 @@ impl Registry {
         for rollout in open {
             let mut rollout = Rollout::clone(&rollout);
             rollout.awaits_teardown = false;
+            rollout.can_step_back = false;
             if rollout.is_live() {
                 let message = "the registry was restored from a snapshot. Check that this rollout \
                                is still wanted";

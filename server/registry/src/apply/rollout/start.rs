@@ -105,6 +105,10 @@ impl Registry {
             resumed_from: Cause::None,
             route_revision: Revision::default(),
             awaits_teardown: false,
+            can_step_back: false,
+            step_started_at_ms: 0,
+            check_output: String::new(),
+            notifications: Vec::new(),
             checkpoint: Bytes::new(),
         };
         done.events.extend(self.note_state(at, &rollout, change));
@@ -167,6 +171,7 @@ impl Registry {
             group: asked.group.clone(),
             control_capacity: service.capacity_of(&controls),
             controls,
+            restarts: Vec::new(),
         };
         // A group that has calls already may have no earlier route to return to.
         self.plan_roll_back(&canary, true)?;

@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use crate::apply::rollout::by_operator;
+use crate::apply::rollout::{by_operator, without_min_ready};
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{Change, SteerRollout};
 use crate::model::name::ServiceName;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
+use crate::model::rollout::{Action, Canary, Cause, Finding, NotificationKind, Rollout, State};
 use crate::model::route::shares;
 use crate::model::state::Registry;
 
@@ -37,6 +37,9 @@ impl Registry {
             check_conditions(&newest, asked)?;
             let mut rollout = Rollout::clone(&newest);
             let done = registry.steer(at, &mut rollout, asked)?;
+            if let Some(output) = &asked.check_output {
+                rollout.check_output.clone_from(output);
+            }
             Ok(registry.finish(at, rollout, done))
         })
     }
@@ -95,6 +98,7 @@ impl Registry {
             (Action::Abort, State::RolledBack)
             | (Action::Resume, State::Starting | State::Progressing) => Ok(self.no_change(at)),
             (Action::PromoteAll, State::Done) if self.is_in_effect(rollout) => {
+                rollout.can_step_back = false;
                 Ok(self.no_change(at))
             }
             (Action::Abort, _) if rollout.is_live() || self.is_in_effect(rollout) => {
@@ -102,7 +106,12 @@ impl Registry {
             }
             (Action::Pause, _) if rollout.is_live() => {
                 let finding = by_operator("paused", change);
-                Ok(self.set_state(at, rollout, State::Paused, finding, change))
+                let done = self.set_state(at, rollout, State::Paused, finding, change);
+                // A check had no answer. No person has asked for this pause.
+                if asked.checked_step.is_some() {
+                    rollout.add_notification(NotificationKind::Held, at.revision(), change.at_ms);
+                }
+                Ok(done)
             }
             (Action::Resume, State::Paused) => {
                 if matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt) {
@@ -130,14 +139,7 @@ impl Registry {
     ) -> Result<Done<Routed>, Rejection> {
         let from = percent(rollout.share());
         let done = self.go_to_step(at, rollout, step, change);
-        // The usual rejection offers `min_ready`, which a rollout does not have.
-        let done = done.map_err(|rejection| match rejection {
-            Rejection::TooFewReady(shortage) => {
-                let message = format!("{shortage}. Start more instances");
-                RolloutRefusal::NotReady(message).into()
-            }
-            other => other,
-        })?;
+        let done = done.map_err(without_min_ready)?;
         if rollout.state == State::Done {
             let verb = format!("promoted from {from}% to all calls, without a verdict,");
             rollout.finding = by_operator(&verb, change);
@@ -193,6 +195,10 @@ fn wrong_state(rollout: &Rollout, service: &ServiceName) -> RolloutRefusal {
         ),
         State::RolledBack => format!(
             "To try again: trimtab rollout start {service} {} --retry",
+            canary.group
+        ),
+        State::Done if rollout.can_step_back => format!(
+            "To prevent a step back: trimtab rollout promote {service} {} --all",
             canary.group
         ),
         _ => format!("`trimtab status {service}` shows the weights"),

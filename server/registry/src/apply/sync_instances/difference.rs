@@ -24,7 +24,10 @@ impl Registry {
             let own = own.filter(|instance| instance.is_of_source(&complete.source));
             let gone = own.map(|instance| instance.id());
             remove.extend(gone.filter(|id| !ids.contains(id)).cloned());
-            put.retain(|instance| !complete.is_registered(service, instance));
+            put.retain(|instance| {
+                !complete.is_registered(service, instance)
+                    || self.new_exit(service.name(), instance).is_some()
+            });
         }
         complete.remove.clear();
         let mut parts = Parts {

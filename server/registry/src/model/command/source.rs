@@ -3,6 +3,7 @@
 use crate::model::command::{Change, KnownRoute};
 use crate::model::instance::{Capacity, Metadata, Status};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use crate::model::rollout::Exit;
 use crate::model::source::{Namespace, SourceName, SourceNamespace, Workload};
 use crate::model::text::Identity;
 
@@ -29,6 +30,8 @@ pub struct SyncedInstance {
     pub namespace: Namespace,
     /// What runs it.
     pub workload: Workload,
+    /// The last end of its program.
+    pub last_exit: Option<Exit>,
 }
 
 /// What a source stored about a service of a lost cluster.

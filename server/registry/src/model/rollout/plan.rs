@@ -24,29 +24,29 @@ pub struct Plan {
     pub pause_at: Vec<u32>,
     /// Whether it pauses after each step for the check of a deploy job.
     pub pause_for_checks: bool,
+    /// The time limit of that check.
+    pub check_timeout_seconds: u32,
     /// How much slower than its control a canary may be in the bake.
     pub max_slowdown_percent: u32,
-    /// What happens if a canary is too slow.
-    pub if_slower: IfSlower,
+    /// What happens if a step has not passed in time.
+    pub if_held: IfHeld,
     /// What happens if too few calls are reported.
     pub if_no_data: IfNoData,
     /// Whether a bad canary is held instead of rolled back.
     pub report_only: bool,
-    /// Whether client errors are not judged.
-    pub ignore_client_errors: bool,
+    /// The names of the checks that do not count.
+    pub ignore: Vec<String>,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
     pub teardown_after_seconds: Option<u32>,
 }
 
-/// What happens if a canary is slower than the limit when the time of a step is over.
+/// What happens if a step has not passed in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IfSlower {
-    /// The step waits.
+pub enum IfHeld {
+    /// The rollout is held.
     Hold,
     /// The rollout is rolled back.
     RollBack,
-    /// The step passes.
-    Continue,
 }
 
 /// What happens if too few calls were reported when the time of a step is over.
@@ -69,10 +69,11 @@ impl Default for Plan {
             pause_at: Vec::new(),
             pause_for_checks: false,
             max_slowdown_percent: 20,
-            if_slower: IfSlower::Hold,
+            check_timeout_seconds: 300,
+            if_held: IfHeld::Hold,
             if_no_data: IfNoData::Hold,
             report_only: false,
-            ignore_client_errors: false,
+            ignore: Vec::new(),
             teardown_after_seconds: None,
         }
     }
@@ -89,6 +90,11 @@ impl Plan {
         let mut steps = self.steps.iter();
         let bake = steps.rposition(|share| *share <= BAKE_SHARE_MAX);
         bake.unwrap_or_default() as u32
+    }
+
+    /// Whether the check with this name does not count.
+    pub fn ignores(&self, check: &str) -> bool {
+        self.ignore.iter().any(|name| name == check)
     }
 
     /// Checks the bounds.
@@ -110,6 +116,7 @@ impl Plan {
         }
         check_time("step_time", self.step_seconds, 1)?;
         check_time("bake", self.bake_seconds, 1)?;
+        check_time("check_timeout", self.check_timeout_seconds, 1)?;
         if let Some(seconds) = self.teardown_after_seconds {
             check_time("teardown_after", seconds, 30)?;
         }

@@ -269,14 +269,14 @@ fn of_group(service: &DescribeResponse, group: &GroupStatus) -> Labels {
     ]
 }
 
-/// Joins each two buckets of a report. Returns the upper bounds in seconds, and the counts.
+/// Keeps each fourth bound of a report. Returns the upper bounds in seconds, and the counts.
 fn buckets(counts: &[u64]) -> Vec<(f64, u64)> {
-    let count = |index: usize| counts.get(index).copied().unwrap_or(0);
-    let buckets = (0..=BOUNDS_US.len()).step_by(2).map(|first| {
+    let buckets = (2..BOUNDS_US.len() + 4).step_by(4).map(|last| {
         let bound = BOUNDS_US
-            .get(first + 1)
+            .get(last)
             .map_or(f64::INFINITY, |micros| *micros as f64 / 1e6);
-        (bound, count(first).wrapping_add(count(first + 1)))
+        let joined = counts.iter().take(last + 1).skip(last.saturating_sub(3));
+        (bound, joined.copied().fold(0, u64::wrapping_add))
     });
     buckets.collect()
 }

@@ -1,0 +1,147 @@
+//! Runs the command of `--check` until it has an answer, and keeps the end of its output.
+
+use std::io::{self, Write};
+use std::process::{ExitStatus, Stdio};
+use std::time::{Duration, UNIX_EPOCH};
+
+use tokio::io::AsyncReadExt;
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
+use trimtab_proto::v1::{Rollout, RolloutTarget};
+
+use crate::output::format::format_seconds;
+use crate::output::rollout::share;
+
+/// `EX_TEMPFAIL` of sysexits.h.
+const ASK_AGAIN: i32 = 75;
+
+/// The exit codes of a shell for a command that is not executable, or not found.
+const NOT_STARTED: [i32; 2] = [126, 127];
+
+/// The pause before a command runs again. It is shorter with shorter steps.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// How long output is read after the shell has ended. A process that it started may keep the pipe.
+const OUTPUT_WITHIN: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Ended {
+    pub(super) outcome: Outcome,
+    pub(super) output: String,
+}
+
+#[derive(Debug)]
+pub(super) enum Outcome {
+    Passed,
+    Failed(ExitStatus),
+    /// The check says nothing about the release. The text continues "the check at 5% ".
+    Unknown(String),
+}
+
+/// Dropping it stops the command.
+struct Shell(Child);
+
+pub(super) async fn run(command: String, rollout: Rollout) -> Ended {
+    let plan = rollout.plan();
+    let pause = plan.step_time().unwrap_or(PAUSE_MAX).min(PAUSE_MAX);
+    let limit = plan.check_timeout().unwrap_or(Duration::MAX);
+    let mut output = Vec::new();
+    let attempts = async {
+        loop {
+            match attempt(&command, &rollout, &mut output).await {
+                Ok(status) if status.code() == Some(ASK_AGAIN) => sleep(pause).await,
+                ended => return ended,
+            }
+        }
+    };
+    let outcome = match timeout(limit, attempts).await {
+        Ok(Ok(status)) if status.success() => Outcome::Passed,
+        Ok(Ok(status)) if NOT_STARTED.map(Some).contains(&status.code()) => {
+            Outcome::Unknown(format!("could not be started: {status}"))
+        }
+        Ok(Ok(status)) => Outcome::Failed(status),
+        Ok(Err(error)) => Outcome::Unknown(format!("could not be started: {error}")),
+        Err(_) => Outcome::Unknown(format!("had no answer within {}", format_seconds(limit))),
+    };
+    Ended {
+        outcome,
+        output: String::from_utf8_lossy(&output).into_owned(),
+    }
+}
+
+async fn attempt(command: &str, rollout: &Rollout, output: &mut Vec<u8>) -> io::Result<ExitStatus> {
+    let mut shell = Shell(shell(command, rollout).spawn()?);
+    let mut pipe = shell.0.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
+    let copy = async {
+        let mut buffer = [0; 4_096];
+        while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+            output.extend_from_slice(&buffer[..length]);
+            output.drain(..output.len().saturating_sub(CHECK_OUTPUT_BYTES_MAX));
+            // Our stdout has only the result. A closed stderr must not fail the check.
+            let _ = io::stderr().write_all(&buffer[..length]);
+        }
+    };
+    let ended = async {
+        let _ = shell.0.wait().await;
+        sleep(OUTPUT_WITHIN).await;
+    };
+    tokio::select! {
+        () = copy => {}
+        () = ended => {}
+    }
+    shell.0.wait().await
+}
+
+fn shell(command: &str, rollout: &Rollout) -> Command {
+    let list = |field: fn(&RolloutTarget) -> String| {
+        Vec::from_iter(rollout.targets.iter().map(field)).join(" ")
+    };
+    let start = rollout.step_started_at().unwrap_or(UNIX_EPOCH);
+    let seconds = |time: Option<Duration>| time.unwrap_or_default().as_secs().max(1).to_string();
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", &format!("exec 2>&1\n{command}")])
+        .env("TRIMTAB_ROLLOUT_ID", rollout.id.to_string())
+        .env(
+            "TRIMTAB_ROLLOUT_SERVICES",
+            list(|target| target.service.clone()),
+        )
+        .env(
+            "TRIMTAB_ROLLOUT_CANARIES",
+            list(|target| target.canary.clone()),
+        )
+        .env(
+            "TRIMTAB_ROLLOUT_CONTROLS",
+            list(|target| target.controls.join(",")),
+        )
+        .envs(share(rollout).map(|share| ("TRIMTAB_ROLLOUT_SHARE", share.to_string())))
+        .env(
+            "TRIMTAB_ROLLOUT_STEP_START",
+            seconds(start.duration_since(UNIX_EPOCH).ok()),
+        )
+        .env(
+            "TRIMTAB_ROLLOUT_STEP_SECONDS",
+            seconds(start.elapsed().ok()),
+        )
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped());
+    // Otherwise Ctrl-C would end the command, and that would look like a failed check.
+    #[cfg(unix)]
+    shell.process_group(0);
+    shell
+}
+
+#[cfg(unix)]
+impl Drop for Shell {
+    fn drop(&mut self) {
+        use rustix::process::{Pid, Signal, kill_process_group};
+
+        // A shell that was waited for has no id.
+        let id = self.0.id().and_then(|id| i32::try_from(id).ok());
+        if let Some(group) = id.and_then(Pid::from_raw) {
+            // This fails if all processes of the group have ended.
+            let _ = kill_process_group(group, Signal::TERM);
+        }
+    }
+}

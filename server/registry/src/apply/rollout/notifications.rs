@@ -1,0 +1,74 @@
+//! Records the notifications of a rollout, and drops those that were delivered.
+
+use std::sync::Arc;
+
+use crate::model::command::ConfirmNotification;
+use crate::model::outcome::{Done, Outcome};
+use crate::model::printable::shortened;
+use crate::model::rejection::{Rejection, RolloutRefusal};
+use crate::model::revision::{Position, Revision};
+use crate::model::rollout::{Notification, NotificationKind, Rollout, State};
+use crate::model::state::Registry;
+
+/// Without a webhook, no notification is ever confirmed.
+const NOTIFICATIONS_MAX: usize = 32;
+const MESSAGE_BYTES_MAX: usize = 1_024;
+
+impl Registry {
+    pub(crate) fn confirm_notification(
+        &mut self,
+        at: Position,
+        asked: &ConfirmNotification,
+    ) -> Result<Done, Rejection> {
+        let current = self.rollouts.get(asked.id);
+        let mut rollout = Rollout::clone(current.ok_or(RolloutRefusal::Unknown(asked.id))?);
+        rollout
+            .notifications
+            .retain(|notification| notification.revision > asked.revision);
+        // It keeps its revision, so a move that is on its way stays valid.
+        let rollout = Arc::new(rollout);
+        self.rollouts.store(Arc::clone(&rollout));
+        Ok(self.no_change(at).map(|routed| Outcome::Rollout {
+            rollout,
+            joined: false,
+            routed,
+        }))
+    }
+}
+
+impl Rollout {
+    /// Adds a notification if the change since `before` has one.
+    pub(super) fn notify(&mut self, before: Option<&Rollout>) {
+        let kind = match (before, self.state) {
+            (None, _) => NotificationKind::Started,
+            (Some(before), _) if self.position() < before.position() => {
+                NotificationKind::SteppedBack
+            }
+            (Some(before), state) if before.state == state => return,
+            (_, State::Held) => NotificationKind::Held,
+            (_, State::RolledBack) => NotificationKind::RolledBack,
+            (_, State::Done) => NotificationKind::Shipped,
+            _ => return,
+        };
+        self.add_notification(kind, self.revision, self.changed_at_ms);
+    }
+
+    /// Adds a notification with the current share and finding.
+    pub(super) fn add_notification(
+        &mut self,
+        kind: NotificationKind,
+        revision: Revision,
+        at_ms: u64,
+    ) {
+        if self.notifications.len() >= NOTIFICATIONS_MAX {
+            self.notifications.remove(0);
+        }
+        self.notifications.push(Notification {
+            revision,
+            at_ms,
+            kind,
+            share: self.position().map_or(0, |step| self.plan.share(step)),
+            message: shortened(&self.finding.message, MESSAGE_BYTES_MAX),
+        });
+    }
+}

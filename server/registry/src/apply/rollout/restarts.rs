@@ -1,0 +1,123 @@
+//! Records the instances that end without a drain while their rollout is judged.
+//!
+//! An instance has ended if its supervisor or its source says so, if another process registers its
+//! id, or if it becomes SUSPECT. In the last case the same process may return. Then it has not.
+
+use std::sync::Arc;
+
+use crate::model::command::{Register, SyncedInstance};
+use crate::model::instance::Status;
+use crate::model::name::{InstanceId, ServiceName};
+use crate::model::rollout::{Canary, Exit, Restart, Rollout};
+use crate::model::state::Registry;
+
+/// Several times what a rollback needs.
+const RESTARTS_MAX: usize = 128;
+
+impl Registry {
+    /// Records the end of an instance that is still registered.
+    pub(crate) fn record_restart(&mut self, service: &ServiceName, id: &InstanceId, exit: Exit) {
+        if let Some(restart) = self.new_restart(service, id, exit) {
+            self.edit_restarts(service, |restarts| {
+                let index = restarts.partition_point(|other| other.exit.at_ms <= exit.at_ms);
+                restarts.insert(index, restart);
+                restarts.drain(..restarts.len().saturating_sub(RESTARTS_MAX));
+            });
+        }
+    }
+
+    /// Records that the process of a SUSPECT instance still runs.
+    pub(crate) fn forget_restart(&mut self, service: &ServiceName, id: &InstanceId) {
+        let last = self.judged_canary(service).and_then(|(_, canary)| {
+            let last = canary
+                .restarts
+                .iter()
+                .rposition(|restart| restart.instance == *id)?;
+            canary.restarts[last].exit.code.is_none().then_some(last)
+        });
+        if let Some(last) = last {
+            self.edit_restarts(service, |restarts| drop(restarts.remove(last)));
+        }
+    }
+
+    /// Call it before an instance with this id is added.
+    pub(crate) fn record_registration(&mut self, asked: &Register, id: &InstanceId) {
+        if self.judged_canary(&asked.service).is_none() {
+            return;
+        }
+        let before = self
+            .service(&asked.service)
+            .and_then(|service| service.instance(id));
+        match before {
+            Some(before) if before.process_id != asked.instance.process_id => {
+                let exit = Exit {
+                    at_ms: asked.at_ms,
+                    code: None,
+                };
+                self.record_restart(&asked.service, id, exit);
+            }
+            Some(before) if before.suspect_since().is_none() => {}
+            _ if asked.instance.first_lease.is_some() => self.forget_restart(&asked.service, id),
+            _ => {}
+        }
+    }
+
+    /// The last end of a synced instance, if a rollout counts it and does not have it yet.
+    pub(crate) fn new_exit(
+        &self,
+        service: &ServiceName,
+        instance: &SyncedInstance,
+    ) -> Option<Exit> {
+        let exit = instance
+            .last_exit
+            .filter(|_| instance.status != Status::Draining)?;
+        Some(self.new_restart(service, &instance.id, exit)?.exit)
+    }
+
+    fn new_restart(&self, service: &ServiceName, id: &InstanceId, exit: Exit) -> Option<Restart> {
+        let (rollout, canary) = self.judged_canary(service)?;
+        let service = self.service(service)?;
+        let instance = service.instance(id)?;
+        let restart = Restart {
+            instance: id.clone(),
+            is_of_canary: *instance.group() == canary.group,
+            exit,
+        };
+        // A source repeats the last end of each instance, also one that was dropped here.
+        let since_ms = match canary.restarts.first() {
+            Some(oldest) if canary.restarts.len() >= RESTARTS_MAX => {
+                oldest.exit.at_ms.saturating_add(1)
+            }
+            _ => rollout.started_at_ms,
+        };
+        let is_new = exit.at_ms >= since_ms
+            && instance.suspect_since().is_none()
+            && !canary.restarts.contains(&restart);
+        let is_compared = restart.is_of_canary || canary.controls.contains(instance.group());
+        (is_new && is_compared && !service.is_leaving(instance)).then_some(restart)
+    }
+
+    fn judged_canary(&self, service: &ServiceName) -> Option<(&Rollout, &Canary)> {
+        let newest = self.rollouts.of(service).next();
+        let rollout = newest.filter(|rollout| rollout.is_judged())?;
+        Some((rollout, rollout.canary(service)?))
+    }
+
+    /// The rollout keeps its revision. Otherwise a crash loop could outdate each move.
+    fn edit_restarts(&mut self, service: &ServiceName, edit: impl FnOnce(&mut Vec<Restart>)) {
+        let Some(mut rollout) = self
+            .judged_canary(service)
+            .map(|(rollout, _)| rollout.clone())
+        else {
+            return;
+        };
+        if let Some(canary) = rollout
+            .canaries
+            .iter_mut()
+            .find(|canary| canary.service == *service)
+        {
+            edit(&mut canary.restarts);
+        }
+        self.rollouts.store(Arc::new(rollout));
+    }
+}

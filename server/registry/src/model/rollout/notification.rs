@@ -1,0 +1,34 @@
+//! The changes of a rollout that a webhook receives. They are replicated, so that a new leader
+//! sends those that the old one has not.
+
+use crate::model::revision::Revision;
+
+/// One change of a rollout.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Notification {
+    /// The revision of the change. It is unique within the rollout.
+    pub revision: Revision,
+    /// In milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    /// What has happened.
+    pub kind: NotificationKind,
+    /// The share of the step, in parts per 10,000.
+    pub share: u32,
+    /// The reason. May be empty.
+    pub message: String,
+}
+
+/// What has happened to a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotificationKind {
+    /// It has started.
+    Started,
+    /// It has returned to an earlier step.
+    SteppedBack,
+    /// It is held.
+    Held,
+    /// Its canaries have lost all calls.
+    RolledBack,
+    /// Its canaries have got all calls.
+    Shipped,
+}

@@ -1,0 +1,144 @@
+//! What a rollout records for its leader: restarts, notifications, and whether it can step back.
+
+use trimtab_registry::command::{Command, ConfirmNotification, ExpireLeases, SyncedInstance};
+use trimtab_registry::instance::DeclaredStatus;
+use trimtab_registry::rollout::NotificationKind::{Shipped, Started, SteppedBack};
+use trimtab_registry::rollout::{Action, Exit, Move};
+
+use crate::rollout::{start, steer};
+use crate::sources::{ready, set};
+use crate::world::*;
+
+impl World {
+    fn restarts(&self) -> Vec<(String, Option<u32>)> {
+        let restarts = self.rollout().canaries[0].restarts.clone().into_iter();
+        restarts
+            .map(|restart| (restart.instance.to_string(), restart.exit.code))
+            .collect()
+    }
+
+    fn ship(&mut self) {
+        (0..5).for_each(|_| self.moved(Move::Advance));
+    }
+}
+
+#[test]
+fn suspect_instance_has_ended_unless_it_drained_or_returns() {
+    let mut world = World::rolling_out();
+    let (at_ms, revision) = (world.rollout().started_at_ms, world.rollout().revision);
+    let leases = ["v2-0", "v2-1", "v2-2", "v3-0"].map(|id| world.lease("s", id));
+    world
+        .ask(&set_status(leases[2].clone(), DeclaredStatus::Draining))
+        .unwrap();
+    for (suspect, revive) in [
+        (leases.to_vec(), Vec::new()),
+        (Vec::new(), vec![leases[1].clone()]),
+    ] {
+        let asked = ExpireLeases {
+            suspect,
+            revive,
+            at_ms,
+            ..ExpireLeases::default()
+        };
+        world.ask(&expire_leases(asked)).unwrap();
+    }
+    assert_eq!(world.restarts(), [("v2-0".to_owned(), None)]);
+    assert_eq!(world.rollout().revision, revision);
+}
+
+#[test]
+fn each_exit_of_a_pod_during_the_rollout_counts_once() {
+    let mut world = World::default();
+    let pods = |last_exit| {
+        set(
+            "k8s",
+            "s",
+            vec![
+                ready("v1", "a"),
+                SyncedInstance {
+                    last_exit,
+                    ..ready("v2", "b")
+                },
+            ],
+        )
+    };
+    world.send(pods(None));
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    let began = world.rollout().started_at_ms;
+    for (at_ms, code, is_new) in [
+        (began - 1, 1, false),
+        (began + 1, 2, true),
+        (began + 1, 2, false),
+        (began + 2, 3, true),
+    ] {
+        assert_eq!(
+            world
+                .send(pods(Some(Exit {
+                    at_ms,
+                    code: Some(code)
+                })))
+                .0,
+            is_new
+        );
+    }
+    assert_eq!(
+        world.restarts(),
+        [2, 3].map(|code| ("b".to_owned(), Some(code)))
+    );
+}
+
+#[test]
+fn step_back_after_shipping_restores_the_proportions_of_the_controls() {
+    let mut world = World::with(&[("v0", 4), ("v1", 4), ("v2", 8)]);
+    world
+        .shift(weights(&[("v0", 2_000), ("v1", 8_000)]))
+        .unwrap();
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    world.ship();
+    world.moved(Move::StepBack);
+    assert_eq!(world.stage(), "progressing: v0=200 v1=800 v2=9000");
+    world.moved(Move::RollBack);
+    assert_eq!(world.stage(), "rolled back: v0=2000 v1=8000");
+}
+
+#[test]
+fn no_step_back_follows_a_decision_of_an_operator() {
+    let mut world = World::rolling_out();
+    world.ask(&steer(Action::PromoteAll)).unwrap();
+    world.refused(&world.move_to(Move::StepBack));
+
+    let mut world = World::rolling_out();
+    world.ship();
+    let late = world.move_to(Move::StepBack);
+    world.shift(canary("v3", 100)).unwrap();
+    world.refused(&late);
+    assert!(!world.rollout().is_open());
+}
+
+#[test]
+fn notifications_stay_until_they_are_confirmed() {
+    let mut world = World::rolling_out();
+    world.ship();
+    world.moved(Move::StepBack);
+    let kinds = |world: &World| {
+        Vec::from_iter(
+            world
+                .rollout()
+                .notifications
+                .iter()
+                .map(|change| change.kind),
+        )
+    };
+    assert_eq!(kinds(&world), [Started, Shipped, SteppedBack]);
+    let (id, revision) = (
+        world.rollout().id,
+        world.rollout().notifications[1].revision,
+    );
+    world
+        .ask(&Command::ConfirmNotification(ConfirmNotification {
+            id,
+            revision,
+        }))
+        .unwrap();
+    assert_eq!(kinds(&world), [SteppedBack]);
+}

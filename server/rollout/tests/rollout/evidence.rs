@@ -1,0 +1,228 @@
+//! What counts as evidence for a release, and against it.
+
+use trimtab_proto::v1::CheckAnswer;
+use trimtab_registry::command::Adjustment;
+
+use crate::world::{HEALTHY, Release, World, failing, taking};
+
+fn with(canary: Release) -> World {
+    World {
+        canary,
+        ..World::small(3, HEALTHY)
+    }
+}
+
+#[test]
+fn release_that_fails_and_is_then_not_reported_does_not_ship() {
+    let silences: [fn(&mut World); 3] = [
+        |world| world.calls_per_second = 0.0,
+        |world| world.replicas[1].is_silent = true,
+        // Another caller has few calls, and these succeed.
+        |world| (world.calls_per_second, world.canary) = (1.0, HEALTHY),
+    ];
+    for (silence, fails_for) in silences
+        .into_iter()
+        .flat_map(|silence| [(silence, 0), (silence, 12)])
+    {
+        let mut world = with(HEALTHY);
+        world.run_to("progressing at 9000");
+        world.run(100);
+        world.canary = failing(1.0);
+        world.run(fails_for);
+        silence(&mut world);
+        assert_eq!(world.answer(), "held at 9000");
+        world.assert_says(if fails_for > 0 {
+            "s v2 failed"
+        } else {
+            "are usual"
+        });
+        assert_eq!(world.check("calls").answer(), CheckAnswer::Waits);
+    }
+}
+
+#[test]
+fn five_minutes_without_calls_only_delay_the_rollout() {
+    for start in [0, 150, 500] {
+        let mut world = with(HEALTHY);
+        world.run(start);
+        world.calls_per_second = 0.0;
+        world.run(300);
+        world.calls_per_second = 20.0;
+        assert_eq!(world.answer(), "done at 9000");
+        assert!(world.seconds > 1_200, "{}", world.seconds);
+    }
+}
+
+#[test]
+fn calls_in_bursts_and_two_calls_a_second_are_no_silence() {
+    let mut world = with(HEALTHY);
+    for second in 0..1_200 {
+        world.calls_per_second = if second % 30 == 10 { 600.0 } else { 0.0 };
+        world.run(1);
+    }
+    assert_eq!(world.stage(), "done at 9000");
+    let mut world = World {
+        calls_per_second: 2.0,
+        ..World::new(Default::default())
+    };
+    assert_eq!(world.answer(), "done at 9000");
+}
+
+#[test]
+fn failing_release_is_rolled_back_while_the_leader_changes_every_20_seconds() {
+    let mut world = with(failing(1.0));
+    for _ in 0..9 {
+        world.run(20);
+        world.elect();
+    }
+    assert_eq!(world.stage(), "rolled back at 100");
+}
+
+#[test]
+fn first_failures_of_new_instances_are_excused_and_named() {
+    let mut world = with(Release {
+        cold_failures: 3.0,
+        ..HEALTHY
+    });
+    assert_eq!(world.answer(), "done at 9000");
+    assert!(
+        world
+            .check("failures")
+            .message
+            .contains("excused: 9 failures")
+    );
+}
+
+#[test]
+fn drain_of_a_faulty_instance_does_not_ship_a_release_that_fails_in_its_zone() {
+    let mut world = with(Release {
+        has_dead_instance: true,
+        ..HEALTHY
+    });
+    world.log.register("s", "v2", 4);
+    assert!(world.answer().starts_with("held"));
+    world.assert_says("v2-0 of s v2 in zone z0 fails");
+    world.assert_says("trimtab instance drain s v2-0");
+    world.log.adjust("v2-0", Adjustment::Drain(None));
+    world.run_to_next_stage();
+    assert_eq!(world.answer(), "held at 5000");
+    world.assert_says("may fail in all of zone z0");
+    world.log.register("s", "v2", 3);
+    world.run_to("done at 9000");
+}
+
+#[test]
+fn bad_release_on_two_instances_gets_no_advice_to_drain() {
+    for canary in [
+        failing(0.05),
+        Release {
+            has_dead_instance: true,
+            ..failing(0.2)
+        },
+    ] {
+        let mut world = World {
+            canary,
+            ..World::small(2, HEALTHY)
+        };
+        world.run_until(|world| {
+            let checkpoint = world.controller.checkpoint(world.log.rollout().id);
+            let waits_for = checkpoint
+                .and_then(|checkpoint| checkpoint.waits_for)
+                .unwrap_or_default();
+            assert!(
+                !waits_for.message.contains("drain"),
+                "{}",
+                waits_for.message
+            );
+            world.stage().starts_with("rolled back")
+        });
+    }
+}
+
+#[test]
+fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
+    let mut world = World::small(1, HEALTHY);
+    world.run(400);
+    world.log.adjust("v2-0", Adjustment::Drain(None));
+    world.run(90);
+    world.log.adjust("v2-0", Adjustment::Undrain);
+    world.canary.is_reached = false;
+    world.run(3);
+    world.canary = HEALTHY;
+    assert_eq!(world.answer(), "done at 9000");
+    assert_eq!(world.check("failures").figures[0].canary, Some(0.0));
+}
+
+#[test]
+fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
+    for control in (95..120).step_by(4).map(f64::from) {
+        for (factor, answer) in [
+            (1.4, "held at 5000"),
+            (1.25, "held at 5000"),
+            (101.0 / 95.0, "done at 9000"),
+            (1.15, "done at 9000"),
+        ] {
+            let steady = |latency_ms| Release {
+                spread: 0.0,
+                ..taking(latency_ms)
+            };
+            let mut world = World {
+                canary: steady(control * factor),
+                ..World::small(3, steady(control))
+            };
+            assert_eq!(world.answer(), answer, "{control} {factor}");
+        }
+    }
+}
+
+#[test]
+fn one_pause_does_not_make_a_canary_slower() {
+    let mut world = with(HEALTHY);
+    world.run_to("progressing at 5000");
+    world.run(560);
+    world.canary = taking(3_000.0);
+    world.run(2);
+    world.canary = HEALTHY;
+    // Only `service` waits, until the pause has left its minute.
+    assert_eq!(world.run_to_next_stage(), 59);
+}
+
+#[test]
+fn latency_that_open_streams_hide_is_not_judged() {
+    let control = Release {
+        streams: 10.0,
+        ..HEALTHY
+    };
+    let mut world = World {
+        reports_latencies: false,
+        control,
+        ..with(taking(200.0))
+    };
+    assert_eq!(world.answer(), "done at 9000");
+    world.assert_says("NOT judged: latency.");
+    assert!(world.check("latency").message.contains("open streams"));
+}
+
+#[test]
+fn reason_to_wait_has_the_limit_that_the_canary_misses() {
+    for (fails, reason) in [
+        (0.24, "and the bake allows 21."),
+        (0.217, "its true rate may be"),
+    ] {
+        let mut world = World {
+            canary: failing(fails),
+            ..World::small(3, failing(0.201))
+        };
+        assert_eq!(world.answer(), "held at 5000");
+        world.assert_says(reason);
+    }
+}
+
+#[test]
+fn hold_for_capacity_names_the_missing_instances_and_the_autoscaler() {
+    let mut world = with(HEALTHY);
+    world.log.remove("v2-1", None);
+    world.log.remove("v2-2", None);
+    assert_eq!(world.answer(), "held at 2500");
+    world.assert_says("2 ready instances are missing. An autoscaler");
+}

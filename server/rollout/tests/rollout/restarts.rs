@@ -1,0 +1,66 @@
+//! Instances that end without a drain.
+
+use trimtab_proto::v1::CheckAnswer;
+
+use crate::world::{HEALTHY, World};
+
+/// Runs for 40 minutes. Each of these instances ends with its period in seconds, and is back after
+/// 3 s.
+fn with_crashes(crashes: &[(&str, usize, u32)]) -> World {
+    let mut world = World::small(3, HEALTHY);
+    for second in 4..2_400 {
+        for &(group, number, period) in crashes {
+            match second % period {
+                0 => world.log.remove(&format!("{group}-{number}"), Some(137)),
+                3 => world.log.register("s", group, number),
+                _ => {}
+            }
+        }
+        world.run(1);
+    }
+    world
+}
+
+#[test]
+fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
+    for [a, b, c] in [[10, 10, 10], [60, 90, 120], [120, 120, 120]] {
+        let world = with_crashes(&[("v2", 0, a), ("v2", 1, b), ("v2", 2, c)]);
+        assert!(
+            world.stage().starts_with("rolled back"),
+            "{a}: {}",
+            world.stage()
+        );
+        let check = world.check("restarts");
+        assert_eq!(check.answer(), CheckAnswer::Rejects);
+        world.assert_says(&format!(
+            "3 instances of s v2 ended {} times",
+            check.figures[0].canary()
+        ));
+        world.assert_says("The last exit code was 137");
+    }
+}
+
+#[test]
+fn crash_loop_of_one_instance_holds_the_rollout_and_is_named() {
+    let world = with_crashes(&[("v2", 1, 20)]);
+    assert!(world.stage().starts_with("held"), "{}", world.stage());
+    world.assert_says("instance v2-1 of s v2 ended");
+}
+
+#[test]
+fn restarts_that_the_control_has_too_are_no_evidence() {
+    let world = with_crashes(&[("v2", 0, 70), ("v2", 1, 110), ("v1", 0, 80), ("v1", 2, 100)]);
+    assert_eq!(world.stage(), "done at 9000");
+}
+
+#[test]
+fn one_event_is_no_bad_release_however_many_instances_it_ends() {
+    for (instances, ended, away) in [(1, 1, 3), (1, 1, 50), (3, 2, 60)] {
+        let mut world = World::small(instances, HEALTHY);
+        world.run(400);
+        (0..ended).for_each(|number| world.log.remove(&format!("v2-{number}"), Some(137)));
+        world.run(away);
+        (0..ended).for_each(|number| world.log.register("s", "v2", number));
+        assert_eq!(world.answer(), "done at 9000", "{}", world.message());
+    }
+}

@@ -1,0 +1,254 @@
+//! A rollout steps back while the whole service is worse, also after it has shipped.
+
+use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
+use trimtab_registry::rollout::{Action, NotificationKind, Plan};
+
+use crate::world::{HEALTHY, Release, World, failing, taking};
+
+fn with_shared_database() -> World {
+    World {
+        shared_failures: |share| if share > 0.3 { share / 10.0 } else { 0.0 },
+        ..World::small(3, HEALTHY)
+    }
+}
+
+fn shipped() -> World {
+    let mut world = World::small(3, HEALTHY);
+    world.run(1_200);
+    assert_eq!(world.stage(), "done at 9000");
+    world
+}
+
+/// The shares to which the rollout has stepped back.
+fn steps_back(world: &World) -> Vec<u32> {
+    let all = world.log.rollout().notifications.clone().into_iter();
+    all.filter(|change| change.kind == NotificationKind::SteppedBack)
+        .map(|change| change.share)
+        .collect()
+}
+
+#[test]
+fn release_that_overloads_a_shared_database_is_held_where_that_ends() {
+    let mut world = with_shared_database();
+    for _ in 0..18 {
+        world.run(100);
+        world.elect();
+    }
+    assert_eq!(
+        (world.stage(), steps_back(&world)),
+        ("held at 2500".into(), vec![2_500, 2_500])
+    );
+    world.assert_says("with v2 at 50%, the failure rate of all calls to s was 5.");
+
+    // An operator's decision stands.
+    world.log.steer(Action::Promote);
+    assert_eq!(world.answer(), "done at 9000");
+    world.assert_says("NOT judged: service");
+}
+
+#[test]
+fn release_that_breaks_its_control_is_held_and_the_control_gets_no_more_calls() {
+    let mut world = World::small(3, HEALTHY);
+    world.run_to("progressing at 2500");
+    world.control = failing(0.1);
+    assert_eq!(world.answer(), "held at 2500");
+    world.assert_says("v2 can still be the cause");
+}
+
+/// Both releases are like `burst` for a third of each minute.
+fn run_with_bursts(world: &mut World, burst: Release, minutes: u32) {
+    for (release, seconds) in (0..minutes).flat_map(|_| [(burst, 20), (HEALTHY, 40)]) {
+        (world.canary, world.control) = (release, release);
+        world.run(seconds);
+    }
+}
+
+fn holds(world: &World) -> usize {
+    let all = world.log.rollout().notifications.clone().into_iter();
+    all.filter(|change| change.kind == NotificationKind::Held)
+        .count()
+}
+
+#[test]
+fn bursts_in_each_minute_step_back_and_hold_once() {
+    for burst in [failing(0.5), taking(600.0)] {
+        let mut world = shipped();
+        run_with_bursts(&mut world, burst, 60);
+        assert_eq!((world.stage(), holds(&world)), ("held at 100".into(), 1));
+        world.assert_says("There is no lower step");
+    }
+}
+
+#[test]
+fn shipped_release_steps_back_if_it_fails_and_its_callers_fall_silent() {
+    let mut world = shipped();
+    world.canary = failing(1.0);
+    world.run(30);
+    world.calls_per_second = 0.0;
+    world.run_to("held at 9000");
+}
+
+#[test]
+fn shipped_release_is_rolled_back_for_client_errors_or_a_crash_loop() {
+    let faults: [fn(&mut World, usize); 2] = [
+        |world, _| world.canary.client_errors = 1.0,
+        |world, number| {
+            world.log.remove(&format!("v2-{number}"), Some(1));
+            world.log.register("s", "v2", number);
+        },
+    ];
+    for fault in faults {
+        let mut world = shipped();
+        for round in 0..60 {
+            fault(&mut world, round % 3);
+            world.run(10);
+        }
+        assert_eq!(world.stage(), "rolled back at 9000");
+    }
+}
+
+#[test]
+fn shipped_release_that_cannot_step_back_is_reported_once() {
+    let plan = Plan {
+        report_only: true,
+        teardown_after_seconds: Some(600),
+        ..Plan::default()
+    };
+    let mut world = World::new(plan);
+    world.run_to("done at 9000");
+    world.canary = failing(0.03);
+    world.run_until(|world| {
+        assert!(world.teardowns.is_empty());
+        !world.log.rollout().is_open()
+    });
+    assert_eq!(holds(&world), 1);
+    world.assert_says("It does not step back");
+}
+
+#[test]
+fn outage_at_the_start_hides_no_bad_release() {
+    let mut world = World::small(3, failing(0.4));
+    world.canary = failing(0.44);
+    world.run(150);
+    (world.canary, world.control) = (failing(0.04), HEALTHY);
+    let seconds = world.run_until(|world| world.stage().starts_with("rolled back"));
+    assert!(seconds < 240, "{seconds}");
+
+    let mut world = World::small(3, failing(0.4));
+    world.control = HEALTHY;
+    world.run_to("done at 9000");
+    world.canary = failing(0.1);
+    world.run_to("rolled back at 9000");
+}
+
+#[test]
+fn one_outage_costs_only_time() {
+    for outage in [failing(0.2), taking(200.0)] {
+        let mut world = shipped();
+        (world.canary, world.control) = (outage, outage);
+        world.run(150);
+        (world.canary, world.control) = (HEALTHY, HEALTHY);
+        assert_eq!(
+            (world.answer(), steps_back(&world)),
+            ("done at 9000".into(), vec![9_000, 5_000])
+        );
+    }
+}
+
+#[test]
+fn release_that_fails_from_minute_20_is_rolled_back() {
+    let mut world = shipped();
+    world.elect();
+    world.canary = failing(0.3);
+    let seconds = world.run_until(|world| world.stage().starts_with("rolled back"));
+    assert!(seconds < 180, "{seconds}");
+    assert_eq!(
+        world
+            .log
+            .registry
+            .canary_weight(&world.log.rollout().canaries[0]),
+        0
+    );
+}
+
+#[test]
+fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
+    let not_found = Release {
+        client_errors: 1.0,
+        ..HEALTHY
+    };
+    for (canary, control, reason) in [
+        (
+            failing(0.05),
+            failing(1.0),
+            "v1 returned an error for 100.00%",
+        ),
+        (failing(0.2), not_found, "v1 returned an error for 100.00%"),
+        (taking(100.0), taking(1_000.0), "the mean latency of v1"),
+    ] {
+        let mut world = shipped();
+        (world.canary, world.control) = (canary, control);
+        world.run(600);
+        assert_eq!(
+            (world.stage(), steps_back(&world)),
+            ("done at 9000".into(), vec![9_000])
+        );
+        world.assert_says(reason);
+        assert!(!world.log.rollout().is_open());
+    }
+}
+
+#[test]
+fn shipped_release_stays_after_an_hour_or_a_promotion_and_without_a_control_or_a_fallback() {
+    let ends: [fn(&mut World); 4] = [
+        |world| world.run(3_600),
+        |world| world.log.steer(Action::PromoteAll),
+        |world| world.log.empty("v1"),
+        |world| {
+            world.log.set_policy(RoutePolicy {
+                fallback: FallbackPolicy::None,
+                ..RoutePolicy::default()
+            })
+        },
+    ];
+    for end in ends {
+        let mut world = shipped();
+        end(&mut world);
+        world.canary = failing(0.3);
+        world.run(300);
+        assert!(steps_back(&world).is_empty() && !world.log.rollout().is_open());
+    }
+}
+
+#[test]
+fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
+    let mut world = with_shared_database();
+    world.run_to("progressing at 5000");
+    world.log.remove("v1-0", None);
+    assert_eq!(world.answer(), "held at 5000");
+    world.assert_says("It cannot step back");
+}
+
+#[test]
+fn repair_ships_during_an_outage() {
+    let mut world = World::small(3, failing(0.3));
+    assert_eq!(
+        (world.answer(), steps_back(&world)),
+        ("done at 9000".into(), vec![])
+    );
+}
+
+#[test]
+fn teardown_waits_while_the_service_gets_worse() {
+    let mut world = World::new(Plan {
+        teardown_after_seconds: Some(300),
+        ..Plan::default()
+    });
+    world.run_to("done at 9000");
+    world.run(280);
+    world.canary = failing(0.3);
+    world.run_until(|world| {
+        assert!(world.teardowns.is_empty());
+        world.stage().starts_with("rolled back")
+    });
+}

@@ -1,0 +1,142 @@
+//! Sends the changes of rollouts and of critical alarms to a webhook, while this replica leads.
+//!
+//! The events of one subject are sent in order. A subject whose event fails delays no other one.
+
+mod event;
+pub(crate) mod sender;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{debug, warn};
+use trimtab_registry::command::Command;
+
+use self::event::{Alarms, Event};
+use self::sender::Sender;
+use crate::admin::Admin;
+use crate::replica::context::Context;
+
+const TICK: Duration = Duration::from_millis(500);
+
+/// An older event is not sent any more.
+const AGE_MS_MAX: u64 = 3_600_000;
+
+/// Bounds of the pause after a failed attempt. It doubles each time.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// The most events of one alarm that wait. An alarm can begin and end all the time.
+const QUEUED_MAX: usize = 8;
+
+/// The deliveries of one term. Dropping it ends them.
+#[derive(Default)]
+struct Deliveries {
+    term: Option<u64>,
+    alarms: Alarms,
+    /// The events of alarms that wait, by subject. Those of rollouts wait in the registry.
+    queued: BTreeMap<String, VecDeque<Event>>,
+    /// Each task returns its subject.
+    tasks: JoinSet<String>,
+    busy: BTreeSet<String>,
+}
+
+/// Runs until it is cancelled.
+pub(crate) async fn run(context: Context, admin: Admin, sender: Option<Sender>) {
+    let Some(sender) = sender else { return };
+    let mut ticks = interval(TICK);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut deliveries = Deliveries::default();
+    loop {
+        ticks.tick().await;
+        let term = {
+            let status = context.handle.status();
+            let status = status.borrow();
+            status.leads_up_to_date.then_some(status.term)
+        };
+        if deliveries.term != term {
+            deliveries = Deliveries {
+                term,
+                ..Deliveries::default()
+            };
+        }
+        if term.is_none() {
+            continue;
+        }
+        for event in deliveries.next_events(&context, &admin) {
+            deliveries.busy.insert(event.subject.clone());
+            deliveries
+                .tasks
+                .spawn(deliver(context.clone(), sender.clone(), event));
+        }
+    }
+}
+
+impl Deliveries {
+    /// The oldest event of each subject that has no delivery running.
+    fn next_events(&mut self, context: &Context, admin: &Admin) -> Vec<Event> {
+        while let Some(Ok(subject)) = self.tasks.try_join_next() {
+            self.busy.remove(&subject);
+        }
+        let changes = admin
+            .last_survey()
+            .map(|survey| self.alarms.update(&survey));
+        for event in changes.into_iter().flatten() {
+            let queue = self.queued.entry(event.subject.clone()).or_default();
+            queue.push_back(event);
+            queue.drain(..queue.len().saturating_sub(QUEUED_MAX));
+        }
+        let idle = self
+            .queued
+            .iter_mut()
+            .filter(|(subject, _)| !self.busy.contains(*subject));
+        let mut events: Vec<Event> = idle.filter_map(|(_, queue)| queue.pop_front()).collect();
+        self.queued.retain(|_, queue| !queue.is_empty());
+
+        let (registry, now_ms) = (context.handle.registry(), context.now_ms());
+        for rollout in registry
+            .rollouts()
+            .open()
+            .chain(registry.rollouts().closed())
+        {
+            let mut notifications = rollout.notifications.iter();
+            if let Some(next) =
+                notifications.find(|notification| now_ms < notification.at_ms + AGE_MS_MAX)
+                && !self.busy.contains(&event::subject_of(rollout))
+            {
+                events.push(Event::of_rollout(
+                    context.handle.cluster_id(),
+                    &registry,
+                    rollout,
+                    next,
+                ));
+            }
+        }
+        events
+    }
+}
+
+/// Sends an event until it is received or too old. Returns its subject.
+async fn deliver(context: Context, sender: Sender, event: Event) -> String {
+    let mut pause = PAUSE_MIN;
+    while let Err(error) = sender.send(&event.id, &event.body).await {
+        if context.now_ms() >= event.at_ms + AGE_MS_MAX {
+            warn!(id = event.id, %error, "the webhook has failed for an hour: this event is lost");
+            break;
+        }
+        warn!(id = event.id, %error, "the webhook failed: the event is sent again");
+        sleep(pause).await;
+        pause = PAUSE_MAX.min(pause * 2);
+    }
+    if let Some(confirmation) = event.confirmation
+        && let Err(error) = context
+            .handle
+            .propose(Command::ConfirmNotification(confirmation))
+            .await
+    {
+        debug!(id = event.id, %error, "the event is not confirmed, so it is sent again");
+        sleep(PAUSE_MAX).await;
+    }
+    event.subject
+}
