@@ -486,3 +486,28 @@ async fn calls_that_xds_clients_report_are_counted_with_the_others() {
     )
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_wait_for_the_callers_of_a_replica_that_was_just_removed() {
+    let cluster = Cluster::start(3).await;
+    cluster.register(1, "catalog", "v1", "a").await;
+    let operator = cluster.operator_of(1).with_deadline(PATIENCE);
+    operator.transfer_leadership(Some(1)).await.expect("leads");
+    let mut callers = Vec::new();
+    for replica in [1, 3] {
+        let mut caller = Ads::open(cluster.xds_address(replica)).await;
+        caller.begin("catalog/v1").await;
+        callers.push(caller);
+    }
+    let kept = async || callers_file::read(&cluster.data_dir(1));
+    eventually("replica 1 to know both callers", kept, |losses| {
+        let mut counts = losses.iter().flat_map(|loss| loss.expected.iter());
+        counts.any(|(_, _, count)| count == 2)
+    })
+    .await;
+
+    operator.remove_replica(3, false).await.expect("removed");
+    let mut acks = operator.acks(&["catalog".to_owned()], 1);
+    let first = acks.next().await.expect("no error").expect("open");
+    assert!(!first.complete || first.callers == 2, "{first:?}");
+}

@@ -89,7 +89,12 @@ impl AckCollector {
             let request = request.clone();
             async move { client.acks(request).await }
         };
-        self.peers.ask_all(ASK_TIMEOUT, call).await
+        let mut removed = self.poller.running_peers();
+        let mut answers = self.peers.ask_all(ASK_TIMEOUT, call).await;
+        // A removed replica is not asked, and only the next poll records its callers as lost.
+        removed.retain(|replica| answers.iter().all(|(asked, _)| asked != replica));
+        answers.extend(removed.into_iter().map(|replica| (replica, None)));
+        answers
     }
 
     fn merge(&self, own: AcksResponse, answers: Vec<(u64, Option<AcksResponse>)>) -> ClusterAcks {

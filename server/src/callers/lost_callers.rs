@@ -231,6 +231,12 @@ impl LostCallers {
         sum
     }
 
+    /// The other replicas that answered the last poll.
+    pub fn running_peers(&self) -> Vec<u64> {
+        let running = self.running.keys().copied();
+        running.filter(|replica| *replica != self.own).collect()
+    }
+
     /// The losses that are not over.
     pub fn losses(&self, now: Duration) -> Vec<Loss> {
         let outages = self

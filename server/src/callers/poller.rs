@@ -178,6 +178,11 @@ impl Poller {
         members
     }
 
+    /// The other replicas that answered the last poll.
+    pub fn running_peers(&self) -> Vec<u64> {
+        self.lost().running_peers()
+    }
+
     /// The losses that this replica knows.
     pub fn losses(&self) -> Vec<Loss> {
         self.lost().losses(self.now())
