@@ -76,7 +76,16 @@ fn release_that_crashes_its_caller_does_not_ship() {
 #[test]
 fn release_that_overloads_a_shared_database_steps_back_and_is_held() {
     let (releases, _caller) = serving(&["v1", "v2"]);
-    releases.expect(0, &format!("{START} --steps 25%,50% --bake 1m"));
+    releases.expect(
+        0,
+        &format!("{START} --steps 25%,50% --bake 1m --pause-at 25%"),
+    );
+    // The history may not have the first calls yet. Then these give the usual figures.
+    until(&releases, |rollout| {
+        let calls = rollout["targets"][0]["analysis"]["control_calls"].as_u64();
+        rollout["state"] == "paused" && calls > Some(300)
+    });
+    releases.expect(0, "rollout resume catalog");
     let mut is_overloaded = false;
     until(&releases, |rollout| {
         if is_overloaded != (rollout["step"] == 1) {

@@ -97,7 +97,9 @@ impl Check for Service {
         };
         self.window
             .push([canary, control, Summary::new(lost, None)]);
-        if self.state.usual.is_none() {
+        // From the bake on, harm that the canary does to the control would count as usual.
+        let is_early = context.step.index < context.plan.bake_step().max(1);
+        if self.state.usual.is_none() && is_early {
             // Nothing is excused here, as in the minutes before the rollout.
             let load = &interval.control.load;
             let all = Summary::new(Fault::Failure.rate(load), load.mean_latency());
@@ -117,7 +119,8 @@ impl Check for Service {
     fn assess(&mut self, context: &Context<'_>) -> Assessment {
         let Some(usual) = self.state.usual else {
             let message = format!(
-                "the usual figures are not known: the control had fewer than {USUAL_CALLS_MIN} calls"
+                "the usual figures are not known: the control had fewer than {USUAL_CALLS_MIN} calls \
+                 before the bake"
             );
             return Assessment::new((Answer::NotJudged, message), Vec::new());
         };
