@@ -14,6 +14,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::Code;
 use tower::{BoxError, Layer, ServiceExt};
+use trimtab_client::explain::ConnectionState;
 use trimtab_client::layer::ResolveLayer;
 use trimtab_client::{BalancerBuilder, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -141,7 +142,23 @@ async fn unimplemented_is_a_client_error_and_no_failure() {
 async fn failed_attempt_counts_and_its_retry_in_another_group_does_not() {
     let releases = Releases::start().await;
     releases.v2.set_behaviour(Behaviour::Fails(Code::Internal));
-    let catalog = releases.catalog(|builder| builder.idempotent(true)).await;
+    let balancer = releases
+        .client
+        .service("catalog")
+        .idempotent(true)
+        .await
+        .unwrap();
+    // Before that, a retry can go to v2 again.
+    eventually(
+        "both connections",
+        async || balancer.explain(),
+        |explained| {
+            let mut instances = explained.groups.iter().flat_map(|group| &group.instances);
+            instances.all(|instance| instance.connection == Some(ConnectionState::Connected))
+        },
+    )
+    .await;
+    let catalog = CatalogClient::new(balancer);
     for item_id in 0..40 {
         get(&catalog, item_id).await.unwrap();
     }
