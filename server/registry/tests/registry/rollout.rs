@@ -54,7 +54,10 @@ pub(crate) fn decided(registry: &Registry, of: &str, to: Move) -> MoveRollout {
         id: rollout.map(|rollout| rollout.id).unwrap_or_default(),
         from: rollout.map(|rollout| rollout.revision).unwrap_or_default(),
         to,
-        finding: Finding::new(Cause::Check, "a reason"),
+        finding: match to {
+            Move::Advance => Finding::new(Cause::None, "a verdict"),
+            _ => Finding::new(Cause::Check, "a reason"),
+        },
         checkpoint: vec![1, 2, 3].into(),
         at_ms: 1_700_000_060_000,
     }
