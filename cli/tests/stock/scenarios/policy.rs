@@ -108,6 +108,8 @@ pub(crate) fn balancing(installs: &Installs, directory: &Path) {
         Cell::cannot("uses round robin")
     });
 
+    // A zone with fewer instances than the others would pass some calls on.
+    (stage.instances).start(&stage.console, "v1", "a-3", &["--zone", "a"]);
     set(&stage, "--prefer-zone on --balancing round-robin");
     zones(&probes);
 }
@@ -153,7 +155,7 @@ pub(crate) fn ramps(installs: &Installs, directory: &Path) {
 
 fn zones(probes: &[Probe]) {
     table::row("prefer-zone: calls in the own zone", probes, |probe| {
-        let is_local = |call: &Call| is_by(call, "a-1") || is_by(call, "a-2");
+        let is_local = |call: &Call| ["a-1", "a-2", "a-3"].iter().any(|id| is_by(call, id));
         // A client may send its ack shortly before it applies a change.
         wait_until("local calls", || {
             (count(probe, 5, is_local) == 5).then_some(())
