@@ -96,7 +96,11 @@ impl Ads {
 
     /// Requests all resources that a client needs to call `group`.
     async fn begin(&mut self, group: &str) {
-        self.take(Type::Listener, "catalog").await;
+        let listener = self.take(Type::Listener, "catalog").await;
+        // A follower may not have applied the first registration yet.
+        if listener.resources.is_empty() {
+            self.take(Type::Listener, "catalog").await;
+        }
         self.ask(request(Type::Route, "catalog")).await;
         self.take(Type::Route, "catalog").await;
         for kind in [Type::Cluster, Type::Endpoints] {
