@@ -83,6 +83,9 @@ impl Controller {
                 services.extend(canaries.map(|canary| canary.service.clone()));
             }
         }
+        // A shipped rollout and its successor have the same service. Its calls must count once.
+        services.sort_unstable();
+        services.dedup();
         services
     }
 

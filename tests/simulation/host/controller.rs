@@ -100,10 +100,7 @@ impl Host {
     /// Handles the answer of a replica to a poll.
     pub(super) fn polled(&mut self, id: u64, replica: u64, totals: LoadResponse) {
         let polling = self.rollouts.polling.as_mut();
-        // The network can duplicate a packet, but an RPC has one response.
-        let is_awaited =
-            |polling: &&mut Polling| polling.id == id && polling.waits_for.contains(&replica);
-        let Some(polling) = polling.filter(is_awaited) else {
+        let Some(polling) = polling.filter(|polling| polling.id == id) else {
             return;
         };
         let is_planted = self.setup.planted == Some(Planted::IntervalCountsTwice);
