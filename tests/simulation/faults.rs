@@ -38,7 +38,11 @@ impl World {
         if self.healed {
             return Ok(());
         }
-        let next = self.now + self.chance.between(50, 1_200);
+        let mut next = self.now + self.chance.between(50, 1_200);
+        // A step back needs one leader for 12 seconds.
+        if self.ledger.rollouts.has_incidents && self.chance.per_mille(150) {
+            next += 14_000;
+        }
         self.at(next, Event::Fault);
         // This happens more often than other failures, because only several failed calls in a row
         // have an effect.

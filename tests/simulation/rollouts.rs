@@ -10,6 +10,7 @@ use trimtab_load::load::Load;
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rollout::Move;
 use trimtab_registry::route::WHOLE;
 use trimtab_server::load::reports::Subject;
 
@@ -117,7 +118,9 @@ impl World {
         }
         self.ledger.rollouts.decided(term, &command);
         let mut delay = 1;
-        if !self.healed && self.chance.per_mille(300) {
+        // An incident causes many checkpoints. No leader would last until its step back.
+        let is_spared = self.ledger.rollouts.has_incidents && command.to == Move::Stay;
+        if !self.healed && !is_spared && self.chance.per_mille(300) {
             let successor = replica % self.replicas() + 1;
             self.ask_itself(replica, 0, Request::Transfer(successor));
             delay = self.chance.between(1, 300);
