@@ -75,7 +75,7 @@ impl Series {
         first.map_or(&self.totals, |(_, totals)| totals)
     }
 
-    /// Whether it had a call within [`MARK_INTERVAL`].
+    /// Whether it had a call in the last five minutes.
     pub fn is_active(&self, now: Duration) -> bool {
         (self.last_call).is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
     }
