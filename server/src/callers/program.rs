@@ -77,9 +77,10 @@ impl Program {
     }
 
     /// Whether a route must name a cluster before another route sends calls to it. grpc-go before
-    /// 1.86 uses a route before its balancer knows the clusters, and fails these calls.
+    /// 1.86 uses a route before its balancer knows the clusters, and fails these calls. So does
+    /// grpc-java 1.68, but not 1.86.
     pub fn needs_announcement(self) -> bool {
-        self.family == Family::GrpcGo && self.version < (1, 86)
+        matches!(self.family, Family::GrpcGo | Family::GrpcJava) && self.version < (1, 86)
     }
 
     /// Whether this is an xDS client with the feature.
