@@ -17,7 +17,7 @@ use trimtab_client_core::balance::pick_endpoint::GroupChoice;
 use trimtab_client_core::sticky::Affinity;
 
 use crate::call::attempt::{Attempts, Event, Failure};
-use crate::call::classify::{correct_late_status, is_grpc, outcome_of_end, outcome_of_head};
+use crate::call::classify::{correct_late_status, is_grpc};
 pub use crate::call::deadline::Deadline;
 use crate::call::deadline::Limit;
 use crate::call::request_body::RequestBody;
@@ -110,6 +110,8 @@ pub(crate) struct Call {
     /// Whether the last attempt was not sent. The next attempt then needs no budget.
     is_transparent: bool,
     last_failure: Option<LastFailure>,
+    /// The endpoint of the last attempt, if that has failed without a response.
+    failed_at: Option<Arc<Endpoint>>,
     /// The last field, so that the attempts end before the last load report.
     channel: Arc<ServiceChannel>,
 }
@@ -146,6 +148,7 @@ pub(crate) fn call(
         next_attempt: None,
         is_transparent: false,
         last_failure: None,
+        failed_at: None,
     });
     async { call.run().await.map_err(Status::from) }.instrument(span)
 }
@@ -177,8 +180,10 @@ impl Call {
                         return Ok(self.commit(in_flight, response));
                     }
                     let (status, headers) = (response.status(), response.headers());
-                    let outcome = outcome_of_head(status, headers, self.limit);
+                    let (status, outcome) = classify::of_head(status, headers, self.limit);
+                    in_flight.call.status = status;
                     in_flight.set_outcome(outcome.unwrap_or(Outcome::Failure));
+                    in_flight.call.is_retried = !self.attempts.is_empty();
                     let endpoint = Arc::clone(in_flight.endpoint());
                     let response = Box::new((in_flight, response));
                     self.last_failure = Some(LastFailure::Response(response));
@@ -219,6 +224,7 @@ impl Call {
         self.is_transparent = false;
         match self.send(&mut in_flight) {
             Some(response) => {
+                self.count_retry();
                 let timeout = self.options.retry.attempt_timeout;
                 let timeout = timeout.filter(|_| self.options.idempotent);
                 self.attempts
@@ -229,6 +235,16 @@ impl Call {
                 let failure = Failure::new(Outcome::NotSent, "it has no connection");
                 self.attempt_failed(in_flight, failure);
             }
+        }
+    }
+
+    /// Notes that the last failure has not ended the request.
+    fn count_retry(&mut self) {
+        if let Some(endpoint) = self.failed_at.take() {
+            endpoint.call_retried();
+        }
+        if let Some(LastFailure::Response(failed)) = &mut self.last_failure {
+            failed.0.call.is_retried = true;
         }
     }
 
@@ -254,6 +270,13 @@ impl Call {
             self.body.restore(unsent);
         }
         in_flight.end(failure.outcome);
+        if matches!(failure.outcome, Outcome::Failure | Outcome::ConnectionLost) {
+            if self.attempts.is_empty() {
+                self.failed_at = Some(Arc::clone(&endpoint));
+            } else {
+                endpoint.call_retried();
+            }
+        }
         if failure.outcome != Outcome::NotSent {
             return self.schedule_retry(endpoint);
         }
@@ -350,8 +373,12 @@ impl Call {
     }
 
     fn fail(mut self: Box<Self>) -> Result<Response<Body>, Error> {
-        if self.started == 0 && self.channel.follows_weights(Some(&self.head)) {
-            self.channel.subscription().loads().call_refused();
+        if self.started == 0 {
+            let rule_group = self.channel.rule_group(Some(&self.head));
+            self.channel
+                .subscription()
+                .loads()
+                .call_refused(rule_group.as_ref());
         }
         match self.last_failure.take() {
             Some(LastFailure::Response(response)) => {
@@ -382,10 +409,12 @@ impl Call {
         });
         let is_grpc = is_grpc(&head.headers);
         let is_whole = incoming.is_end_stream();
-        let outcome = outcome_of_head(head.status, &head.headers, self.limit)
+        let (status, outcome) = classify::of_head(head.status, &head.headers, self.limit);
+        (in_flight.call.status, in_flight.call.is_retried) = (status, false);
+        let outcome = outcome
             // The response comes from a server of another protocol.
             .or((self.is_grpc && !is_grpc).then_some(Outcome::Failure))
-            .or_else(|| is_whole.then(|| outcome_of_end(None, is_grpc, self.limit)));
+            .or_else(|| is_whole.then(|| classify::of_end(status, None, is_grpc, self.limit).1));
         correct_late_status(&mut head.headers, self.limit);
         in_flight.response_started(outcome);
         let channel = Arc::clone(&self.channel);

@@ -10,7 +10,7 @@ mod yielding_stream;
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::Request;
+use http::{Request, request};
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::pick_endpoint::PickContext;
@@ -30,7 +30,7 @@ pub(crate) struct InFlight {
     endpoint: Arc<Endpoint>,
     context: PickContext,
     outcome: Outcome,
-    call: OpenCall,
+    pub(crate) call: OpenCall,
     /// The HTTP/2 stream of the call. It is in use until the call has ended.
     stream: Option<StreamPermit>,
 }
@@ -38,11 +38,17 @@ pub(crate) struct InFlight {
 impl InFlight {
     pub(crate) fn start(
         endpoint: Arc<Endpoint>,
+        request: Option<&request::Parts>,
         context: PickContext,
         stream: Option<StreamPermit>,
     ) -> Self {
         Self {
-            call: endpoint.call_started(context.follows_weights, context.started),
+            call: endpoint.call_started(
+                request,
+                context.bucket,
+                context.follows_weights,
+                context.started,
+            ),
             endpoint,
             context,
             outcome: Outcome::Abandoned,

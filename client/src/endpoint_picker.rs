@@ -9,6 +9,7 @@ use http::request;
 use tokio::time::Instant;
 use trimtab_client_core::balance::endpoint::Connection as _;
 use trimtab_client_core::explain::Explanation;
+use trimtab_client_core::load_report::OpenCall;
 use trimtab_client_core::sticky::{Affinity, Bucket, StickyKey};
 
 use crate::call::CallOptions;
@@ -209,6 +210,10 @@ impl PickedEndpoint {
         self.in_flight.response_started(outcome);
         let outcome = outcome.unwrap_or(Outcome::Success);
         self.in_flight.set_outcome(outcome);
+    }
+
+    pub(crate) fn call(&mut self) -> &mut OpenCall {
+        &mut self.in_flight.call
     }
 
     pub(crate) fn end(self, outcome: Outcome) {

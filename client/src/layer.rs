@@ -30,8 +30,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use bytes::Buf as _;
 use http::uri::Scheme;
-use http::{Request, Response, StatusCode, Uri};
+use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tower::{BoxError, Layer, Service};
@@ -39,7 +40,7 @@ use trimtab_client_core::sticky::Affinity;
 
 use crate::balancer::BalancerBuilder;
 use crate::call::PickInfo;
-use crate::call::classify::{is_grpc, outcome_of_end, outcome_of_error, outcome_of_head};
+use crate::call::classify::{self, is_grpc, outcome_of_error};
 use crate::client::Client;
 use crate::endpoint::Outcome;
 use crate::endpoint_picker::{EndpointPicker, PickedEndpoint};
@@ -254,8 +255,9 @@ fn at(uri: Uri, endpoint: &PickedEndpoint) -> Result<Uri, BoxError> {
 impl<B: Body> ResponseBody<B> {
     fn wrap(response: Response<B>, mut endpoint: Option<PickedEndpoint>) -> Response<Self> {
         let (head, inner) = response.into_parts();
-        let outcome = outcome_of_head(head.status, &head.headers, None);
+        let (status, outcome) = classify::of_head(head.status, &head.headers, None);
         if let Some(endpoint) = &mut endpoint {
+            endpoint.call().status = status;
             endpoint.response_started(outcome);
         }
         let mut body = Self {
@@ -266,9 +268,19 @@ impl<B: Body> ResponseBody<B> {
             is_upgrade: head.status == StatusCode::SWITCHING_PROTOCOLS,
         };
         if body.inner.is_end_stream() {
-            body.end(outcome_of_end(None, body.is_grpc, None));
+            body.complete(None);
         }
         Response::from_parts(head, body)
+    }
+
+    fn complete(&mut self, trailers: Option<&HeaderMap>) {
+        if let Some(call) = self.endpoint.as_mut().map(PickedEndpoint::call) {
+            let (status, outcome) = classify::of_end(call.status, trailers, self.is_grpc, None);
+            if self.outcome.is_none() {
+                call.status = status;
+            }
+            self.end(outcome);
+        }
     }
 
     /// Ends the request, unless it continues on an upgraded connection.
@@ -288,11 +300,14 @@ impl<B: Body> Body for ResponseBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let frame = ready!(self.inner.as_mut().poll_frame(cx));
-        let is_grpc = self.is_grpc;
+        if let (Some(Ok(frame)), Some(endpoint)) = (&frame, &mut self.endpoint) {
+            endpoint.call().response_bytes +=
+                frame.data_ref().map_or(0, |data| data.remaining() as u64);
+        }
         match &frame {
             Some(Ok(frame)) if frame.is_data() && !self.inner.is_end_stream() => {}
-            Some(Ok(frame)) => self.end(outcome_of_end(frame.trailers_ref(), is_grpc, None)),
-            None => self.end(outcome_of_end(None, is_grpc, None)),
+            Some(Ok(frame)) => self.complete(frame.trailers_ref()),
+            None => self.complete(None),
             Some(Err(_)) => self.end(Outcome::ConnectionLost),
         }
         Poll::Ready(frame)

@@ -198,12 +198,9 @@ impl ServiceChannel {
         picker.count_if_unreachable(request, affinity, Instant::now);
     }
 
-    /// Whether no rule routes this call now. Only such calls count as failures of the whole
-    /// service if they find no instance.
-    pub(crate) fn follows_weights(&self, request: Option<&request::Parts>) -> bool {
-        let picker = self.shared.picker.load();
-        let (_, rule) = picker.for_request(request);
-        rule.is_none()
+    /// The group to which a rule sends this call now.
+    pub(crate) fn rule_group(&self, request: Option<&request::Parts>) -> Option<Arc<str>> {
+        self.shared.picker.load().rule_group(request?)
     }
 
     /// Picks an endpoint for one attempt of a call. `choice` and `tried` come from its earlier
@@ -227,8 +224,10 @@ impl ServiceChannel {
         if let Some(in_flight) = self.shared.try_pick(&mut choice, tried, request, affinity) {
             return Ok(in_flight);
         }
-        let counts = tried.is_empty() && self.follows_weights(request);
-        let waiting = self.subscription.loads().wait(counts);
+        let waiting = self
+            .subscription
+            .loads()
+            .wait(tried.is_empty(), self.rule_group(request));
         let Ok(_permit) = self.shared.waiting.try_acquire() else {
             return Err(self.shared.no_instance(request));
         };
@@ -317,7 +316,12 @@ impl Shared {
                     }
                 },
             };
-            return Some(InFlight::start(Arc::clone(endpoint), pick_context, stream));
+            return Some(InFlight::start(
+                Arc::clone(endpoint),
+                request,
+                pick_context,
+                stream,
+            ));
         }
     }
 

@@ -73,6 +73,7 @@ impl Latencies {
     }
 
     /// Adds another histogram.
+    #[inline]
     pub fn add(&mut self, other: &Self) {
         for (count, more) in self.0.iter_mut().zip(&other.0) {
             *count = count.saturating_add(*more);

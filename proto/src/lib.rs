@@ -10,6 +10,7 @@ mod getters;
 mod rule;
 mod status;
 
+pub mod calls;
 pub mod digest;
 pub mod duration;
 #[cfg(feature = "grpc")]

@@ -157,6 +157,7 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
             client_errors: 0,
             by_rule: false,
             calls: 0,
+            redirects: 0,
         });
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");

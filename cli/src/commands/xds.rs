@@ -124,7 +124,7 @@ pub(crate) async fn run(
         }
         Reader::Envoy => {
             tls.as_ref().map(Files::write_secrets).transpose()?;
-            envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)
+            envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)?
         }
     };
     for service in args.services.iter().filter(|_| args.reader == Reader::Grpc) {

@@ -28,9 +28,10 @@ ROOTS = {
         "envoy.extensions.upstreams.http.v3.http_protocol_options_pb2",
         "HttpProtocolOptions",
     ),
-    "trimtab.xds.v1.HeaderMutationFilter": (
-        "envoy.extensions.filters.http.header_mutation.v3.header_mutation_pb2",
-        "HeaderMutation",
+    "trimtab.xds.v1.TypedStruct": ("xds.type.v3.typed_struct_pb2", "TypedStruct"),
+    "trimtab.xds.v1.ExportMetricsServiceRequest": (
+        "opentelemetry.proto.collector.metrics.v1.metrics_service_pb2",
+        "ExportMetricsServiceRequest",
     ),
     "trimtab.xds.v1.LuaPerRoute": ("envoy.extensions.filters.http.lua.v3.lua_pb2", "LuaPerRoute"),
     "trimtab.xds.v1.PreviousPrioritiesConfig": (

@@ -12,6 +12,7 @@ use crate::load_report::waits::Usual;
 use crate::metrics::GroupMetrics;
 
 mod group_load;
+mod methods;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -32,7 +33,10 @@ type Groups = BTreeMap<(Arc<str>, bool), Arc<GroupLoad>>;
 /// A call that waits for its first instance. If it is dropped without an instance, it counts as an
 /// error.
 #[derive(Debug)]
-pub struct WaitingCall<'a>(Option<&'a Loads>);
+pub struct WaitingCall<'a> {
+    loads: Option<&'a Loads>,
+    rule_group: Option<Arc<str>>,
+}
 
 // === impl Loads ===
 
@@ -56,15 +60,22 @@ impl Loads {
         self.counts_instances.store(counts, Ordering::Relaxed);
     }
 
-    /// Records that a call waits for an instance. `counts`: the call follows the weights, and was
-    /// not sent to any instance before.
-    pub fn wait(&self, counts: bool) -> WaitingCall<'_> {
-        WaitingCall(counts.then_some(self))
+    /// Records that a call waits for an instance. `counts`: it was not sent to any instance before.
+    /// `rule_group` is set if a rule routes it.
+    pub fn wait(&self, counts: bool, rule_group: Option<Arc<str>>) -> WaitingCall<'_> {
+        WaitingCall {
+            loads: counts.then_some(self),
+            rule_group,
+        }
     }
 
-    /// Records a call that no instance accepted.
-    pub fn call_refused(&self) {
-        self.no_instance.fetch_add(1, Ordering::Relaxed);
+    /// Records a call that no instance accepted. If a rule routed it, it counts for that group.
+    pub fn call_refused(&self, rule_group: Option<&Arc<str>>) {
+        if let Some(group) = rule_group {
+            self.by_rule(group).call_refused();
+        } else {
+            self.no_instance.fetch_add(1, Ordering::Relaxed);
+        }
     }
 
     /// The counts of a group, shared by its endpoints.
@@ -121,7 +132,7 @@ impl Loads {
                 calls,
                 errors: Errors {
                     failed: calls,
-                    client: 0,
+                    ..Errors::default()
                 },
                 ..Counts::default()
             },
@@ -146,14 +157,14 @@ fn in_flight(groups: &Groups, group: &Arc<str>) -> u32 {
 impl WaitingCall<'_> {
     /// Call it when the call has an instance.
     pub fn found(mut self) {
-        self.0 = None;
+        self.loads = None;
     }
 }
 
 impl Drop for WaitingCall<'_> {
     fn drop(&mut self) {
-        if let Some(loads) = self.0 {
-            loads.call_refused();
+        if let Some(loads) = self.loads {
+            loads.call_refused(self.rule_group.as_ref());
         }
     }
 }

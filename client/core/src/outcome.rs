@@ -15,6 +15,7 @@
 //! | `NotSent` | nothing | nothing |
 //!
 //! A call that is given up is a failed call if it waited far longer than usual for its response.
+//! Otherwise it is reported as cancelled.
 
 /// How an attempt of a call ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

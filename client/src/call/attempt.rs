@@ -13,6 +13,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::body::Body;
 use tracing::Span;
 use tracing::field::Empty;
+use trimtab_proto::calls::Status;
 
 use crate::call::classify::outcome_of_error;
 use crate::call::status_details::drop_unreadable;
@@ -106,6 +107,7 @@ impl Attempts {
                     if timeout.is_none_or(|timeout| timeout.as_mut().poll(cx).is_pending()) {
                         continue;
                     }
+                    attempt.in_flight.call.status = Status::TIMEOUT;
                     let reason = "no response within the attempt timeout";
                     Err(Failure::new(Outcome::Failure, reason))
                 }
@@ -130,7 +132,8 @@ impl Attempts {
 
     /// Ends all attempts, because another attempt got its response.
     pub(crate) fn supersede(&mut self, winner: &InFlight) {
-        for Attempt { in_flight, .. } in self.0.drain(..) {
+        for Attempt { mut in_flight, .. } in self.0.drain(..) {
+            in_flight.call.is_retried = true;
             let had_more_time = in_flight.context().started < winner.context().started;
             in_flight.end(if had_more_time {
                 Outcome::Overtaken
@@ -144,8 +147,12 @@ impl Attempts {
     /// endpoint of the oldest attempt, and returns that endpoint.
     pub(crate) fn deadline_exceeded(&mut self) -> Option<Arc<Endpoint>> {
         let mut attempts = self.0.drain(..).map(|attempt| attempt.in_flight);
-        let oldest = attempts.next()?;
-        attempts.for_each(|in_flight| in_flight.end(Outcome::Abandoned));
+        let mut oldest = attempts.next()?;
+        oldest.call.status = Status::TIMEOUT;
+        for mut hedge in attempts {
+            hedge.call.is_retried = true;
+            hedge.end(Outcome::Abandoned);
+        }
         let endpoint = Arc::clone(oldest.endpoint());
         oldest.end(Outcome::Failure);
         Some(endpoint)

@@ -7,6 +7,7 @@ use std::error::Error;
 use h2::Reason;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tonic::Code;
+use trimtab_proto::calls::{self, Status};
 
 use crate::call::deadline::Limit;
 use crate::endpoint::Outcome;
@@ -14,39 +15,22 @@ use crate::endpoint::Outcome;
 /// The header or trailer that has the gRPC status.
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// The outcome of a call that ended with this gRPC status.
-fn outcome_of_code(code: Code, limit: Option<Limit>) -> Outcome {
-    match code {
-        Code::Ok => Outcome::Success,
+/// Converts the gRPC status in headers or trailers.
+fn grpc_status(headers: &HeaderMap, limit: Option<Limit>) -> Option<Status> {
+    Some(match grpc_code(headers)? {
         // Some servers, for example tonic's, return this code when the deadline is exceeded.
-        Code::Cancelled if limit.is_some_and(|limit| limit.is_reached()) => Outcome::Failure,
-        Code::Unknown
-        | Code::DeadlineExceeded
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss => Outcome::Failure,
-        // The limit may apply only to this caller.
-        Code::ResourceExhausted => Outcome::Overloaded,
-        Code::Cancelled
-        | Code::InvalidArgument
-        | Code::NotFound
-        | Code::AlreadyExists
-        | Code::PermissionDenied
-        | Code::FailedPrecondition
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Unimplemented
-        | Code::Unauthenticated => Outcome::ClientError,
-    }
+        Code::Cancelled if limit.is_some_and(|limit| limit.is_reached()) => Status::TIMEOUT,
+        code => Status::grpc(code as u16),
+    })
 }
 
-/// The outcome of a call with this HTTP status. `None`: the end of the body decides.
-fn outcome_of_status(status: StatusCode) -> Option<Outcome> {
-    match status.as_u16() {
-        ..400 => None,
-        429 => Some(Outcome::Overloaded),
-        400..500 => Some(Outcome::ClientError),
-        500.. => Some(Outcome::Failure),
+fn outcome_of(status: Status) -> Outcome {
+    match status.outcome() {
+        _ if status.is_overload() => Outcome::Overloaded,
+        calls::Outcome::Success | calls::Outcome::Redirect => Outcome::Success,
+        calls::Outcome::ClientError => Outcome::ClientError,
+        calls::Outcome::Failure => Outcome::Failure,
+        calls::Outcome::Cancelled => Outcome::Cancelled,
     }
 }
 
@@ -79,28 +63,28 @@ pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     rest.is_some_and(|rest| !rest.starts_with(b"-web"))
 }
 
-/// Returns the outcome of a call, if the head of its response is enough to know it.
-pub(crate) fn outcome_of_head(
-    status: StatusCode,
+/// Returns the status in the head of a response, and the outcome if the head decides it.
+pub(crate) fn of_head(
+    code: StatusCode,
     headers: &HeaderMap,
     limit: Option<Limit>,
-) -> Option<Outcome> {
-    let code = grpc_code(headers).filter(|_| !status.is_server_error());
-    let of_code = code.map(|code| outcome_of_code(code, limit));
-    of_code.or_else(|| outcome_of_status(status))
+) -> (Status, Option<Outcome>) {
+    let of_grpc = grpc_status(headers, limit).filter(|_| !code.is_server_error());
+    let status = of_grpc.unwrap_or_else(|| Status::http(code.as_u16()));
+    let is_final = of_grpc.is_some() || code.as_u16() >= 400;
+    (status, is_final.then(|| outcome_of(status)))
 }
 
-/// The outcome of a call whose response is complete, if its head did not decide it.
-pub(crate) fn outcome_of_end(
+/// The status and the outcome of a complete response, if its `head` did not decide them.
+pub(crate) fn of_end(
+    head: Status,
     trailers: Option<&HeaderMap>,
     is_grpc: bool,
     limit: Option<Limit>,
-) -> Outcome {
-    match trailers.and_then(grpc_code) {
-        Some(code) => outcome_of_code(code, limit),
-        None if is_grpc => Outcome::Failure,
-        None => Outcome::Success,
-    }
+) -> (Status, Outcome) {
+    let status = trailers.and_then(|trailers| grpc_status(trailers, limit));
+    let status = status.unwrap_or(if is_grpc { Status::BROKEN } else { head });
+    (status, outcome_of(status))
 }
 
 /// The outcome of a call that ended with this error.
@@ -162,14 +146,14 @@ mod tests {
             (200, Some(Code::Unimplemented), Some(Outcome::ClientError)),
         ] {
             let response = answer(status, code);
-            let outcome = outcome_of_head(response.status(), response.headers(), None);
+            let (_, outcome) = of_head(response.status(), response.headers(), None);
             assert_eq!(outcome, expected, "{status} {code:?}");
         }
     }
 
     #[test]
     fn grpc_response_without_a_status_is_a_failure() {
-        assert_eq!(outcome_of_end(None, true, None), Outcome::Failure);
-        assert_eq!(outcome_of_end(None, false, None), Outcome::Success);
+        assert_eq!(of_end(Status::OK, None, true, None).1, Outcome::Failure);
+        assert_eq!(of_end(Status::OK, None, false, None).1, Outcome::Success);
     }
 }

@@ -11,8 +11,9 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::Status;
+use trimtab_proto::calls;
 
-use crate::call::classify::{outcome_of_end, outcome_of_error};
+use crate::call::classify::{self, outcome_of_error};
 use crate::call::deadline::Limit;
 use crate::call::status_details::drop_unreadable;
 use crate::endpoint::{Connection, InFlight, Outcome};
@@ -73,6 +74,13 @@ impl ResponseBody {
         }
     }
 
+    fn end_with(&mut self, (status, outcome): (calls::Status, Outcome)) {
+        if let (Some(in_flight), None) = (&mut self.in_flight, self.outcome) {
+            in_flight.call.status = status;
+        }
+        self.end(outcome);
+    }
+
     /// The address of the instance. Empty after the call has ended.
     fn address(&self) -> String {
         let endpoint = self.in_flight.as_ref().map(InFlight::endpoint);
@@ -99,7 +107,7 @@ impl ResponseBody {
     }
 
     /// Ends the call. Returns the error for an exceeded deadline.
-    fn late(&mut self, outcome: Outcome) -> Status {
+    fn late(&mut self, end: (calls::Status, Outcome)) -> Status {
         let (address, service) = (self.address(), self.channel.service());
         let error = Error::Deadline {
             waiting_for: format!("the rest of the response of {service} at {address}"),
@@ -108,7 +116,7 @@ impl ResponseBody {
                 .take()
                 .map_or_else(Default::default, |limit| limit.after),
         };
-        self.end(outcome);
+        self.end_with(end);
         error.into()
     }
 
@@ -137,17 +145,29 @@ impl Body for ResponseBody {
         let this = &mut *self;
         let polled = Pin::new(&mut this.inner).poll_frame(cx);
         if this.is_late(&polled, cx) {
-            let outcome = match polled {
-                Poll::Pending => Outcome::Failure,
-                Poll::Ready(_) => Outcome::Success,
+            let end = match polled {
+                Poll::Pending => (calls::Status::TIMEOUT, Outcome::Failure),
+                Poll::Ready(_) => (calls::Status::STREAM_CLOSED, Outcome::Success),
             };
-            return Poll::Ready(Some(Err(this.late(outcome))));
+            return Poll::Ready(Some(Err(this.late(end))));
         }
         polled.map(|frame| match frame {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     drop_unreadable(trailers);
-                    this.end(outcome_of_end(Some(trailers), this.is_grpc, this.limit));
+                    if let Some(in_flight) = &this.in_flight {
+                        let head = in_flight.call.status;
+                        this.end_with(classify::of_end(
+                            head,
+                            Some(trailers),
+                            this.is_grpc,
+                            this.limit,
+                        ));
+                    }
+                } else if let Some((data, in_flight)) =
+                    frame.data_ref().zip(this.in_flight.as_mut())
+                {
+                    in_flight.call.response_bytes += data.len() as u64;
                 }
                 Some(Ok(frame))
             }

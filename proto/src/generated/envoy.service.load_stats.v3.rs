@@ -22,7 +22,7 @@ pub struct ClusterStats {
     #[prost(uint64, tag = "3")]
     pub total_dropped_requests: u64,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpstreamLocalityStats {
     #[prost(message, optional, tag = "1")]
     pub locality: ::core::option::Option<Locality>,
@@ -32,17 +32,6 @@ pub struct UpstreamLocalityStats {
     pub total_requests_in_progress: u64,
     #[prost(uint64, tag = "4")]
     pub total_error_requests: u64,
-    #[prost(message, repeated, tag = "5")]
-    pub load_metric_stats: ::prost::alloc::vec::Vec<EndpointLoadMetricStats>,
-    #[prost(uint64, tag = "8")]
-    pub total_issued_requests: u64,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EndpointLoadMetricStats {
-    #[prost(string, tag = "1")]
-    pub metric_name: ::prost::alloc::string::String,
-    #[prost(double, tag = "3")]
-    pub total_metric_value: f64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Locality {

@@ -194,6 +194,8 @@ pub struct LoadRequest {
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "3")]
     pub all_groups: bool,
+    #[prost(enumeration = "TablePeriod", tag = "4")]
+    pub table: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadResponse {
@@ -204,7 +206,7 @@ pub struct LoadResponse {
     #[prost(message, repeated, tag = "3")]
     pub by_name: ::prost::alloc::vec::Vec<LoadTotals>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadTotals {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
@@ -224,6 +226,8 @@ pub struct LoadTotals {
     pub earlier_calls: u64,
     #[prost(uint64, tag = "9")]
     pub earlier_errors: u64,
+    #[prost(message, repeated, tag = "10")]
+    pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodCalls>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallTotals {
@@ -245,6 +249,18 @@ pub struct CallTotals {
     pub ambiguous_errors: u64,
     #[prost(uint64, tag = "9")]
     pub calls_without_status: u64,
+    #[prost(uint64, tag = "10")]
+    pub redirects: u64,
+    #[prost(uint64, tag = "11")]
+    pub cancelled: u64,
+    #[prost(uint64, tag = "12")]
+    pub sticky_calls: u64,
+    #[prost(uint64, tag = "13")]
+    pub fallback_calls: u64,
+    #[prost(uint64, tag = "14")]
+    pub fallback_errors: u64,
+    #[prost(uint64, tag = "15")]
+    pub retried: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutCheckpointsRequest {
@@ -437,6 +453,35 @@ impl LossCause {
             "LOSS_CAUSE_XDS_PORT_CLOSED" => Some(Self::XdsPortClosed),
             "LOSS_CAUSE_SHED" => Some(Self::Shed),
             "LOSS_CAUSE_SHED_XDS" => Some(Self::ShedXds),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TablePeriod {
+    Unspecified = 0,
+    Recent = 1,
+    Total = 2,
+}
+impl TablePeriod {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TABLE_PERIOD_UNSPECIFIED",
+            Self::Recent => "TABLE_PERIOD_RECENT",
+            Self::Total => "TABLE_PERIOD_TOTAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TABLE_PERIOD_UNSPECIFIED" => Some(Self::Unspecified),
+            "TABLE_PERIOD_RECENT" => Some(Self::Recent),
+            "TABLE_PERIOD_TOTAL" => Some(Self::Total),
             _ => None,
         }
     }

@@ -539,9 +539,11 @@ pub struct InstanceErrors {
     pub by_rule: bool,
     #[prost(uint64, tag = "6")]
     pub calls: u64,
+    #[prost(uint64, tag = "7")]
+    pub redirects: u64,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupLoad {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
@@ -567,6 +569,36 @@ pub struct GroupLoad {
     pub unreachable: u64,
     #[prost(bool, tag = "11")]
     pub by_rule: bool,
+    #[prost(message, repeated, tag = "12")]
+    pub methods: ::prost::alloc::vec::Vec<MethodCalls>,
+    #[prost(uint64, tag = "13")]
+    pub fallback_calls: u64,
+    #[prost(uint64, tag = "14")]
+    pub fallback_errors: u64,
+    #[prost(uint64, tag = "15")]
+    pub retried: u64,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MethodCalls {
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub counts: ::prost::alloc::vec::Vec<CallCount>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallCount {
+    #[prost(uint32, tag = "1")]
+    pub status: u32,
+    #[prost(uint32, optional, tag = "2")]
+    pub bucket_set: ::core::option::Option<u32>,
+    #[prost(uint64, tag = "3")]
+    pub calls: u64,
+    #[prost(uint64, tag = "4")]
+    pub latency_micros: u64,
+    #[prost(uint64, tag = "5")]
+    pub response_bytes: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2553,6 +2585,7 @@ pub enum FigureUnit {
     Count = 1,
     Ratio = 2,
     Milliseconds = 3,
+    Bytes = 4,
 }
 impl FigureUnit {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2565,6 +2598,7 @@ impl FigureUnit {
             Self::Count => "FIGURE_UNIT_COUNT",
             Self::Ratio => "FIGURE_UNIT_RATIO",
             Self::Milliseconds => "FIGURE_UNIT_MILLISECONDS",
+            Self::Bytes => "FIGURE_UNIT_BYTES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2574,6 +2608,7 @@ impl FigureUnit {
             "FIGURE_UNIT_COUNT" => Some(Self::Count),
             "FIGURE_UNIT_RATIO" => Some(Self::Ratio),
             "FIGURE_UNIT_MILLISECONDS" => Some(Self::Milliseconds),
+            "FIGURE_UNIT_BYTES" => Some(Self::Bytes),
             _ => None,
         }
     }
@@ -3073,7 +3108,7 @@ pub struct StockCaller {
     pub refusal: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupStatus {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -3137,6 +3172,22 @@ pub struct GroupStatus {
     pub latency_estimate: ::core::option::Option<::prost_types::Duration>,
     #[prost(uint64, tag = "24")]
     pub direct_calls: u64,
+    #[prost(message, repeated, tag = "25")]
+    pub statuses: ::prost::alloc::vec::Vec<MethodStatus>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MethodStatus {
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub status: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub is_failure: bool,
+    #[prost(uint64, tag = "4")]
+    pub calls: u64,
+    #[prost(uint64, tag = "5")]
+    pub method_calls: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

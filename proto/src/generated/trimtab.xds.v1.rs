@@ -35,35 +35,13 @@ pub struct HttpConnectionManager {
     pub rds: ::core::option::Option<Rds>,
     #[prost(message, repeated, tag = "5")]
     pub http_filters: ::prost::alloc::vec::Vec<Filter>,
-    #[prost(message, optional, tag = "8")]
-    pub http_protocol_options: ::core::option::Option<Http1ProtocolOptions>,
-    #[prost(message, optional, tag = "9")]
-    pub http2_protocol_options: ::core::option::Option<Http2ProtocolOptions>,
-    #[prost(message, optional, tag = "14")]
-    pub use_remote_address: ::core::option::Option<bool>,
-    #[prost(bool, tag = "18")]
-    pub proxy_100_continue: bool,
-    #[prost(uint32, tag = "19")]
-    pub xff_num_trusted_hops: u32,
-    #[prost(message, repeated, tag = "23")]
-    pub upgrade_configs: ::prost::alloc::vec::Vec<UpgradeConfig>,
-    #[prost(message, optional, tag = "24")]
-    pub stream_idle_timeout: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "29")]
-    pub max_request_headers_kb: ::core::option::Option<u32>,
-    #[prost(enumeration = "ServerHeaderTransformation", tag = "34")]
-    pub server_header_transformation: i32,
-    #[prost(message, optional, tag = "35")]
-    pub common_http_protocol_options: ::core::option::Option<CommonHttpProtocolOptions>,
-    #[prost(message, optional, tag = "41")]
-    pub request_headers_timeout: ::core::option::Option<::prost_types::Duration>,
-    #[prost(message, optional, tag = "59")]
-    pub stream_flush_timeout: ::core::option::Option<::prost_types::Duration>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpgradeConfig {
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TypedStruct {
     #[prost(string, tag = "1")]
-    pub upgrade_type: ::prost::alloc::string::String,
+    pub type_url: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<::prost_types::Struct>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CommonHttpProtocolOptions {
@@ -74,18 +52,10 @@ pub struct CommonHttpProtocolOptions {
     #[prost(message, optional, tag = "7")]
     pub max_response_headers_kb: ::core::option::Option<u32>,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Http1ProtocolOptions {
-    #[prost(bool, tag = "2")]
-    pub accept_http_10: bool,
-    #[prost(string, tag = "3")]
-    pub default_host_for_http_10: ::prost::alloc::string::String,
     #[prost(bool, tag = "5")]
     pub enable_trailers: bool,
-    #[prost(bool, tag = "10")]
-    pub allow_custom_methods: bool,
-    #[prost(message, repeated, tag = "11")]
-    pub ignore_http_11_upgrade: ::prost::alloc::vec::Vec<StringMatcher>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Http2ProtocolOptions {
@@ -137,10 +107,8 @@ pub struct RouteConfiguration {
     pub name: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub virtual_hosts: ::prost::alloc::vec::Vec<VirtualHost>,
-    #[prost(string, repeated, tag = "5")]
-    pub response_headers_to_remove: ::prost::alloc::vec::Vec<
-        ::prost::alloc::string::String,
-    >,
+    #[prost(string, repeated, tag = "3")]
+    pub internal_only_headers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, repeated, tag = "6")]
     pub request_headers_to_add: ::prost::alloc::vec::Vec<HeaderValueOption>,
     #[prost(bool, tag = "14")]
@@ -192,6 +160,8 @@ pub struct Route {
     pub route: ::core::option::Option<RouteAction>,
     #[prost(message, optional, tag = "7")]
     pub direct_response: ::core::option::Option<DirectResponseAction>,
+    #[prost(string, tag = "14")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DirectResponseAction {
@@ -280,6 +250,8 @@ pub struct RetryPolicy {
     pub retry_on: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub num_retries: ::core::option::Option<u32>,
+    #[prost(message, optional, tag = "3")]
+    pub per_try_timeout: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "4")]
     pub retry_priority: ::core::option::Option<RetryExtension>,
     #[prost(message, repeated, tag = "5")]
@@ -354,10 +326,6 @@ pub struct Cluster {
     pub load_balancing_policy: ::core::option::Option<LoadBalancingPolicy>,
     #[prost(message, optional, tag = "42")]
     pub lrs_server: ::core::option::Option<ConfigSource>,
-    #[prost(string, repeated, tag = "57")]
-    pub lrs_report_endpoint_metrics: ::prost::alloc::vec::Vec<
-        ::prost::alloc::string::String,
-    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RingHashLbConfig {
@@ -461,8 +429,6 @@ pub struct SubjectAltNameMatcher {
 pub struct StringMatcher {
     #[prost(string, tag = "1")]
     pub exact: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "5")]
-    pub safe_regex: ::core::option::Option<RegexMatcher>,
     #[prost(string, tag = "7")]
     pub contains: ::prost::alloc::string::String,
 }
@@ -530,7 +496,7 @@ pub struct Percent {
     #[prost(double, tag = "1")]
     pub value: f64,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HttpProtocolOptions {
     #[prost(message, optional, tag = "1")]
     pub common_http_protocol_options: ::core::option::Option<CommonHttpProtocolOptions>,
@@ -538,35 +504,8 @@ pub struct HttpProtocolOptions {
     pub explicit_http_config: ::core::option::Option<HttpVersions>,
     #[prost(message, optional, tag = "4")]
     pub use_downstream_protocol_config: ::core::option::Option<HttpVersions>,
-    #[prost(message, repeated, tag = "6")]
-    pub http_filters: ::prost::alloc::vec::Vec<Filter>,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HeaderMutationFilter {
-    #[prost(message, optional, tag = "1")]
-    pub mutations: ::core::option::Option<Mutations>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Mutations {
-    #[prost(message, repeated, tag = "2")]
-    pub response_mutations: ::prost::alloc::vec::Vec<HeaderMutation>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct HeaderMutation {
-    #[prost(oneof = "header_mutation::Action", tags = "1, 2")]
-    pub action: ::core::option::Option<header_mutation::Action>,
-}
-/// Nested message and enum types in `HeaderMutation`.
-pub mod header_mutation {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Action {
-        #[prost(string, tag = "1")]
-        Remove(::prost::alloc::string::String),
-        #[prost(message, tag = "2")]
-        Append(super::HeaderValueOption),
-    }
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HttpVersions {
     #[prost(message, optional, tag = "1")]
     pub http_protocol_options: ::core::option::Option<Http1ProtocolOptions>,
@@ -633,31 +572,65 @@ pub struct SocketAddress {
     #[prost(uint32, tag = "3")]
     pub port_value: u32,
 }
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum ServerHeaderTransformation {
-    Overwrite = 0,
-    PassThrough = 2,
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExportMetricsServiceRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub resource_metrics: ::prost::alloc::vec::Vec<ResourceMetrics>,
 }
-impl ServerHeaderTransformation {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Overwrite => "SERVER_HEADER_TRANSFORMATION_OVERWRITE",
-            Self::PassThrough => "SERVER_HEADER_TRANSFORMATION_PASS_THROUGH",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SERVER_HEADER_TRANSFORMATION_OVERWRITE" => Some(Self::Overwrite),
-            "SERVER_HEADER_TRANSFORMATION_PASS_THROUGH" => Some(Self::PassThrough),
-            _ => None,
-        }
-    }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResourceMetrics {
+    #[prost(message, repeated, tag = "2")]
+    pub instrumentation_library_metrics: ::prost::alloc::vec::Vec<ScopeMetrics>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScopeMetrics {
+    #[prost(message, repeated, tag = "2")]
+    pub metrics: ::prost::alloc::vec::Vec<Metric>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metric {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "7")]
+    pub sum: ::core::option::Option<Sum>,
+    #[prost(message, optional, tag = "9")]
+    pub histogram: ::core::option::Option<Histogram>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Sum {
+    #[prost(message, repeated, tag = "1")]
+    pub data_points: ::prost::alloc::vec::Vec<NumberDataPoint>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NumberDataPoint {
+    #[prost(sfixed64, tag = "6")]
+    pub as_int: i64,
+    #[prost(message, repeated, tag = "7")]
+    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Histogram {
+    #[prost(message, repeated, tag = "1")]
+    pub data_points: ::prost::alloc::vec::Vec<HistogramDataPoint>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistogramDataPoint {
+    #[prost(double, tag = "5")]
+    pub sum: f64,
+    #[prost(fixed64, repeated, tag = "6")]
+    pub bucket_counts: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, repeated, tag = "9")]
+    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyValue {
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<AnyValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnyValue {
+    #[prost(string, tag = "1")]
+    pub string_value: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

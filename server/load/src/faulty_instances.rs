@@ -11,7 +11,7 @@ use trimtab_registry::instance::{Instance, Status};
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
-use crate::load::{Called, Load};
+use crate::load::Load;
 use crate::rate::{CLEARLY_MORE, FAILED_MIN, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
@@ -112,13 +112,15 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// The [`rate`](Self::rate) of each group in `loads`.
-    pub fn rates<'l>(&self, loads: &'l BTreeMap<Called, Load>) -> Vec<(&'l GroupName, Rate)> {
-        let groups = loads.iter().filter_map(|(called, load)| {
-            let group = called.as_ref()?;
-            Some((group, self.rate(group, load)))
-        });
-        groups.collect()
+    /// The best of the `others` with clearly fewer faults than `group`, and its rate.
+    pub fn clearly_better<'l>(
+        &self,
+        (group, load): (&GroupName, &Load),
+        others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
+    ) -> Option<(&'l GroupName, Rate)> {
+        let others = others.filter(|(_, other)| self.fault.does_harm([load, other]));
+        let rates = others.map(|(name, other)| (name, self.rate(name, other)));
+        self.rate(group, load).clearly_lower(rates)
     }
 }
 

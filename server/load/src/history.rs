@@ -16,7 +16,7 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 const PERIOD_MIN: Duration = Duration::from_secs(2);
 
-/// The rows of one hour, of 32 bytes each. With many groups the periods get longer.
+/// The rows of one hour, of 40 bytes each. With many groups the periods get longer.
 const ROWS_MAX: u32 = 1_000_000;
 
 /// The periods of the last hour.
@@ -49,10 +49,13 @@ struct Period {
 #[derive(Debug)]
 struct Row {
     group: Arc<Group>,
+    /// For rollouts: the attempts that followed the weights. A latency of 0 is not known.
     calls: u32,
     errors: u32,
-    /// 0: not known.
     mean_micros: u32,
+    /// For charts: all requests.
+    requests: u32,
+    failed_requests: u32,
     p50_micros: u32,
     p99_micros: u32,
 }
@@ -73,8 +76,15 @@ impl History {
             .unwrap_or_default();
         let known = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
-        for (service, load) in services.into_iter().zip(&period.services) {
-            for (called, load) in &load.groups {
+        for ((service, by_weight), by_name) in services
+            .into_iter()
+            .zip(&period.services)
+            .zip(&period.by_name)
+        {
+            for called in BTreeSet::from_iter(by_weight.groups.keys().chain(by_name.groups.keys()))
+            {
+                let [load, by_name] = [by_weight, by_name]
+                    .map(|loads| loads.groups.get(called).copied().unwrap_or_default());
                 let group = Group {
                     service: service.to_owned(),
                     called: called.clone(),
@@ -84,7 +94,8 @@ impl History {
                     .cloned()
                     .unwrap_or_else(|| Arc::new(group));
                 self.groups.insert(Arc::clone(&group));
-                rows.extend((load.calls > 0).then(|| Row::new(group, load)));
+                let row = Row::new(group, &load, &load.merge(by_name));
+                rows.extend((row.calls > 0 || row.requests > 0).then_some(row));
             }
         }
         let start_ms = self.polled_ms.replace(now_ms);
@@ -165,10 +176,11 @@ impl Period {
 }
 
 impl Row {
-    fn new(group: Arc<Group>, load: &Load) -> Row {
+    fn new(group: Arc<Group>, load: &Load, all: &Load) -> Row {
+        let requests = Rate::of_requests(all);
         let narrow = |number: u128| u32::try_from(number).unwrap_or(u32::MAX);
         let micros = |share| {
-            let latency = load.latencies.quantile(share);
+            let latency = all.latencies.quantile(share);
             latency.map_or(0, |latency| narrow(latency.as_micros()).max(1))
         };
         Row {
@@ -178,6 +190,8 @@ impl Row {
             mean_micros: load
                 .mean_latency()
                 .map_or(0, |mean| narrow(mean.as_micros())),
+            requests: narrow(requests.calls.into()),
+            failed_requests: narrow(requests.faults.into()),
             p50_micros: micros(0.5),
             p99_micros: micros(0.99),
         }
@@ -197,8 +211,8 @@ impl Row {
                 .as_ref()
                 .map(ToString::to_string)
                 .unwrap_or_default(),
-            calls: self.calls,
-            errors: self.errors,
+            calls: self.requests,
+            errors: self.failed_requests,
             latency_p50: latency(self.p50_micros),
             latency_p99: latency(self.p99_micros),
         }

@@ -6,9 +6,11 @@
 pub mod faulty_instances;
 pub mod history;
 pub mod load;
+pub mod methods;
 pub mod poll;
 pub mod rate;
 pub mod service_load;
 pub mod summary;
+pub mod table;
 pub mod totals;
 pub mod window;

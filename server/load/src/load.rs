@@ -3,9 +3,12 @@
 use std::iter::Sum;
 use std::time::Duration;
 
+use trimtab_proto::calls::{Outcome, Status};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rejection::Invalid;
+
+use crate::table::{Row, Sums, Table};
 
 /// The time over which shares and error rates are measured.
 pub const LOAD_WINDOW: Duration = Duration::from_secs(10);
@@ -29,27 +32,89 @@ pub struct Load {
     pub calls_without_status: u64,
     /// The calls with a response that blames the request. They are not in `errors`.
     pub client_errors: u64,
+    /// The calls with a redirect. They are not in `errors`.
+    pub redirects: u64,
+    /// Calls that their callers gave up after a usual wait. They are not in `calls`.
+    pub cancelled: u64,
+    /// Those of `calls` and `cancelled` that had a bucket.
+    pub sticky_calls: u64,
+    /// Attempts after an attempt in another group. They are not in `calls`.
+    pub fallback_calls: u64,
+    /// The failed ones of these attempts.
+    pub fallback_errors: u64,
+    /// The failed attempts that did not end their request.
+    pub retried: u64,
     /// Calls that could use no instance of the group. They are not in `calls`.
     pub unreachable: u64,
     /// Sum of the time that calls were in flight, estimated from one sample in each report.
     pub time_in_flight: Duration,
-    /// Sum of the durations of `calls`.
+    /// Sum of the latencies of the successful calls.
     pub latency_total: Duration,
-    /// Histogram of the latencies, if callers report them.
+    /// Histogram of these latencies, if callers report them.
     pub latencies: Latencies,
     /// Time since the last call; `None` without any.
     pub last_call_age: Option<Duration>,
 }
 
 impl Load {
-    /// The number of calls that failed, were unreachable, or had a client error.
-    pub fn faults(&self) -> u64 {
-        (self.errors.saturating_add(self.unreachable)).saturating_add(self.client_errors)
+    /// Creates the counts of calls with one status.
+    pub fn of_status(status: Status, calls: u64) -> Load {
+        let with = |outcome| {
+            if status.outcome() == outcome {
+                calls
+            } else {
+                0
+            }
+        };
+        Load {
+            calls: calls - with(Outcome::Cancelled),
+            errors: with(Outcome::Failure),
+            client_errors: with(Outcome::ClientError),
+            redirects: with(Outcome::Redirect),
+            cancelled: with(Outcome::Cancelled),
+            ..Load::default()
+        }
     }
 
-    /// Whether most calls have a reported latency.
+    /// Sets the counts that only the table of the same calls has.
+    pub fn with_counts_of(self, table: &Table) -> Load {
+        let count = |is_counted: fn(&Row) -> bool| {
+            table
+                .rows()
+                .filter(|row| is_counted(row))
+                .sum::<Sums>()
+                .calls
+        };
+        Load {
+            redirects: count(|row| row.status.outcome() == Outcome::Redirect).min(self.calls),
+            cancelled: count(|row| row.status == Status::CANCELLED),
+            sticky_calls: count(|row| row.set.is_some()),
+            ..self
+        }
+    }
+
+    /// The number of calls that succeeded.
+    pub fn successes(&self) -> u64 {
+        [self.errors, self.client_errors, self.redirects]
+            .into_iter()
+            .fold(self.calls, u64::saturating_sub)
+    }
+
+    /// The calls that chose their group one by one. Only these show whether it gets its share.
+    pub fn independent_calls(&self) -> u64 {
+        self.calls
+            .saturating_add(self.cancelled)
+            .saturating_sub(self.sticky_calls)
+    }
+
+    /// The number of calls that failed, were unreachable, or had a client error or a redirect.
+    pub fn faults(&self) -> u64 {
+        (self.calls - self.successes()).saturating_add(self.unreachable)
+    }
+
+    /// Whether most successful calls have a reported latency.
     pub fn is_timed(&self) -> bool {
-        self.latencies.calls() > self.calls / 2
+        self.latencies.calls() > self.successes() / 2
     }
 
     /// The mean of the reported latencies. `None` without any.
@@ -81,6 +146,12 @@ impl Load {
                 .calls_without_status
                 .saturating_add(other.calls_without_status),
             client_errors: self.client_errors.saturating_add(other.client_errors),
+            redirects: self.redirects.saturating_add(other.redirects),
+            cancelled: self.cancelled.saturating_add(other.cancelled),
+            sticky_calls: self.sticky_calls.saturating_add(other.sticky_calls),
+            fallback_calls: self.fallback_calls.saturating_add(other.fallback_calls),
+            fallback_errors: self.fallback_errors.saturating_add(other.fallback_errors),
+            retried: self.retried.saturating_add(other.retried),
             unreachable: self.unreachable.saturating_add(other.unreachable),
             time_in_flight: self.time_in_flight.saturating_add(other.time_in_flight),
             latency_total: self.latency_total.saturating_add(other.latency_total),

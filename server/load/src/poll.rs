@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
 
 use crate::service_load::{ClusterLoad, ServiceLoad};
+use crate::table::Table;
 use crate::totals;
 
 /// The answers of all replicas to one request for their totals.
@@ -12,26 +13,28 @@ use crate::totals;
 pub struct Poll {
     /// The process id of each replica. `None` if it did not answer.
     replicas: BTreeMap<u64, Option<u64>>,
-    /// The calls that followed the weights, by service, each with its replica.
-    by_weight: HashMap<String, Vec<(u64, LoadTotals)>>,
-    by_name: Vec<LoadTotals>,
+    /// The totals by service, each with its replica and whether its calls named their group.
+    services: HashMap<String, Vec<(u64, bool, LoadTotals)>>,
 }
 
 /// The totals at the last poll. With it, each reported call is in at most one period.
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
-    totals: HashMap<Row, CallTotals>,
+    totals: HashMap<Row, (CallTotals, Table)>,
 }
 
-/// A replica, and the names of a service, a group, an instance and an identity.
-type Row = (u64, [String; 4]);
+/// A replica, whether the calls named their group, and the names of a service, a group, an instance
+/// and an identity.
+type Row = (u64, bool, [String; 4]);
 
-/// The calls between two polls that followed the weights.
+/// The calls between two polls.
 #[derive(Debug, Default)]
 pub struct Period {
-    /// In the order in which the services were named.
+    /// The calls that followed the weights, in the order in which the services were named.
     pub services: Vec<ServiceLoad>,
+    /// The calls by rule or by name, in the same order.
+    pub(crate) by_name: Vec<ServiceLoad>,
     /// Whether calls may be missing, because a replica has restarted or missed one of the polls.
     pub is_partial: bool,
 }
@@ -46,10 +49,11 @@ impl Poll {
             *known = None;
         }
         let answer = answer.unwrap_or_default();
-        self.by_name.extend(answer.by_name);
-        for totals in answer.totals {
-            let of_service = self.by_weight.entry(totals.service.clone());
-            of_service.or_default().push((replica, totals));
+        for (is_by_name, rows) in [(false, answer.totals), (true, answer.by_name)] {
+            for totals in rows {
+                let of_service = self.services.entry(totals.service.clone());
+                of_service.or_default().push((replica, is_by_name, totals));
+            }
         }
     }
 
@@ -59,9 +63,9 @@ impl Poll {
             .retain(|replica, process| process.is_some() || may_have_callers(*replica));
     }
 
-    /// The services with calls that followed the weights, in any order.
+    /// The services with calls, in any order.
     pub(crate) fn services(&self) -> impl Iterator<Item = &str> {
-        self.by_weight.keys().map(String::as_str)
+        self.services.keys().map(String::as_str)
     }
 
     /// The calls within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
@@ -74,14 +78,14 @@ impl Poll {
         cluster
             .unreachable
             .extend(silent.map(|(replica, _)| replica));
-        let by_weight = self
-            .by_weight
-            .values()
-            .flatten()
-            .map(|(_, row)| (row, false));
-        for (row, is_by_name) in by_weight.chain(self.by_name.iter().map(|row| (row, true))) {
+        for (_, is_by_name, row) in self.services.values().flatten() {
             let service = cluster.services.entry(row.service.clone()).or_default();
-            service.add(row, totals::since(row, None), is_by_name);
+            service.add(
+                row,
+                totals::since(row, None),
+                &Table::from_messages(&row.methods),
+                *is_by_name,
+            );
         }
         cluster
     }
@@ -98,23 +102,36 @@ impl Cursor {
         self.replicas.clone_from(&poll.replicas);
         let mut period = Period {
             services: Vec::new(),
+            by_name: Vec::new(),
             is_partial: poll.replicas.values().any(Option::is_none),
         };
         for service in services {
-            let mut load = ServiceLoad::default();
-            for (replica, row) in poll.by_weight.get(service).into_iter().flatten() {
+            let (mut by_weight, mut by_name) = <(ServiceLoad, ServiceLoad)>::default();
+            for (replica, is_by_name, row) in poll.services.get(service).into_iter().flatten() {
                 let names = [&row.service, &row.group, &row.instance_id, &row.identity];
-                let key = (*replica, names.map(String::clone));
+                let key = (*replica, *is_by_name, names.map(String::clone));
+                let table = Table::from_messages(&row.methods);
                 let process = poll.replicas.get(replica).copied().flatten();
                 if process.is_some() && before.replicas.get(replica) == Some(&process) {
-                    load.add(row, totals::since(row, before.totals.get(&key)), false);
+                    let (earlier, mut growth) = (before.totals.get(&key), table.clone());
+                    if let Some((_, earlier)) = earlier {
+                        growth.subtract(earlier);
+                    }
+                    let load = totals::since(row, earlier.map(|(totals, _)| totals));
+                    let sum = if *is_by_name {
+                        &mut by_name
+                    } else {
+                        &mut by_weight
+                    };
+                    sum.add(row, load, &growth, false);
                 } else {
                     period.is_partial = true;
                 }
                 self.totals
-                    .insert(key, row.totals.clone().unwrap_or_default());
+                    .insert(key, (row.totals.clone().unwrap_or_default(), table));
             }
-            period.services.push(load);
+            period.services.push(by_weight);
+            period.by_name.push(by_name);
         }
         (!before.replicas.is_empty()).then_some(period)
     }

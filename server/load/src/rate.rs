@@ -7,11 +7,13 @@
 //! - the difference is not chance: two equal releases would differ so much less than once in
 //!   100,000 times.
 //!
-//! Client errors are compared in the same way. `status` shows an alarm by this rule. `switch`,
-//! `canary` and `shift` are refused by it. Rollouts have their own analysis.
+//! Client errors and redirects are compared in the same way. `status` shows an alarm by this rule.
+//! `switch`, `canary` and `shift` are refused by it. Rollouts have their own analysis.
 
 use std::iter::Sum;
 use std::time::Duration;
+
+use trimtab_proto::calls::Outcome;
 
 use crate::load::Load;
 
@@ -24,8 +26,13 @@ const FAILED_PART_MIN: f64 = 0.01;
 /// Factor by which the failures, or the latency, of a release must exceed those of another one.
 pub(crate) const CLEARLY_MORE: u32 = 3;
 
-/// Minimum number of calls of a release before its latency is compared.
+/// The calls that a release needs for a comparison of latencies, and for one by a stricter rule.
 const TIMED_MIN: u64 = 50;
+const FEW_TIMED_MIN: u64 = 5;
+
+/// Estimated latencies are rough. They must differ by this factor, and the higher one be this long.
+const ESTIMATE_FACTOR: u32 = 10;
+const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
 /// Minimum difference of two latencies for an alarm.
 pub const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
@@ -40,6 +47,8 @@ pub enum Fault {
     Failure,
     /// The response blames the request, as 404 does.
     ClientError,
+    /// The response is a redirect.
+    Redirect,
 }
 
 /// How many of some calls had a fault.
@@ -55,7 +64,26 @@ pub struct Rate {
 
 impl Fault {
     /// The more severe one comes first.
-    pub const ALL: [Fault; 2] = [Fault::Failure, Fault::ClientError];
+    pub const ALL: [Fault; 3] = [Fault::Failure, Fault::ClientError, Fault::Redirect];
+
+    /// The outcome of such calls.
+    pub fn outcome(self) -> Outcome {
+        match self {
+            Fault::Failure => Outcome::Failure,
+            Fault::ClientError => Outcome::ClientError,
+            Fault::Redirect => Outcome::Redirect,
+        }
+    }
+
+    /// Whether more of these faults in one release than in another do harm. A client error or a
+    /// redirect does so only in place of a success: a release may turn a 500 into a 400.
+    pub fn does_harm(self, loads: [&Load; 2]) -> bool {
+        self == Fault::Failure
+            || replaces_successes(
+                loads.map(|load| self.rate(load)),
+                loads.map(Rate::unsuccessful),
+            )
+    }
 
     /// How many calls of `load` had this fault.
     pub fn rate(self, load: &Load) -> Rate {
@@ -68,6 +96,10 @@ impl Fault {
                 calls: load.calls,
                 faults: load.client_errors,
             },
+            Fault::Redirect => Rate {
+                calls: load.calls,
+                faults: load.redirects,
+            },
         }
     }
 
@@ -76,6 +108,7 @@ impl Fault {
         match self {
             Fault::Failure => "failed calls",
             Fault::ClientError => "client errors",
+            Fault::Redirect => "redirects",
         }
     }
 
@@ -84,6 +117,7 @@ impl Fault {
         match self {
             Fault::Failure => "fails",
             Fault::ClientError => "returns client errors for",
+            Fault::Redirect => "redirects",
         }
     }
 }
@@ -91,6 +125,27 @@ impl Fault {
 // === impl Rate ===
 
 impl Rate {
+    /// The requests that ended in a group, and the failed ones. A retried request counts once.
+    pub fn of_requests(load: &Load) -> Rate {
+        let failed = load.errors.saturating_add(load.fallback_errors);
+        let retried = load.retried.min(failed);
+        Rate {
+            calls: load
+                .calls
+                .saturating_add(load.fallback_calls)
+                .saturating_sub(retried),
+            faults: failed - retried,
+        }
+    }
+
+    /// The calls with any outcome but a success.
+    pub fn unsuccessful(load: &Load) -> Rate {
+        Rate {
+            calls: load.calls,
+            faults: load.calls - load.successes(),
+        }
+    }
+
     /// The part of the calls with a fault, 0 to 1.
     pub fn part(self) -> f64 {
         self.faults as f64 / self.calls.max(1) as f64
@@ -133,6 +188,13 @@ impl Sum for Rate {
     }
 }
 
+/// Whether successes have fallen by at least half as much as a status has risen. Each pair has the
+/// new release first.
+pub fn replaces_successes(status: [Rate; 2], unsuccessful: [Rate; 2]) -> bool {
+    let rise = |[new, old]: [Rate; 2]| new.part() - old.part();
+    rise(unsuccessful) >= rise(status) / 2.0
+}
+
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
 /// probability `expected`. Uses Chernoff's bound.
 pub fn may_be_chance(count: u64, of: u64, expected: f64) -> bool {
@@ -157,21 +219,36 @@ pub fn clearly_exceeds(count: f64, limit: f64) -> bool {
 }
 
 /// The fastest of the releases that are clearly faster than `load`: three quarters of the calls of
-/// `load` take more than 3 times the median latency of the other release.
+/// `load` take more than 3 times the median latency of the other release. With few calls, they
+/// must take 3 times its p99.
 pub fn much_faster<'a, N>(
     load: &Load,
     others: impl Iterator<Item = (N, &'a Load)>,
 ) -> Option<(N, Duration)> {
-    let quantile = |load: &Load, share| {
-        let is_enough = load.latencies.calls() >= TIMED_MIN;
-        load.latencies.quantile(share).filter(|_| is_enough)
-    };
-    let slow = quantile(load, 0.25)?;
-    let medians = others.filter_map(|(name, other)| Some((name, quantile(other, 0.5)?)));
-    let faster = medians.filter(|(_, median)| {
-        slow > *median * CLEARLY_MORE && slow.saturating_sub(*median) >= SLOWER_BY_MIN
+    let calls = load.latencies.calls();
+    let slow = load
+        .latencies
+        .quantile(0.25)
+        .filter(|_| calls >= FEW_TIMED_MIN)?;
+    let others = others.filter(|(_, other)| other.latencies.calls() >= TIMED_MIN);
+    let faster = others.filter_map(|(name, other)| {
+        let usual = other
+            .latencies
+            .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
+        let is_faster = slow > usual * CLEARLY_MORE && slow.saturating_sub(usual) >= SLOWER_BY_MIN;
+        is_faster.then_some((name, other.latencies.quantile(0.5)?))
     });
     faster.min_by_key(|(_, median)| *median)
+}
+
+/// The estimated latency of a release without reported latencies, if it is far above another's.
+pub fn slow_estimate(load: &Load, other: &Load) -> Option<Duration> {
+    let usual = other
+        .time_in_flight_per_call()
+        .saturating_mul(ESTIMATE_FACTOR);
+    let has_calls = load.successes() >= FEW_TIMED_MIN && other.calls >= TIMED_MIN;
+    load.latency_estimate()
+        .filter(|estimate| has_calls && *estimate > usual.max(SLOW_ESTIMATE))
 }
 
 #[cfg(test)]
@@ -254,6 +331,7 @@ mod tests {
         assert!(!is_slow(&took(&[(30, 8), (30, 90)])), "half of the calls");
         assert!(!is_slow(&took(&[(600, 16)])), "twice as long");
         assert!(!is_slow(&took(&[(40, 90)])), "too few calls");
+        assert!(is_slow(&took(&[(10, 2_000)])), "few calls, but far slower");
         let fast = took(&[(600, 1)]);
         assert!(much_faster(&took(&[(600, 8)]), [((), &fast)].into_iter()).is_none());
     }

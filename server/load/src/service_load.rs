@@ -7,6 +7,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
 use crate::load::{Called, Load, called};
 use crate::rate::{Fault, Rate};
+use crate::table::Table;
 
 /// The load of some services within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
 #[derive(Clone, Debug, Default)]
@@ -21,8 +22,10 @@ pub struct ClusterLoad {
 pub struct ServiceLoad {
     /// All calls, also those that named their group.
     pub groups: BTreeMap<Called, Load>,
-    /// The number of calls that named their group or matched a rule.
-    pub by_name: BTreeMap<Called, u64>,
+    /// The calls that named their group or matched a rule.
+    pub by_name: BTreeMap<Called, Load>,
+    /// The calls of `groups` by method and status, as far as callers report that.
+    pub tables: BTreeMap<Called, Table>,
     /// The calls to single instances. Successful ones may be missing.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
     /// The failures of the service in the minutes before the window.
@@ -34,6 +37,7 @@ pub struct ServiceLoad {
 static NO_LOAD: ServiceLoad = ServiceLoad {
     groups: BTreeMap::new(),
     by_name: BTreeMap::new(),
+    tables: BTreeMap::new(),
     instances: BTreeMap::new(),
     earlier: Rate {
         calls: 0,
@@ -56,7 +60,13 @@ impl ClusterLoad {
 
 impl ServiceLoad {
     /// Ignores an invalid name.
-    pub(crate) fn add(&mut self, message: &LoadTotals, load: Load, is_by_name: bool) {
+    pub(crate) fn add(
+        &mut self,
+        message: &LoadTotals,
+        load: Load,
+        table: &Table,
+        is_by_name: bool,
+    ) {
         let Ok(called) = called(&message.group) else {
             return;
         };
@@ -80,8 +90,11 @@ impl ServiceLoad {
                 faults: message.earlier_errors,
             });
             if is_by_name {
-                let calls = self.by_name.entry(called.clone()).or_default();
-                *calls = calls.saturating_add(load.calls);
+                let sum = self.by_name.entry(called.clone()).or_default();
+                *sum = sum.merge(load);
+            }
+            if table.methods().len() > 0 {
+                self.tables.entry(called.clone()).or_default().merge(table);
             }
             &mut self.groups
         } else if load.calls > 0 || load.unreachable > 0 {
@@ -93,10 +106,11 @@ impl ServiceLoad {
         *sum = sum.merge(load);
     }
 
-    /// The number of calls to a group that followed the weights.
-    pub fn calls_by_weight(&self, called: &Called) -> u64 {
-        let all = self.groups.get(called).map_or(0, |load| load.calls);
-        all.saturating_sub(self.by_name.get(called).copied().unwrap_or(0))
+    /// A count of those calls to a group that followed the weights.
+    pub fn by_weight(&self, called: &Called, count: impl Fn(&Load) -> u64) -> u64 {
+        let [all, by_name] =
+            [&self.groups, &self.by_name].map(|loads| loads.get(called).map_or(0, &count));
+        all.saturating_sub(by_name)
     }
 
     /// The findings of `check` for the calls of one identity: of those that have any, the identity

@@ -12,7 +12,7 @@ pub struct Summary {
     pub seconds: f64,
     /// The calls, and the failed ones.
     pub failures: Rate,
-    /// The calls with a client error, if they are known.
+    /// The calls with a client error or a redirect, if they are known.
     pub client_errors: u64,
     timed_calls: f64,
     latency_seconds: f64,

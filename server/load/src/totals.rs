@@ -5,10 +5,13 @@ use std::collections::VecDeque;
 use std::iter;
 use std::time::Duration;
 
-use trimtab_proto::internal::v1::{CallTotals, LoadTotals};
+use trimtab_proto::internal::v1::{CallTotals, LoadTotals, TablePeriod};
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::v1::MethodCalls;
 
 use crate::load::{LOAD_WINDOW, Load};
+use crate::methods::Methods;
+use crate::table::{Sums, Table};
 
 /// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
 /// calls of other reports.
@@ -16,6 +19,16 @@ const CALLS_PER_REPORT_MAX: u64 = u32::MAX as u64;
 
 /// The most calls that one row adds to a period. So sums over hours do not overflow.
 const CALLS_PER_PERIOD_MAX: u64 = 1 << 40;
+
+/// The same for a row of the table.
+const SUMS_PER_REPORT_MAX: Sums = Sums {
+    calls: CALLS_PER_REPORT_MAX,
+    micros: 1 << 46,
+    bytes: 1 << 46,
+};
+
+/// In a larger table, a new row has only the class of its status.
+const EXACT_ROWS_MAX: usize = 1_000;
 
 /// Time between two marks. The earlier calls of a series are those since the older mark.
 const MARK_INTERVAL: Duration = Duration::from_secs(300);
@@ -27,8 +40,10 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Default)]
 pub struct Series {
     totals: CallTotals,
-    /// The totals before recent reports, with their times, the oldest first.
-    checkpoints: VecDeque<(Duration, CallTotals)>,
+    /// Only of a group.
+    table: Table,
+    /// The times of recent reports, the totals before them, and their calls. The oldest is first.
+    checkpoints: VecDeque<(Duration, CallTotals, Table)>,
     /// The totals at two earlier times, the older first.
     marks: [Mark; 2],
     last_call: Option<Duration>,
@@ -58,12 +73,64 @@ impl Series {
         if self
             .checkpoints
             .back()
-            .is_none_or(|(last, _)| *last + CHECKPOINT_INTERVAL <= now)
+            .is_none_or(|(last, ..)| *last + CHECKPOINT_INTERVAL <= now)
         {
-            self.checkpoints.retain(|(at, _)| is_in_window(*at, now));
-            self.checkpoints.push_back((now, self.totals.clone()));
+            self.checkpoints.retain(|(at, ..)| is_in_window(*at, now));
+            self.checkpoints
+                .push_back((now, self.totals.clone(), Table::default()));
         }
         add(&mut self.totals, load);
+    }
+
+    /// Adds the table of the report that [`Self::add`] got last.
+    pub fn add_table(&mut self, report: &Table, methods: &Methods) {
+        let mut size: usize = self.table.methods().map(|(_, rows)| rows.len()).sum();
+        for (method, rows) in report.methods() {
+            let method = methods.name(method);
+            for mut row in rows.iter().copied() {
+                row.sums = row.sums.combine(SUMS_PER_REPORT_MAX, u64::min);
+                if !self
+                    .table
+                    .of(method)
+                    .iter()
+                    .any(|known| known.is_like(&row))
+                {
+                    size += 1;
+                    if size > EXACT_ROWS_MAX {
+                        row.status = row.status.general();
+                    }
+                }
+                self.table.add(method, row);
+                if let Some((.., recent)) = self.checkpoints.back_mut() {
+                    recent.add(method, row);
+                }
+            }
+        }
+    }
+
+    /// Forgets the methods that were replaced.
+    pub fn retain_methods(&mut self, methods: &Methods) {
+        let recent = self.checkpoints.iter_mut().map(|(.., table)| table);
+        for table in recent.chain([&mut self.table]) {
+            table.retain(|method, _| methods.name(method) == method);
+        }
+    }
+
+    /// The table of a period.
+    pub fn table(&self, now: Duration, period: TablePeriod) -> Vec<MethodCalls> {
+        match period {
+            TablePeriod::Unspecified => Vec::new(),
+            TablePeriod::Total => self.table.to_messages(),
+            TablePeriod::Recent => {
+                let mut sum = Table::default();
+                let recent = self
+                    .checkpoints
+                    .iter()
+                    .filter(|(at, ..)| is_in_window(*at, now));
+                recent.for_each(|(.., table)| sum.merge(table));
+                sum.to_messages()
+            }
+        }
     }
 
     /// The totals at the start of the last [`LOAD_WINDOW`].
@@ -71,13 +138,15 @@ impl Series {
         let first = self
             .checkpoints
             .iter()
-            .find(|(at, _)| is_in_window(*at, now));
-        first.map_or(&self.totals, |(_, totals)| totals)
+            .find(|(at, ..)| is_in_window(*at, now));
+        first.map_or(&self.totals, |(_, totals, _)| totals)
     }
 
-    /// Whether it had a call in the last five minutes.
+    /// Whether it had a report in the last five minutes.
     pub fn is_active(&self, now: Duration) -> bool {
-        (self.last_call).is_some_and(|at| now.saturating_sub(at) < MARK_INTERVAL)
+        self.checkpoints
+            .back()
+            .is_some_and(|(at, ..)| now.saturating_sub(*at) < MARK_INTERVAL)
     }
 
     /// The failed calls of the last [`LOAD_WINDOW`].
@@ -123,6 +192,12 @@ fn add(totals: &mut CallTotals, load: &Load) {
     count(&mut totals.ambiguous_errors, load.ambiguous_errors);
     count(&mut totals.calls_without_status, load.calls_without_status);
     count(&mut totals.client_errors, load.client_errors);
+    count(&mut totals.redirects, load.redirects);
+    count(&mut totals.cancelled, load.cancelled);
+    count(&mut totals.sticky_calls, load.sticky_calls);
+    count(&mut totals.fallback_calls, load.fallback_calls);
+    count(&mut totals.fallback_errors, load.fallback_errors);
+    count(&mut totals.retried, load.retried);
     count(&mut totals.unreachable, load.unreachable);
     let millis = u64::try_from(load.time_in_flight.as_millis());
     count(&mut totals.in_flight_millis, millis.unwrap_or(u64::MAX));
@@ -164,6 +239,12 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         ambiguous_errors: count(|totals| totals.ambiguous_errors),
         calls_without_status: count(|totals| totals.calls_without_status),
         client_errors: count(|totals| totals.client_errors),
+        redirects: count(|totals| totals.redirects),
+        cancelled: count(|totals| totals.cancelled),
+        sticky_calls: count(|totals| totals.sticky_calls),
+        fallback_calls: count(|totals| totals.fallback_calls),
+        fallback_errors: count(|totals| totals.fallback_errors),
+        retried: count(|totals| totals.retried),
         unreachable: count(|totals| totals.unreachable),
         time_in_flight: Duration::from_millis(growth(|totals| totals.in_flight_millis)),
         latency_total: Duration::from_micros(growth(|totals| totals.latency_micros)),

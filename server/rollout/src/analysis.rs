@@ -16,6 +16,7 @@ use crate::checks::CHECKS;
 use crate::clock::Clock;
 use crate::sample::Interval;
 use crate::step::{Step, interval, interval_seconds};
+use crate::sticky_users::StickyUsers;
 
 /// The time in which callers connect to a canary that has become ready, and report their calls.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
@@ -24,6 +25,8 @@ const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
 #[derive(Debug)]
 pub(crate) struct Analysis {
     checks: Vec<Box<dyn Check>>,
+    /// Of the canary and of the control.
+    sticky_users: [StickyUsers; 2],
     pub(crate) clock: Clock,
     /// The counted intervals of this step that are in the windows: those of this leader.
     pub(crate) own_intervals: u32,
@@ -65,6 +68,7 @@ impl Analysis {
         Self {
             checks: checks.collect(),
             clock: stored.unwrap_or_else(|| Clock::new(before, interval_seconds(plan))),
+            sticky_users: Default::default(),
             own_intervals: 0,
             gone_intervals: 0,
             unready_at_ms: None,
@@ -180,8 +184,10 @@ impl Analysis {
         verdict.control_calls = verdict
             .control_calls
             .saturating_add(calls.control.load.calls);
+        self.sticky_users[1].leave_out(&mut calls.control);
         Context {
             plan,
+            left_out: self.sticky_users[0].leave_out(&mut calls.canary),
             step: moment.step,
             canary,
             canary_instances,

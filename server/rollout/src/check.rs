@@ -52,6 +52,8 @@ pub(crate) struct Context<'a> {
     pub(crate) elapsed: u32,
     /// The calls of this step to the canary and to the control.
     pub(crate) calls: [u64; 2],
+    /// The sets of sticky users that are left out of the counts of the canary.
+    pub(crate) left_out: Vec<u8>,
     /// Whether callers may not have connected to the canary yet.
     pub(crate) is_connecting: bool,
     /// Whether the rollout has shipped before.

@@ -3,8 +3,10 @@
 mod calls;
 mod failures;
 mod latency;
+mod responses;
 mod restarts;
 mod service;
+mod statuses;
 
 use crate::check::{Check, Start};
 
@@ -15,8 +17,9 @@ pub(crate) const SERVICE: &str = "service";
 pub(crate) const CHECKS: &[Kind] = &[
     Kind::new("calls", calls::start),
     Kind::new("failures", failures::start).rolls_back(0.5),
-    Kind::new("statuses", failures::start_for_statuses).rolls_back(0.25),
+    Kind::new("statuses", statuses::start).rolls_back(0.25),
     Kind::new("latency", latency::start),
+    Kind::new("responses", responses::start),
     Kind::new("restarts", restarts::start)
         .rolls_back(0.25)
         .continues_after_shipping(),

@@ -12,10 +12,12 @@ mod checkpoint;
 mod checks;
 mod clock;
 mod controller;
+mod figures;
 mod judge;
 mod sample;
 mod statistics;
 mod step;
+mod sticky_users;
 
 pub use checkpoint::{cause_to_wire, stored_checkpoint};
 pub use checks::check_names;

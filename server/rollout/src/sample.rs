@@ -1,9 +1,12 @@
 //! What callers reported about a canary and its control in one interval.
 
 use std::slice;
+use std::time::Duration;
 
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::{Sums, Table};
+use trimtab_proto::calls::Outcome;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rollout::Canary;
 
@@ -20,8 +23,10 @@ pub(crate) struct Interval<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Sample<'a> {
     pub(crate) load: Load,
+    /// Only some callers report it.
+    pub(crate) table: Table,
     /// Successful calls may be missing.
-    pub(crate) instances: Vec<(&'a InstanceId, &'a Load)>,
+    pub(crate) instances: Vec<(&'a InstanceId, Load)>,
     /// Of the callers that reported faults. Empty without TLS.
     pub(crate) identities: Vec<(&'a String, &'a Load)>,
 }
@@ -41,6 +46,26 @@ impl<'a> Interval<'a> {
 }
 
 impl<'a> Sample<'a> {
+    /// The mean latency, without the set of sticky users that raises it most.
+    pub(crate) fn mean_latency(&self) -> Option<Duration> {
+        let all: Sums = self.table.rows().filter(|row| row.is_success()).sum();
+        let sets = self
+            .table
+            .by_set(Outcome::Success)
+            .into_iter()
+            .filter(|set| set.calls > 0);
+        let without = sets.filter_map(|set| {
+            all.micros
+                .wrapping_sub(set.micros)
+                .checked_div(all.calls.wrapping_sub(set.calls))
+        });
+        Some(
+            without
+                .map(Duration::from_micros)
+                .fold(self.load.mean_latency()?, Duration::min),
+        )
+    }
+
     fn of(service: &'a ServiceLoad, groups: &[GroupName]) -> Self {
         let mut sample = Self::default();
         for group in groups {
@@ -48,9 +73,17 @@ impl<'a> Sample<'a> {
             sample.load = sample
                 .load
                 .merge(service.groups.get(&called).copied().unwrap_or_default());
-            sample
-                .instances
-                .extend(service.instances.get(group).into_iter().flatten());
+            sample.instances.extend(
+                service
+                    .instances
+                    .get(group)
+                    .into_iter()
+                    .flatten()
+                    .map(|(id, load)| (id, *load)),
+            );
+            if let Some(table) = service.tables.get(&called) {
+                sample.table.merge(table);
+            }
             let identities = service.identities.iter();
             sample
                 .identities

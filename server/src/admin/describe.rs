@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use tonic::Status;
 use trimtab_load::load::Load;
+use trimtab_load::rate::Rate;
 use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
-use trimtab_proto::internal::v1::CallerAck;
+use trimtab_proto::calls::Outcome;
+use trimtab_proto::internal::v1::{CallerAck, TablePeriod};
 use trimtab_proto::v1::{
-    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, StockCaller,
+    DescribeRequest, DescribeResponse, GroupStatus, InstanceDetail, ServiceTotals, StockCaller,
 };
 use trimtab_registry::group::{GroupState, Tally};
 use trimtab_registry::instance::Instance;
@@ -31,6 +33,7 @@ use crate::raft::transport::requests::ASK_TIMEOUT;
 use crate::replica::errors::from_invalid;
 
 const STOCK_CALLERS_MAX: usize = 100;
+const STATUSES_MAX: usize = 10;
 
 impl Admin {
     /// Describes one service, with the callers and load of all replicas.
@@ -51,13 +54,14 @@ impl Admin {
         let services = std::slice::from_ref(&service);
         let (callers, load, facts, live_rollout) = tokio::join!(
             self.context.ack_collector.collect(services),
-            self.load(services, ASK_TIMEOUT),
+            self.context
+                .poll_load(Some(services), TablePeriod::Recent, ASK_TIMEOUT),
             other_replicas::collect(&self.context, services, false),
             self.live_rollout_of(&registry, &service),
         );
         let _describing = self.describing.lock().await;
         let details = ServiceDetails::new(&self.context, &service, stored, facts.mass_expiries);
-        let mut described = describe(&view, &callers, load.of(&service), &details);
+        let mut described = describe(&view, &callers, load.recent().of(&service), &details);
         described.alarms.splice(
             0..0,
             alarms::replica::for_services(&self.context, possibly_stale),
@@ -80,7 +84,7 @@ impl Admin {
     /// The recent calls to some services, from the replicas that answer `within` this time.
     pub(super) async fn load(&self, services: &[ServiceName], within: Duration) -> ClusterLoad {
         self.context
-            .poll_load(Some(services), within)
+            .poll_load(Some(services), TablePeriod::Unspecified, within)
             .await
             .recent()
     }
@@ -123,6 +127,10 @@ fn describe(
         let in_flight = cluster.in_flight(&view.service, group);
         let calls = in_flight.iter().map(|(_, calls)| *calls);
         status.in_flight = calls.fold(0, u64::saturating_add);
+        if let Some(table) = load.tables.get(&Some(group.clone())) {
+            status.statuses = table.statuses(|outcome| outcome != Outcome::Success);
+            status.statuses.truncate(STATUSES_MAX);
+        }
     }
     let all: Vec<&CallerAck> = cluster.callers_of(&view.service).collect();
     // These alarms are about the registry. Without a quorum, one alarm about that is enough.
@@ -164,7 +172,7 @@ pub(crate) fn overview(
     };
     let is_settled = details.settles_within.is_zero();
     let groups = view.groups.iter();
-    let by_weight = |group: &GroupName| load.calls_by_weight(&Some(group.clone()));
+    let by_weight = |group: &GroupName| load.by_weight(&Some(group.clone()), |load| load.calls);
     // u128, because a caller can report huge counts.
     let calls_in_all: u128 = groups
         .clone()
@@ -199,7 +207,13 @@ pub(crate) fn overview(
     });
     let groups: Vec<GroupStatus> = groups.collect();
     let alarms = alarms::service::alarms(view, &groups, load, details, callers);
+    let requests: Rate = loads.values().map(Rate::of_requests).sum();
     DescribeResponse {
+        totals: Some(ServiceTotals {
+            calls: requests.calls,
+            errors: requests.faults,
+            ..ServiceTotals::default()
+        }),
         service: view.service.to_string(),
         revision: view.revision.0,
         route_revision: view.route_revision.0,
@@ -268,20 +282,13 @@ pub(super) fn group_status(
 }
 
 fn with_load(status: GroupStatus, load: Load) -> GroupStatus {
-    // Some callers do not report latencies.
-    let timed = match load.latencies.calls() {
-        0 if load.latency_total.is_zero() => 0,
-        0 => load.calls,
-        timed => timed,
-    };
-    let timed = u32::try_from(timed).unwrap_or(u32::MAX);
     GroupStatus {
         calls: load.calls,
         errors: load.errors,
         client_errors: load.client_errors,
         unreachable: load.unreachable,
         latency_estimate: load.latency_estimate().map(convert::duration),
-        latency_mean: load.latency_total.checked_div(timed).map(convert::duration),
+        latency_mean: load.mean_latency().map(convert::duration),
         last_call_age: load.last_call_age.map(convert::duration),
         latency_p50: load.latencies.quantile(0.5).map(convert::duration),
         latency_p99: load.latencies.quantile(0.99).map(convert::duration),

@@ -1,5 +1,5 @@
 //! Refuses to shift traffic to a release that clearly fails more calls than the others, or returns
-//! clearly more client errors (pure).
+//! clearly more client errors or redirects (pure).
 
 use std::collections::BTreeMap;
 
@@ -60,14 +60,16 @@ fn compare(
     diagnosis: &Diagnosis<'_>,
     loads: &BTreeMap<Called, Load>,
 ) -> Option<String> {
-    let rates = diagnosis.rates(loads);
-    let mut gaining = rates.iter().filter(|(group, _)| gain(change, group) > 0);
-    gaining.find_map(|(group, rate)| {
-        let losing = rates
+    let groups = || {
+        loads
             .iter()
-            .copied()
-            .filter(|(group, _)| gain(change, group) < 0);
-        let (other, lower) = rate.clearly_lower(losing)?;
+            .filter_map(|(called, load)| Some((called.as_ref()?, load)))
+    };
+    let mut gaining = groups().filter(|(group, _)| gain(change, group) > 0);
+    gaining.find_map(|(group, load)| {
+        let losing = groups().filter(|(group, _)| gain(change, group) < 0);
+        let (other, lower) = diagnosis.clearly_better((group, load), losing)?;
+        let rate = diagnosis.rate(group, load);
         let service = &change.service;
         Some(format!(
             "group {group} of service {service} {} {} of its {} calls, and group {other} {} of {}. \

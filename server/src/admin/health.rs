@@ -22,16 +22,10 @@ pub(super) fn sum_up(mut described: DescribeResponse) -> DescribeResponse {
 
 fn totals(described: &DescribeResponse) -> ServiceTotals {
     let groups = || described.groups.iter();
-    // Callers can report huge counts.
-    let calls = |count: fn(&GroupStatus) -> u64| {
-        let counts = groups().map(count);
-        counts.fold(described.no_instance_calls, u64::saturating_add)
-    };
     ServiceTotals {
         instances: groups().map(|group| group.instances).sum(),
         ready: groups().map(|group| group.ready).sum(),
-        calls: calls(|group| group.calls),
-        errors: calls(|group| group.errors),
+        ..described.totals.unwrap_or_default()
     }
 }
 
@@ -69,14 +63,16 @@ mod tests {
             intended_basis_points,
             instances: 2,
             ready,
-            calls: 100,
-            errors: 1,
             ..GroupStatus::default()
         };
         DescribeResponse {
             route: Some(Route::default()),
             groups: vec![group(10_000, ready), group(0, 2)],
-            no_instance_calls: 5,
+            totals: Some(ServiceTotals {
+                calls: 205,
+                errors: 7,
+                ..ServiceTotals::default()
+            }),
             alarms: vec![Alarm::default(); alarms],
             ..DescribeResponse::default()
         }
@@ -91,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_without_an_instance_count_as_failed() {
+    fn totals_have_the_instances_of_all_groups() {
         let expected = ServiceTotals {
             instances: 4,
             ready: 3,

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use trimtab_load::history::History;
+use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{DescribeResponse, LoadHistory};
 use trimtab_registry::name::ServiceName;
 
@@ -60,7 +61,9 @@ impl Admin {
         let context = &self.context;
         loop {
             let now_ms = context.now_ms();
-            let mut poll = context.poll_load(None, LOAD_TIMEOUT).await;
+            let mut poll = context
+                .poll_load(None, TablePeriod::Unspecified, LOAD_TIMEOUT)
+                .await;
             poll.forget_idle_replicas(|replica| context.poller.was_serving(replica));
             let period = {
                 let mut history = self.monitor.load.lock();

@@ -119,6 +119,8 @@ static GRPC: &[Method] = &[
         Read, Subscription(Xds), READS),
     row("/envoy.service.load_stats.v3.LoadReportingService/StreamLoadStats",
         Report, Stream, "load report"),
+    row("/opentelemetry.proto.collector.metrics.v1.MetricsService/Export",
+        Report, Stream, "load report"),
 
     row("/grpc.health.v1.Health/Check", Read, Lookup, READS),
     row("/grpc.health.v1.Health/Watch", Read, Stream, READS),

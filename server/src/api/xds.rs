@@ -1,16 +1,16 @@
 //! Serves xDS to gRPC's own clients and to Envoy, from the same views as all other callers.
 
-mod client_errors;
+pub mod call_stats;
 mod codec;
-mod edge_config;
+pub mod edge_config;
 mod error;
-mod given_up;
 mod host_resolver;
 mod load_reader;
 mod load_reports;
 pub mod names;
 mod node_info;
 mod ramp;
+mod report;
 pub mod resources;
 pub mod routing;
 pub mod server;

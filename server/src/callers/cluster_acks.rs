@@ -7,6 +7,7 @@ use trimtab_proto::internal::v1::{AcksResponse, CallerAck, CallsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
 use crate::callers::connected::acked_revisions::CallerCount;
+use crate::callers::connected::in_flight::LONG_CALLS_ID;
 use crate::callers::connected::{DNS, process_key};
 use crate::callers::counts::CallerCounts;
 use crate::callers::wait_after_loss::{Cause, Loss, Returned};
@@ -131,8 +132,11 @@ impl ClusterAcks {
     pub fn in_flight(&self, service: &ServiceName, group: &GroupName) -> Vec<(&str, u64)> {
         let callers = self.in_flight.get(service.as_str()).into_iter();
         let callers = callers.flat_map(BTreeMap::values);
+        let callers = callers.filter(|caller| caller.group == group.as_str());
+        // Load reports usually have the long calls too.
+        let is_alone = callers.clone().count() == 1;
         let mut callers: Vec<(&str, u64)> = callers
-            .filter(|caller| caller.group == group.as_str())
+            .filter(|caller| is_alone || caller.caller_id != LONG_CALLS_ID)
             .map(|caller| (caller.name.as_str(), caller.calls))
             .collect();
         callers.sort_by_key(|(_, calls)| Reverse(*calls));

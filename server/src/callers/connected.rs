@@ -1,6 +1,6 @@
 //! The callers that are connected to this replica, and the revisions that they acknowledged.
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use trimtab_proto::internal::v1::CallerAck;
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_tls::Identity;
 
 use self::in_flight::CallsByGroup;
@@ -87,6 +87,8 @@ struct Table {
     acked: AckedRevisions,
     /// The callers with calls in flight to each service.
     calling: BTreeSet<(ServiceName, ConnectionId)>,
+    /// The long calls to each group that an Envoy has exported last, and when.
+    long_calls: BTreeMap<ServiceName, BTreeMap<GroupName, (u64, Duration)>>,
     /// The callers that have ever rejected an update. They are few, so they can be counted often.
     have_rejected: BTreeSet<ConnectionId>,
     /// Number of refused updates since the start.

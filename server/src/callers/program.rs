@@ -43,8 +43,6 @@ pub enum Feature {
     /// grpc-java has it, but must not get it. A call that picks an endpoint during its removal then
     /// throws a `NullPointerException`, and never ends.
     OutlierDetection,
-    /// The filter that counts client errors.
-    ClientErrors,
 }
 
 impl Program {
@@ -86,7 +84,6 @@ impl Program {
     /// Whether this is an xDS client with the feature.
     pub fn has(self, feature: Feature) -> bool {
         let since = match (self.family, feature) {
-            (Family::Envoy, Feature::ClientErrors) => (1, 40),
             (Family::Envoy, _) => (0, 0),
             (Family::GrpcCore, Feature::RingHash) => (19, 0),
             (Family::GrpcCore, Feature::OutlierDetection) => (29, 0),
@@ -103,16 +100,14 @@ impl Program {
 
 #[cfg(test)]
 mod tests {
-    use super::Feature::{ClientErrors, LeastRequest, OutlierDetection, RingHash};
+    use super::Feature::{LeastRequest, OutlierDetection, RingHash};
     use super::*;
 
     #[test]
     fn features_depend_on_program_and_version() {
-        let all = [RingHash, OutlierDetection, LeastRequest, ClientErrors];
+        let all = [RingHash, OutlierDetection, LeastRequest];
         for (kind, count) in [
-            ("envoy 2.0.0", 4),
-            ("envoy 1.40.0", 4),
-            ("envoy 1.39.9", 3),
+            ("envoy 1.40.0", 3),
             ("envoy 1.5.0", 3),
             ("envoy", 3),
             ("gRPC Go 1.73.0-dev", 3),

@@ -8,6 +8,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::Status;
 use tracing::{debug, info};
+use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::revision::Revision;
@@ -67,7 +68,9 @@ async fn tick(context: &Context, admin: &Admin) -> Vec<Decision> {
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
     }
-    let poll = context.poll_load(Some(&services), POLL_TIMEOUT).await;
+    let poll = context
+        .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT)
+        .await;
     let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
     let judge = move || Some(controller.lock().as_mut()?.judge(&registry, &poll, now_ms));
     spawn_blocking(judge)

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use trimtab_load::load::Load;
+use trimtab_load::table::Table;
 use trimtab_proto::latency::{BUCKETS, Latencies};
 use trimtab_proto::v1;
 use trimtab_registry::rejection::Invalid;
 
 use crate::load::report_limit::REPORT_INTERVAL;
+use crate::load::reports::Reported;
 
 /// A duration that may be absent or, from a faulty sender, negative. Both mean none.
 fn optional_duration(duration: Option<prost_types::Duration>) -> Option<Duration> {
@@ -27,12 +29,13 @@ pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
             .max(reported.errors.saturating_add(reported.client_errors)),
         errors: reported.errors,
         client_errors: reported.client_errors,
+        redirects: reported.redirects,
         ..Load::default()
     }
 }
 
 /// The load in a report.
-pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Load, Invalid> {
+pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
     let latencies = Latencies::from_counts(&reported.latency_buckets).map_err(|too_many| {
         Invalid::new(
             "load_reports.loads.latency_buckets",
@@ -43,16 +46,23 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Load, Invalid> {
     let errors = reported.errors.min(reported.calls);
     // The extra report before an ack has only the calls in flight. It is no regular sample.
     let is_sample = reported.last_call_age.is_some();
-    Ok(Load {
+    let table = Table::from_messages(&reported.methods);
+    let load = Load {
         calls: reported.calls,
         errors,
-        ambiguous_errors: 0,
-        calls_without_status: 0,
+        fallback_calls: reported.fallback_calls,
+        fallback_errors: reported.fallback_errors.min(reported.fallback_calls),
+        retried: reported.retried,
         client_errors: reported.client_errors.min(reported.calls - errors),
         unreachable: reported.unreachable,
         time_in_flight: time_in_flight(if is_sample { reported.in_flight } else { 0 }),
         latency_total: optional_duration(reported.latency_total).unwrap_or_default(),
         latencies,
         last_call_age: optional_duration(reported.last_call_age),
+        ..Load::default()
+    };
+    Ok(Reported {
+        load: load.with_counts_of(&table),
+        table,
     })
 }

@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use trimtab_load::load::{Called, Load};
+use trimtab_load::methods::Methods;
+use trimtab_load::table::Table;
 use trimtab_load::totals::Series;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
-use trimtab_proto::internal::v1::{LoadResponse, LoadTotals};
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, TablePeriod};
+use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::service::Service;
 use trimtab_registry::view::ServiceView;
@@ -39,8 +42,17 @@ pub struct Subject {
     pub instance: Option<InstanceId>,
 }
 
+/// The calls of one subject in one report.
+#[derive(Debug, Default)]
+pub struct Reported {
+    pub load: Load,
+    /// The same calls by method and status. Only for a group, and only from some callers.
+    pub table: Table,
+}
+
 #[derive(Debug, Default)]
 struct ServiceTotals {
+    methods: Methods,
     by_weight: Totals,
     by_name: Totals,
 }
@@ -75,6 +87,17 @@ impl Subject {
     }
 }
 
+// === impl Reported ===
+
+impl From<Load> for Reported {
+    fn from(load: Load) -> Reported {
+        Reported {
+            load,
+            table: Table::default(),
+        }
+    }
+}
+
 // === impl Reports ===
 
 impl Default for Reports {
@@ -94,19 +117,30 @@ impl Reports {
         &self,
         now: Duration,
         identity: Option<&str>,
-        loads: impl IntoIterator<Item = (Subject, Load)>,
+        loads: impl IntoIterator<Item = (Subject, impl Into<Reported>)>,
     ) {
-        let mut loads: Vec<_> = loads.into_iter().collect();
-        for (subject, load) in &mut loads {
+        let mut loads: Vec<(Subject, Reported)> = loads
+            .into_iter()
+            .map(|(subject, calls)| (subject, calls.into()))
+            .collect();
+        for (subject, Reported { load, .. }) in &mut loads {
             if load.unreachable > 0 && self.is_drained(now, subject) {
                 load.unreachable = 0;
             }
         }
         // Faults come first, so that the other calls of the report count for the identity too.
-        loads.sort_by_key(|(_, load)| Reverse(load.faults()));
+        loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
         let mut services = self.services.lock();
-        for (subject, load) in loads {
+        for (subject, Reported { load, table }) in loads {
             let service = services.entry(subject.service).or_default();
+            if service.methods.count(now, &table) {
+                let groups = service
+                    .by_weight
+                    .groups
+                    .values_mut()
+                    .chain(service.by_name.groups.values_mut());
+                groups.for_each(|series| series.retain_methods(&service.methods));
+            }
             let totals = match (subject.is_by_name, &subject.called) {
                 (false, _) => &mut service.by_weight,
                 (true, Some(_)) => &mut service.by_name,
@@ -120,11 +154,9 @@ impl Reports {
             if let Some(identity) = identity {
                 totals.add_to_identity(now, identity, &subject.called, &load);
             }
-            totals
-                .groups
-                .entry(subject.called)
-                .or_default()
-                .add(now, &load);
+            let series = totals.groups.entry(subject.called).or_default();
+            series.add(now, &load);
+            series.add_table(&table, &service.methods);
         }
     }
 
@@ -155,7 +187,10 @@ impl Reports {
     /// Removes the totals of groups that ended.
     pub fn retain_groups(&self, service: &ServiceName, keep: impl Fn(&Called) -> bool) {
         let mut services = self.services.lock();
-        let Some(ServiceTotals { by_weight, by_name }) = services.get_mut(service) else {
+        let Some(ServiceTotals {
+            by_weight, by_name, ..
+        }) = services.get_mut(service)
+        else {
             return;
         };
         by_weight.retain_groups(&keep);
@@ -165,7 +200,12 @@ impl Reports {
         }
     }
 
-    pub fn totals(&self, now: Duration, services: &[ServiceName]) -> LoadResponse {
+    pub fn totals(
+        &self,
+        now: Duration,
+        services: &[ServiceName],
+        table: TablePeriod,
+    ) -> LoadResponse {
         let mut response = LoadResponse {
             process_id: self.process_id,
             ..LoadResponse::default()
@@ -176,37 +216,48 @@ impl Reports {
                 ..message
             };
             // One service at a time, because the Raft thread takes this lock.
-            if let Some(ServiceTotals { by_weight, by_name }) = self.services.lock().get(service) {
+            if let Some(ServiceTotals {
+                by_weight, by_name, ..
+            }) = self.services.lock().get(service)
+            {
                 response
                     .totals
-                    .extend(by_weight.messages(now).map(of_service));
+                    .extend(by_weight.messages(now, table).map(of_service));
                 response
                     .by_name
-                    .extend(by_name.messages(now).map(of_service));
+                    .extend(by_name.messages(now, table).map(of_service));
             }
         }
         response
     }
 
-    /// The totals of the calls that followed the weights, of each group with a recent call.
+    /// The totals of each group with a recent report.
     pub fn active_groups(&self, now: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
-        let mut totals = Vec::new();
+        let mut response = LoadResponse {
+            process_id: self.process_id,
+            ..LoadResponse::default()
+        };
         for name in names {
             let services = self.services.lock();
-            let groups = services.get(&name).map(|service| &service.by_weight.groups);
-            let groups = groups.into_iter().flatten();
-            let active = groups.filter(|(_, series)| series.is_active(now));
-            totals.extend(active.map(|(called, series)| LoadTotals {
-                service: name.to_string(),
-                ..group_message(now, called, series)
-            }));
+            let Some(service) = services.get(&name) else {
+                continue;
+            };
+            for (totals, rows) in [
+                (&service.by_weight, &mut response.totals),
+                (&service.by_name, &mut response.by_name),
+            ] {
+                let active = totals
+                    .groups
+                    .iter()
+                    .filter(|(_, series)| series.is_active(now));
+                rows.extend(active.map(|(called, series)| LoadTotals {
+                    service: name.to_string(),
+                    ..group_message(now, called, series)
+                }));
+            }
         }
-        LoadResponse {
-            process_id: self.process_id,
-            totals,
-            by_name: Vec::new(),
-        }
+        response
     }
 }
 
@@ -243,17 +294,14 @@ impl Totals {
         }
         let groups = self.identities.entry(identity.to_owned()).or_default();
         let load = Load {
-            calls: load.calls,
-            errors: load.errors,
-            ambiguous_errors: load.ambiguous_errors,
-            client_errors: load.client_errors,
-            unreachable: load.unreachable,
-            ..Load::default()
+            latency_total: Duration::ZERO,
+            latencies: Latencies::default(),
+            ..*load
         };
         groups.entry(called.clone()).or_default().add(now, &load);
     }
 
-    fn messages(&self, now: Duration) -> impl Iterator<Item = LoadTotals> {
+    fn messages(&self, now: Duration, table: TablePeriod) -> impl Iterator<Item = LoadTotals> {
         let of_group =
             move |(called, series): (&Called, &Series)| group_message(now, called, series);
         let instances = self
@@ -269,7 +317,10 @@ impl Totals {
                 ..of_group(group)
             })
         });
-        let groups = self.groups.iter().map(of_group);
+        let groups = self.groups.iter().map(move |(called, series)| LoadTotals {
+            methods: series.table(now, table),
+            ..of_group((called, series))
+        });
         groups.chain(instances).chain(identities)
     }
 }
@@ -294,120 +345,4 @@ fn make_room<K: Clone + Eq + Hash, V, R: Ord>(counts: &mut HashMap<K, V>, rank: 
 }
 
 #[cfg(test)]
-mod tests {
-    use trimtab_load::poll::Poll;
-    use trimtab_load::service_load::ServiceLoad;
-    use trimtab_proto::latency::Latencies;
-
-    use super::*;
-
-    fn catalog() -> ServiceName {
-        ServiceName::parse("catalog").expect("valid")
-    }
-
-    fn v1() -> Called {
-        Some(GroupName::parse("v1").expect("valid"))
-    }
-
-    fn subject(called: Called) -> Subject {
-        Subject {
-            service: catalog(),
-            is_by_name: false,
-            called,
-            instance: None,
-        }
-    }
-
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
-    }
-
-    fn calls(calls: u64, errors: u64, age_ms: u64) -> Load {
-        Load {
-            calls,
-            errors,
-            latency_total: Duration::from_millis(calls),
-            latencies: Latencies::from_counts(&[0, calls as u32]).expect("few"),
-            last_call_age: Some(Duration::from_millis(age_ms)),
-            ..Load::default()
-        }
-    }
-
-    fn recent(reports: &Reports, now: u64) -> ServiceLoad {
-        let mut poll = Poll::default();
-        poll.add(1, Some(reports.totals(at(now), &[catalog()])));
-        poll.recent().of(&catalog()).clone()
-    }
-
-    #[test]
-    fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
-        let reports = Reports::default();
-        reports.report(at(100), None, [(subject(v1()), calls(10, 1, 500))]);
-        reports.report(at(105), None, [(subject(v1()), calls(5, 0, 100))]);
-        assert_eq!(recent(&reports, 106).groups[&v1()], calls(15, 1, 1_100));
-        assert_eq!(recent(&reports, 112).groups[&v1()], calls(5, 0, 7_100));
-        assert_eq!(recent(&reports, 300).groups[&v1()], calls(0, 0, 195_100));
-        let totals = reports.totals(at(300), &[catalog()]).totals.remove(0);
-        assert_eq!(totals.totals.map(|totals| totals.calls), Some(15));
-
-        reports.retain_groups(&catalog(), |_| false);
-        assert!(recent(&reports, 300).groups.is_empty());
-    }
-
-    #[test]
-    fn identities_that_report_most_errors_are_remembered() {
-        let reports = Reports::default();
-        let report = |caller: usize, errors| {
-            let load = calls(errors, errors, 0);
-            let identity = caller.to_string();
-            reports.report(at(100), Some(&identity), [(subject(v1()), load)]);
-        };
-        report(0, 1_000);
-        (1..=FAILING_MAX).for_each(|caller| report(caller, 1));
-        report(0, 1_000);
-        let identities = recent(&reports, 101).identities;
-        assert_eq!(identities.len(), FAILING_MAX);
-        assert_eq!(identities["0"][&v1()].errors, 2_000);
-        assert!(recent(&reports, 111).identities.is_empty());
-    }
-
-    #[test]
-    fn calls_of_an_identity_are_forgotten_with_the_group() {
-        let reports = Reports::default();
-        let loads = [v1(), None].map(|called| (subject(called), calls(5, 5, 0)));
-        reports.report(at(100), Some("web"), loads);
-        assert_eq!(recent(&reports, 100).identities["web"].len(), 2);
-        reports.retain_groups(&catalog(), Option::is_none);
-        assert_eq!(recent(&reports, 100).identities["web"].len(), 1);
-    }
-
-    #[test]
-    fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
-        let reports = Reports::default();
-        let by_name = Subject {
-            is_by_name: true,
-            ..subject(v1())
-        };
-        let instance = Subject {
-            instance: InstanceId::parse("a").ok(),
-            ..subject(v1())
-        };
-        let loads = [(by_name, calls(7, 0, 0)), (instance, calls(2, 2, 0))];
-        reports.report(at(1), None, loads);
-        let names = |totals: &[LoadTotals]| -> Vec<String> {
-            let name = |totals: &LoadTotals| format!("{}/{}", totals.group, totals.instance_id);
-            totals.iter().map(name).collect()
-        };
-        let response = reports.totals(at(1), &[catalog()]);
-        assert_eq!(names(&response.totals), ["v1/a"]);
-        assert_eq!(names(&response.by_name), ["v1/"]);
-        assert_eq!(recent(&reports, 1).calls_by_weight(&v1()), 0);
-    }
-
-    #[test]
-    fn report_without_calls_does_not_look_like_a_call() {
-        let reports = Reports::default();
-        reports.report(at(1), None, [(subject(v1()), Load::default())]);
-        assert_eq!(recent(&reports, 1).groups[&v1()].last_call_age, None);
-    }
-}
+mod tests;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trimtab_load::poll::Poll;
 use trimtab_proto::SERVICES_PER_PAGE_MAX;
-use trimtab_proto::internal::v1::LoadRequest;
+use trimtab_proto::internal::v1::{LoadRequest, TablePeriod};
 use trimtab_registry::name::ServiceName;
 
 use crate::raft::transport::requests::Client;
@@ -16,6 +16,7 @@ impl Context {
     pub(crate) async fn poll_load(
         &self,
         services: Option<&[ServiceName]>,
+        table: TablePeriod,
         within: Duration,
     ) -> Poll {
         let pages: Vec<&[ServiceName]> = match services {
@@ -26,7 +27,7 @@ impl Context {
         for page in pages {
             let now = self.started.elapsed();
             let own = match services {
-                Some(_) => self.reports.totals(now, page),
+                Some(_) => self.reports.totals(now, page, table),
                 None => self.reports.active_groups(now),
             };
             poll.add(self.id, Some(own));
@@ -34,6 +35,7 @@ impl Context {
                 cluster_id: self.peers.own().cluster_id,
                 services: page.iter().map(ToString::to_string).collect(),
                 all_groups: services.is_none(),
+                table: table.into(),
             };
             let call = |mut client: Client| {
                 let request = request.clone();

@@ -7,6 +7,7 @@ use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
+use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::state::Registry;
@@ -94,7 +95,8 @@ impl Host {
 
     /// This replica's answer to a poll.
     pub(super) fn totals(&self, services: &[ServiceName]) -> LoadResponse {
-        self.reports.totals(self.uptime(), services)
+        self.reports
+            .totals(self.uptime(), services, TablePeriod::Total)
     }
 
     /// Handles the answer of a replica to a poll.

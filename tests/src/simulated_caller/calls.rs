@@ -60,7 +60,7 @@ impl Caller {
         let picked = pick(&service.picker, choice, tried, &attempts.affinity, now, rng);
         let (endpoint, context) = picked?;
         Some(Picked {
-            call: endpoint.call_started(context.follows_weights, now),
+            call: endpoint.call_started(None, context.bucket, context.follows_weights, now),
             endpoint: Arc::clone(endpoint),
             context,
         })

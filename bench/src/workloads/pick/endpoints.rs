@@ -64,7 +64,7 @@ impl Endpoints {
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);
         endpoint_set.apply_view(Arc::clone(view.view()), Some(1), now, FakeConnection::open);
         for endpoint in endpoint_set.endpoints() {
-            let call = endpoint.call_started(true, now);
+            let call = endpoint.call_started(None, None, true, now);
             let _ = endpoint.call_ended(&call, Outcome::Success, now + LATENCY);
         }
         let picker = endpoint_set.picker(now, &mut rand::rng());
@@ -101,7 +101,7 @@ impl Endpoints {
         let (picker, now) = (self.picker.load(), Instant::now());
         let picked = pick(&picker, &mut None, &[], affinity, now, &mut rand::rng());
         if let Some((endpoint, context)) = picked {
-            let call = endpoint.call_started(context.follows_weights, context.started);
+            let call = endpoint.call_started(None, None, context.follows_weights, context.started);
             let endpoint = Arc::clone(endpoint);
             drop(picker);
             let _ = endpoint.call_ended(&call, Outcome::Success, Instant::now());

@@ -91,6 +91,7 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
                 client_errors: 0,
                 by_rule: false,
                 calls: 0,
+                redirects: 0,
             });
         }
         send(&requests, Kind::LoadReports(reports)).await?;

@@ -20,7 +20,7 @@ use crate::output::table::{
     BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, with_command, wrapped,
 };
 
-/// The maximum number of failing instances that are shown.
+/// The maximum number of failing instances, and of statuses, that are shown.
 const FAILING_SHOWN: usize = 5;
 
 /// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command
@@ -70,7 +70,10 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
         let note = format!("groups without instances for more than a day: {hidden}; see --all");
         text.push_str(&wrapped("note:", FAINT, &note));
     }
-    text + &failing_instances(status) + &drained(status, uses_tls) + &stock_callers(status)
+    text + &statuses(status)
+        + &failing_instances(status)
+        + &drained(status, uses_tls)
+        + &stock_callers(status)
 }
 
 fn callers(status: &DescribeResponse) -> String {
@@ -144,7 +147,8 @@ fn call_notes(groups: &[&GroupStatus]) -> String {
     let estimated = list(|group| group.latency_estimate.map(|_| group.name.clone()));
     let unknown = list(|group| {
         let is_known = group.latency_p50.is_some() || group.latency_estimate.is_some();
-        (group.calls > 0 && !is_known).then(|| group.name.clone())
+        (group.calls > group.errors && group.statuses.is_empty() && !is_known)
+            .then(|| group.name.clone())
     });
     let notes = [
         ("calls by rule or by name, not in OBSERVED", direct),
@@ -172,6 +176,30 @@ pub(super) fn ready_cell(ready: u32, instances: u32, gone_for: Option<Duration>)
             Cell::styled(text, style)
         }
     }
+}
+
+/// Lists the most frequent methods and statuses of the calls that did not succeed.
+fn statuses(status: &DescribeResponse) -> String {
+    let groups = status.groups.iter();
+    let mut all = Vec::from_iter(
+        groups.flat_map(|group| group.statuses.iter().map(|entry| (&group.name, entry))),
+    );
+    if all.is_empty() {
+        return String::new();
+    }
+    all.sort_by_key(|(_, entry)| Reverse((entry.is_failure, entry.calls)));
+    let mut table = Table::new(&["METHOD", "GROUP", "STATUS", ">CALLS", ">OF"]);
+    for (group, entry) in all.into_iter().take(FAILING_SHOWN) {
+        table.row([
+            entry.method.clone().into(),
+            group.clone().into(),
+            Cell::styled(&entry.status, if entry.is_failure { BAD } else { PLAIN }),
+            format_count(entry.calls).into(),
+            format_count(entry.method_calls).into(),
+        ]);
+    }
+    table.fit(0, 20);
+    table.render()
 }
 
 /// Lists the instances with the most failed calls. The text is empty if no call failed.

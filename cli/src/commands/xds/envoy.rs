@@ -1,17 +1,29 @@
 //! The bootstrap configuration of Envoy.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::{Value, json};
+use trimtab_server::api::xds::call_stats::config::{self as call_stats, extension};
+use trimtab_server::api::xds::edge_config::{EdgeConfig, Sticky};
+use trimtab_server::api::xds::resources::{EDGE_LISTENER, edge_filter};
 
 use super::servers::Servers;
 use super::tls::Files;
 use super::{Node, is_ip, socket_address};
+use crate::args::positive_duration;
+use crate::error::{CliError, ExitCode};
 
 /// The name of the Envoy cluster that contains the replicas.
 const REGISTRY: &str = "trimtab-registry";
+
+/// The same replicas, for the statistics of calls. A replica that hangs there delays no route.
+const REPORTS: &str = "trimtab-reports";
+
+const CONNECTIONS_DEFAULT: u32 = 50_000;
 
 #[derive(Debug, Default, PartialEq, Args)]
 #[command(next_help_heading = "Options for Envoy")]
@@ -23,10 +35,26 @@ pub(super) struct EnvoyArgs {
     /// Let the Host GROUP.SERVICE reach that group, also a dark one. Not for the internet
     #[arg(long)]
     group_names: bool,
-    /// A public name of the only service that ends like a name of a group: example.shop for the
-    /// service shop. Can be given several times
-    #[arg(long = "host", value_name = "HOST", value_parser = name)]
-    hosts: Vec<String>,
+    /// Put the listener into the file, so that you can edit it, for example to add TLS
+    #[arg(long, requires = "listen")]
+    static_listener: bool,
+    /// A public name of a service, such as shop=www.example.com. With one SERVICE, the name is
+    /// enough. Can be given several times
+    #[arg(long = "host", value_name = "[SERVICE=]HOST", value_parser = |text: &str| of_service(text, name))]
+    hosts: Vec<(Option<String>, String)>,
+    /// Answer 504 if the response headers take longer. Can be given several times [default: no
+    /// limit]
+    #[arg(long = "response-timeout", value_name = "[SERVICE=]DURATION", value_parser = |text: &str| of_service(text, timeout))]
+    response_timeouts: Vec<(Option<String>, Duration)>,
+    /// Refuse further connections of callers [default: 50000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    max_connections: Option<u32>,
+    /// Obey the header trimtab-bucket of callers on other machines. Not for the internet
+    #[arg(long, conflicts_with_all = ["sticky_header", "sticky_cookie"])]
+    keep_bucket_header: bool,
+    /// Report all methods as one. That saves CPU, and no path reaches the registry
+    #[arg(long, requires = "listen")]
+    no_methods: bool,
     /// Keep requests with the same value of this header on one release
     #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "sticky_cookie")]
     sticky_header: Option<String>,
@@ -52,7 +80,7 @@ pub(super) fn bootstrap(
     tls: Option<&Files>,
     services: &[String],
     args: &EnvoyArgs,
-) -> Value {
+) -> Result<Value, CliError> {
     let from_registry = json!({
         "api_type": "GRPC",
         "transport_api_version": "V3",
@@ -60,21 +88,7 @@ pub(super) fn bootstrap(
         "grpc_services": [{ "envoy_grpc": { "cluster_name": REGISTRY } }],
     });
     let by_ads = json!({ "resource_api_version": "V3", "ads": {} });
-    let mut wanted = json!({ "services": services });
-    let settings = [
-        ("listen", json!(args.listen)),
-        ("group_names", json!(args.group_names.then_some(true))),
-        (
-            "hosts",
-            json!((!args.hosts.is_empty()).then_some(&args.hosts)),
-        ),
-        ("sticky_header", json!(args.sticky_header)),
-        ("sticky_cookie", json!(args.sticky_cookie)),
-        ("trusted_proxies", json!(args.trusted_proxies)),
-    ];
-    for (key, value) in settings.into_iter().filter(|(_, value)| !value.is_null()) {
-        wanted[key] = value;
-    }
+    let wanted = metadata(services, args)?;
     let mut bootstrap = json!({
         "node": {
             "id": node.id,
@@ -99,29 +113,142 @@ pub(super) fn bootstrap(
             "name": "trimtab",
             "static_layer": { "envoy.reloadable_features.match_headers_individually": false },
         }] },
-        "static_resources": { "clusters": [registry(servers, tls)] },
+        "static_resources": { "clusters": [registry(REGISTRY, servers, tls)] },
+        "overload_manager": { "resource_monitors": [connection_limit(args)] },
     });
+    if let Some(listen) = args.listen {
+        for (field, value) in call_stats::bootstrap_fields(REPORTS) {
+            bootstrap[field] = value;
+        }
+        let resources = &mut bootstrap["static_resources"];
+        resources["clusters"] = json!([registry(REGISTRY, servers, tls), reports(servers, tls)]);
+        if args.static_listener {
+            resources["listeners"] = json!([listener(listen, args)]);
+        }
+    }
     if let Some(files) = tls {
         bootstrap["node"]["metadata"]["trimtab"]["certificates"] = json!(files.secrets);
     }
     if let Some(socket) = &args.admin {
         bootstrap["admin"] = json!({ "address": { "pipe": { "path": socket } } });
+        bootstrap["admin"]["ignore_global_conn_limit"] = json!(true);
     }
-    bootstrap
+    Ok(bootstrap)
+}
+
+/// What the registry must know about this Envoy.
+fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
+    let invalid = |cause: String| CliError::new(ExitCode::InvalidArgument, cause);
+    let named = args
+        .hosts
+        .iter()
+        .map(|(service, _)| service)
+        .chain(args.response_timeouts.iter().map(|(service, _)| service));
+    if let Some(other) = named
+        .flatten()
+        .find(|service| !services.is_empty() && !services.contains(service))
+    {
+        return Err(invalid(format!(
+            "an option names {other}, which this Envoy does not call"
+        ))
+        .hint("add it to the services"));
+    }
+    let mut hosts = BTreeMap::new();
+    for (service, host) in &args.hosts {
+        let ((Some(service), _) | (None, [service])) = (service, services) else {
+            return Err(invalid(format!("--host {host} names no service"))
+                .hint(format!("write --host SERVICE={host}")));
+        };
+        if hosts.insert(host.to_ascii_lowercase(), service).is_some() {
+            return Err(
+                invalid(format!("--host has {host} twice")).hint("give each name to one service")
+            );
+        }
+    }
+    let timeouts = args
+        .response_timeouts
+        .iter()
+        .map(|(service, time)| (service.as_deref().unwrap_or("*"), time.as_secs_f64()));
+    let mut metadata = json!({
+        "services": services,
+        "listen": args.listen.filter(|_| !args.static_listener),
+        "exports_calls": args.listen.is_some(),
+        "no_methods": args.no_methods,
+        "group_names": args.group_names,
+        "hosts": hosts,
+        "response_timeouts": BTreeMap::from_iter(timeouts),
+        "keep_bucket_header": args.keep_bucket_header,
+        "sticky_header": args.sticky_header,
+        "sticky_cookie": args.sticky_cookie,
+        "trusted_proxies": args.trusted_proxies,
+    });
+    if let Some(fields) = metadata.as_object_mut() {
+        fields.retain(|_, value| ![json!(null), json!(false), json!({})].contains(value));
+    }
+    Ok(metadata)
+}
+
+fn listener(address: SocketAddr, args: &EnvoyArgs) -> Value {
+    let header = args.sticky_header.clone().map(Sticky::Header);
+    let edge = EdgeConfig {
+        sticky: header.or(args.sticky_cookie.clone().map(Sticky::Cookie)),
+        trusted_proxies: args.trusted_proxies.unwrap_or(0),
+        exports_calls: true,
+        has_no_methods: args.no_methods,
+        ..EdgeConfig::default()
+    };
+    json!({
+        "name": EDGE_LISTENER,
+        "address": socket_address(&address.ip().to_string(), address.port()),
+        "filter_chains": [{ "filters": [edge_filter(&edge)] }],
+    })
+}
+
+fn connection_limit(args: &EnvoyArgs) -> Value {
+    let limit = args.max_connections.unwrap_or(CONNECTIONS_DEFAULT);
+    extension(
+        "envoy.resource_monitors.global_downstream_max_connections",
+        "resource_monitors.downstream_connections.v3.DownstreamConnectionsConfig",
+        json!({ "max_active_downstream_connections": limit }),
+    )
+}
+
+/// Each export goes to the next replica. One that fails gets none for a while.
+fn reports(servers: &Servers, tls: Option<&Files>) -> Value {
+    let mut cluster = registry(REPORTS, servers, tls);
+    cluster["outlier_detection"] = json!({ "consecutive_5xx": 1, "max_ejection_percent": 50 });
+    cluster
+}
+
+/// Parses `[SERVICE=]VALUE`.
+fn of_service<T>(
+    text: &str,
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<(Option<String>, T), String> {
+    match text.split_once('=') {
+        Some((service, value)) => Ok((Some(name(service)?), parse(value)?)),
+        None => Ok((None, parse(text)?)),
+    }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let timeout = Some(positive_duration(text)?)
+        .filter(|time| (0.001..=86_400.0).contains(&time.as_secs_f64()));
+    timeout.ok_or_else(|| "must be 1ms to 24h".to_owned())
 }
 
 /// The name of a host, a header or a cookie.
-fn name(text: &str) -> Result<String, &'static str> {
+fn name(text: &str) -> Result<String, String> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if (1..=253).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err("must be 1 to 253 of [A-Za-z0-9._-]")
+    Err("must be 1 to 253 of [A-Za-z0-9._-]".to_owned())
 }
 
 /// The Envoy cluster of the replicas. If the connection to a replica breaks or gets no answer, the
 /// next stream goes to another replica.
-fn registry(servers: &Servers, tls: Option<&Files>) -> Value {
+fn registry(name: &str, servers: &Servers, tls: Option<&Files>) -> Value {
     let endpoints = servers
         .0
         .iter()
@@ -129,7 +256,7 @@ fn registry(servers: &Servers, tls: Option<&Files>) -> Value {
     let endpoints: Vec<Value> = endpoints.collect();
     let is_static = servers.0.iter().all(|(host, _)| is_ip(host));
     let mut registry = json!({
-        "name": REGISTRY,
+        "name": name,
         "type": if is_static { "STATIC" } else { "STRICT_DNS" },
         "connect_timeout": "1s",
         "typed_extension_protocol_options": {
@@ -143,7 +270,7 @@ fn registry(servers: &Servers, tls: Option<&Files>) -> Value {
             },
         },
         "load_assignment": {
-            "cluster_name": REGISTRY,
+            "cluster_name": name,
             "endpoints": [{ "lb_endpoints": endpoints }],
         },
     });

@@ -11,7 +11,9 @@ use trimtab_proto::latency::bucket;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
-use trimtab_proto::v1::{Ack, GroupLoad, Hello, LoadReports, Route, Subscribe, WatchRequest};
+use trimtab_proto::v1::{
+    Ack, CallCount, GroupLoad, Hello, LoadReports, MethodCalls, Route, Subscribe, WatchRequest,
+};
 use trimtab_proto::view::decode;
 
 use super::Releases;
@@ -99,7 +101,17 @@ fn loads(routes: &BTreeMap<String, Route>, faults: Faults) -> LoadReports {
             let latency = USUAL_LATENCY + faults.added_latency;
             let mut latency_buckets = vec![0; bucket(latency)];
             latency_buckets.push(calls);
+            let counts = vec![CallCount {
+                calls: calls.into(),
+                latency_micros: (latency * calls).as_micros() as u64,
+                response_bytes: (100 * calls).into(),
+                ..CallCount::default()
+            }];
             reports.loads.push(GroupLoad {
+                methods: vec![MethodCalls {
+                    method: "other".to_owned(),
+                    counts,
+                }],
                 service: service.clone(),
                 group: weight.group.clone(),
                 calls: calls.into(),

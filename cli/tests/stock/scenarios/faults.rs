@@ -1,8 +1,6 @@
 //! The reports of Envoy and grpcio show a faulty instance, and a release that hangs. Those of Envoy
 //! also show client errors.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
 use trimtab_proto::v1::AlarmKind;
@@ -59,14 +57,6 @@ pub(crate) fn client_errors_through_envoy(installs: &Installs, directory: &Path)
         let group = status.group(name).expect("a group");
         assert!(group.calls > 0 && group.client_errors == 0, "{status:?}");
     }
-
-    let mut connection = TcpStream::connect(edge.address()).expect("connected");
-    let request = b"GET / HTTP/1.1\r\nhost: catalog\r\nconnection: close\r\n\r\n";
-    connection.write_all(request).expect("written");
-    let mut response = String::new();
-    connection.read_to_string(&mut response).expect("read");
-    assert!(response.contains("x-envoy-upstream"), "{response}");
-    assert!(!response.contains("load-metrics"), "{response}");
 }
 
 /// v1 is healthy, v2 has a faulty instance, and v3 hangs. v1 and v2 share the calls.

@@ -16,6 +16,7 @@ const OURS: &[&str] = &[
     "envoy/service/discovery/v3/ads.proto",
     "envoy/service/load_stats/v3/lrs.proto",
     "trimtab/xds/v1/resources.proto",
+    "trimtab/xds/v1/metrics.proto",
 ];
 
 pub(crate) fn play(installs: &Installs, _: &Path) {

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::request;
+
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use crate::load_report::{GroupLoad, OpenCall};
 use crate::metrics::CallCounters;
 use crate::outcome::Outcome;
+use crate::sticky::Bucket;
 use crate::view::InstanceStatus;
 
 /// For ejection, a cancelled call counts as a failure if it lasted this many times the expected
@@ -91,10 +94,22 @@ impl<C: Connection> Endpoint<C> {
     }
 
     /// Records the start of a call. [`Endpoint::call_ended`] must follow. A call that does not
-    /// follow the weights is reported only as in flight.
-    pub fn call_started(&self, follows_weights: bool, now: Instant) -> OpenCall {
+    /// follow the weights does not count for shares and rollouts.
+    pub fn call_started(
+        &self,
+        request: Option<&request::Parts>,
+        bucket: Option<Bucket>,
+        follows_weights: bool,
+        now: Instant,
+    ) -> OpenCall {
         self.stats().call_started();
-        self.group_load.call_started(&self.id, follows_weights, now)
+        self.group_load
+            .call_started(&self.id, request, bucket, follows_weights, now)
+    }
+
+    /// Records that an attempt is retried that has ended as a failure.
+    pub fn call_retried(&self) {
+        self.group_load.call_retried();
     }
 
     /// Records the time from the start of a call to the response headers. Call it only if the
@@ -118,7 +133,7 @@ impl<C: Connection> Endpoint<C> {
         if outcome == Outcome::NotSent {
             return false;
         }
-        let has_response = call.has_response;
+        let has_response = call.latency.is_some();
         let duration = now.saturating_duration_since(call.started);
         let was_cancelled_late =
             || outcome == Outcome::Cancelled && !has_response && duration >= self.patience(now);

@@ -138,6 +138,12 @@ impl<T> Picker<T> {
         by_rule.map_or((self, None), |(picker, rule)| (picker, Some(rule)))
     }
 
+    /// The group to which a rule sends this call now.
+    pub fn rule_group(&self, request: &request::Parts) -> Option<Arc<str>> {
+        self.by_rule(request)?;
+        Some(Arc::clone(&self.source.view.rules.find(request)?.group))
+    }
+
     fn by_rule(&self, request: &request::Parts) -> Option<(&Self, &str)> {
         let rule = self.source.view.rules.find(request)?;
         let picker = self.of_rule_group(&rule.group)?;

@@ -5,11 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use http::request;
+use trimtab_proto::calls::{self, BUCKET_SETS, Status};
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::v1::MethodCalls;
 
+use crate::load_report::methods::{Key, Methods};
 use crate::load_report::waits::{Usual, Waiting, Waits};
 use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
+use crate::sticky::Bucket;
 
 /// Calls to one group.
 #[derive(Debug)]
@@ -29,6 +34,7 @@ struct State {
     /// Whether anything changed since the last report.
     has_changed: bool,
     counts: Counts,
+    methods: Methods,
 }
 
 /// Calls to one group since the last report.
@@ -37,6 +43,9 @@ pub(crate) struct Counts {
     pub(crate) calls: u64,
     pub(crate) errors: Errors,
     pub(crate) unreachable: u64,
+    pub(crate) fallback_calls: u64,
+    pub(crate) fallback_errors: u64,
+    pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
     /// `calls` and `errors` by instance id. Successful calls may be missing.
@@ -48,6 +57,7 @@ pub(crate) struct Counts {
 pub(crate) struct Errors {
     pub(crate) failed: u64,
     pub(crate) client: u64,
+    pub(crate) redirects: u64,
 }
 
 /// The report about one group.
@@ -58,6 +68,7 @@ pub(crate) struct GroupReport {
     /// Whether rules routed these calls.
     pub(crate) by_rule: bool,
     pub(crate) counts: Counts,
+    pub(crate) methods: Vec<MethodCalls>,
     /// The time since the last call started or ended. `None`: no call yet.
     pub(crate) last_call_age: Option<Duration>,
     /// All calls in flight to the group, whatever routed them.
@@ -68,8 +79,15 @@ pub(crate) struct GroupReport {
 #[derive(Debug)]
 pub struct OpenCall {
     pub(crate) started: Instant,
-    /// Whether the headers of a response have arrived that is not a failure.
-    pub(crate) has_response: bool,
+    /// The time until the headers of a response that is not a failure.
+    pub(crate) latency: Option<Duration>,
+    /// The last status of the response, or the reason why it has none.
+    pub status: Status,
+    /// The bytes of the response body so far.
+    pub response_bytes: u64,
+    /// Whether another attempt decides how the request ends.
+    pub is_retried: bool,
+    key: Key,
     phase: Phase,
 }
 
@@ -78,16 +96,10 @@ enum Phase {
     /// Has the key of the call in [`Waits`].
     Waiting(usize),
     Answered,
-    /// The call does not follow the weights, or it hung and was counted then.
-    OnlyInFlight,
-}
-
-/// How a call is counted.
-#[derive(Clone, Copy, PartialEq)]
-enum Counted {
-    Success,
-    ClientError,
-    Failed,
+    /// The call hung, and was counted then.
+    Counted,
+    /// An earlier attempt went to another group.
+    Fallback,
 }
 
 // === impl GroupLoad ===
@@ -105,6 +117,8 @@ impl GroupLoad {
     pub(crate) fn call_started(
         &self,
         instance: &Arc<str>,
+        request: Option<&request::Parts>,
+        bucket: Option<Bucket>,
         follows_weights: bool,
         started: Instant,
     ) -> OpenCall {
@@ -112,28 +126,38 @@ impl GroupLoad {
         state.in_flight += 1;
         state.last_call = Some(started);
         state.has_changed = true;
+        let set = bucket.map(|bucket| (bucket.number() % u16::from(BUCKET_SETS)) as u8);
+        let key = state.methods.open(request, set);
         let phase = if follows_weights {
             let instance = Arc::clone(instance);
-            Phase::Waiting(state.waits.insert(Waiting { started, instance }))
+            Phase::Waiting(state.waits.insert(Waiting {
+                started,
+                instance,
+                key,
+            }))
         } else {
-            Phase::OnlyInFlight
+            Phase::Fallback
         };
         OpenCall {
             started,
-            has_response: false,
+            latency: None,
+            status: Status::OK,
+            response_bytes: 0,
+            is_retried: false,
+            key,
             phase,
         }
     }
 
     pub(crate) fn response_started(&self, instance: &str, call: &mut OpenCall, now: Instant) {
-        call.has_response = true;
+        call.latency = Some(now.saturating_duration_since(call.started));
         if let Phase::Waiting(key) = call.phase {
             let waits = &mut self.state().waits;
             waits.answered(instance, call.started, now);
             call.phase = if waits.remove(key) {
                 Phase::Answered
             } else {
-                Phase::OnlyInFlight
+                Phase::Counted
             };
         }
     }
@@ -151,14 +175,37 @@ impl GroupLoad {
         if outcome != Outcome::NotSent {
             state.last_call = Some(now);
         }
-        if let Some(counted) = state.end(instance, call, outcome, now) {
-            let latency = now.saturating_duration_since(call.started);
+        if let Some(status) = state.end(instance, call, outcome, now) {
+            let latency = call
+                .latency
+                .unwrap_or_else(|| now.saturating_duration_since(call.started));
+            let class = status.outcome();
             let is_named =
-                counted != Counted::Success || self.counts_instances.load(Ordering::Relaxed);
+                class != calls::Outcome::Success || self.counts_instances.load(Ordering::Relaxed);
             state
                 .counts
-                .add(is_named.then_some(instance), counted, latency);
+                .add(is_named.then_some(instance), class, latency);
+            state.counts.retried += u64::from(call.is_retried && class == calls::Outcome::Failure);
+            state
+                .methods
+                .count(call.key, status, latency, call.response_bytes);
         }
+        state.methods.close(call.key);
+    }
+
+    /// Records that the request of a failed attempt has another attempt, after the first has ended.
+    pub(crate) fn call_retried(&self) {
+        let mut state = self.state();
+        state.counts.retried += 1;
+        state.has_changed = true;
+    }
+
+    /// Records a call that a rule gave to this group, and that no instance accepted.
+    pub(super) fn call_refused(&self) {
+        let mut state = self.state();
+        let key = state.methods.open(None, None);
+        state.count_failure(None, key, Status::NO_INSTANCE);
+        state.methods.close(key);
     }
 
     /// Records a call that the weights gave to this group, while it could not be reached.
@@ -184,11 +231,7 @@ impl GroupLoad {
     pub(super) fn count_hanging(&self, usual: Option<Usual>, now: Instant) {
         let mut state = self.state();
         for call in state.waits.take_hanging(usual, now) {
-            let wait = now.saturating_duration_since(call.started);
-            state
-                .counts
-                .add(Some(&call.instance), Counted::Failed, wait);
-            state.has_changed = true;
+            state.count_failure(Some(&call.instance), call.key, Status::TIMEOUT);
         }
         state.waits.forget_old(now);
     }
@@ -201,6 +244,7 @@ impl GroupLoad {
         GroupReport {
             group: Arc::clone(group),
             counts: std::mem::take(&mut state.counts),
+            methods: state.methods.report(),
             last_call_age: last_call.map(|last| now.saturating_duration_since(last)),
             by_rule,
             in_flight: 0,
@@ -215,6 +259,13 @@ impl GroupLoad {
 // === impl State ===
 
 impl State {
+    fn count_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
+        self.counts
+            .add(instance, calls::Outcome::Failure, Duration::ZERO);
+        self.methods.count(key, status, Duration::ZERO, 0);
+        self.has_changed = true;
+    }
+
     /// Ends the wait of a call. Returns how the call is counted, if at all.
     fn end(
         &mut self,
@@ -222,7 +273,7 @@ impl State {
         call: &OpenCall,
         outcome: Outcome,
         now: Instant,
-    ) -> Option<Counted> {
+    ) -> Option<Status> {
         match call.phase {
             Phase::Waiting(key) => {
                 if outcome.is_answer() {
@@ -233,47 +284,74 @@ impl State {
                 }
             }
             Phase::Answered => {}
-            Phase::OnlyInFlight => return None,
-        }
-        match outcome {
-            Outcome::Success => Some(Counted::Success),
-            Outcome::ClientError => Some(Counted::ClientError),
-            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded => {
-                Some(Counted::Failed)
-            }
-            Outcome::NotSent => None,
-            // The caller did not want the rest of a stream.
-            _ if call.has_response => Some(Counted::Success),
-            // A call that is given up early is no evidence for the release, and none against it.
-            Outcome::Overtaken | Outcome::Cancelled | Outcome::Abandoned => {
-                let hung = self.waits.give_up(instance, call.started, now);
-                hung.then_some(Counted::Failed)
+            Phase::Counted => return None,
+            Phase::Fallback => {
+                let has_failed = call.final_status(outcome)?.outcome() == calls::Outcome::Failure;
+                self.counts.fallback_calls += 1;
+                self.counts.fallback_errors += u64::from(has_failed);
+                self.counts.retried += u64::from(has_failed && call.is_retried);
+                return None;
             }
         }
+        match call.final_status(outcome) {
+            None if outcome == Outcome::NotSent => None,
+            None if self.waits.give_up(instance, call.started, now) => Some(Status::TIMEOUT),
+            None => Some(Status::CANCELLED),
+            status => status,
+        }
+    }
+}
+
+// === impl OpenCall ===
+
+impl OpenCall {
+    /// `None` if the call was not sent, or was given up without a response.
+    fn final_status(&self, outcome: Outcome) -> Option<Status> {
+        let (class, has_response) = (self.status.outcome(), self.latency.is_some());
+        Some(match outcome {
+            Outcome::Success => self.status,
+            Outcome::ClientError if class == calls::Outcome::ClientError => self.status,
+            Outcome::ClientError => Status::CLIENT_ERROR,
+            Outcome::Failure | Outcome::ConnectionLost | Outcome::Overloaded => match outcome {
+                _ if class == calls::Outcome::Failure => self.status,
+                _ if has_response => Status::BROKEN,
+                Outcome::ConnectionLost => Status::RESET,
+                _ => Status::ERROR,
+            },
+            _ if !has_response => return None,
+            _ if self.status == Status::OK => Status::STREAM_CLOSED,
+            _ => self.status,
+        })
     }
 }
 
 // === impl Counts ===
 
 impl Counts {
-    /// A call that has not succeeded must have its instance.
-    fn add(&mut self, instance: Option<&Arc<str>>, counted: Counted, latency: Duration) {
-        self.calls += 1;
-        self.latency_total += latency;
-        self.latencies.count(latency);
-        let Some(instance) = instance else {
-            return;
-        };
-        let (failed, client) = match counted {
-            Counted::Success => (0, 0),
-            Counted::ClientError => (0, 1),
-            Counted::Failed => (1, 0),
-        };
-        let (calls, of_instance) = self.instances.entry(Arc::clone(instance)).or_default();
-        *calls += 1;
-        for errors in [&mut self.errors, of_instance] {
-            errors.failed += failed;
-            errors.client += client;
+    fn add(&mut self, instance: Option<&Arc<str>>, outcome: calls::Outcome, latency: Duration) {
+        match outcome {
+            calls::Outcome::Cancelled => return,
+            calls::Outcome::Success => {
+                self.latency_total += latency;
+                self.latencies.count(latency);
+            }
+            _ => self.errors.add(outcome),
         }
+        self.calls += 1;
+        if let Some(instance) = instance {
+            let (calls, errors) = self.instances.entry(Arc::clone(instance)).or_default();
+            *calls += 1;
+            errors.add(outcome);
+        }
+    }
+}
+
+// === impl Errors ===
+
+impl Errors {
+    fn add(&mut self, outcome: calls::Outcome) {
+        self.failed += u64::from(outcome == calls::Outcome::Failure);
+        self.client += u64::from(outcome == calls::Outcome::ClientError);
+        self.redirects += u64::from(outcome == calls::Outcome::Redirect);
     }
 }

@@ -37,7 +37,7 @@ impl Caller {
     fn start(&self, group: &str) -> OpenCall {
         let group = group.into();
         let load = self.loads.group(&group);
-        load.call_started(&group, true, self.now)
+        load.call_started(&group, None, None, true, self.now)
     }
 
     fn end(&self, group: &str, call: &OpenCall, outcome: Outcome) {
@@ -73,7 +73,7 @@ fn reports_have_the_calls_since_the_last_report() {
         panic!("v2 was not called: {reports:?}");
     };
     let counts = &report.counts;
-    assert_eq!((counts.calls, counts.latency_total), (3, ms(90)));
+    assert_eq!((counts.calls, counts.latency_total), (3, ms(30)));
     assert_eq!((counts.errors.failed, counts.errors.client), (1, 1));
     assert_eq!(counts.instances["v1"].1, counts.errors);
     assert_eq!((report.in_flight, report.last_call_age), (1, Some(ms(500))));
@@ -181,10 +181,10 @@ fn early_hedges_fail_only_an_instance_that_answers_nothing() {
 #[test]
 fn call_that_ends_without_instance_is_reported_once() {
     let (loads, now) = (Loads::new(&"catalog".into()), Instant::now());
-    loads.wait(true).found();
-    drop(loads.wait(false));
+    loads.wait(true, None).found();
+    drop(loads.wait(false, None));
     assert!(loads.report(now, false).is_empty());
-    drop(loads.wait(true));
+    drop(loads.wait(true, None));
     let GroupReport { group, counts, .. } = &loads.report(now, false)[0];
     assert_eq!((&**group, counts.calls, counts.errors.failed), ("", 1, 1));
     assert!(loads.report(now, true).is_empty());

@@ -10,6 +10,8 @@ use std::time::{Duration, Instant};
 use slab::Slab;
 use trimtab_proto::latency::Latencies;
 
+use crate::load_report::methods::Key;
+
 /// "Far longer" is this many times as long.
 const FAR: u32 = 4;
 
@@ -49,6 +51,7 @@ pub(super) struct Waits {
 pub(super) struct Waiting {
     pub(super) started: Instant,
     pub(super) instance: Arc<str>,
+    pub(super) key: Key,
 }
 
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@
 import { steering } from '../actions.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, author, count, duration, label, latency, percent, sentence, share } from '../format.js';
+import { NOTHING, author, bytes, count, duration, label, latency, percent, sentence, share } from '../format.js';
 import { groupName } from '../groups.js';
 import { ago, badge, card, notice, warnings } from '../parts.js';
 import { isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
@@ -14,7 +14,7 @@ import { isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 const TONES = { passed: 'good', waits: 'warn', rejects: 'bad' };
 
 /** @type {Record<string, (value: number) => string>} */
-const UNITS = { count, ratio: percent, milliseconds: latency };
+const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
 /** @param {Rollout} rollout */
 export function rolloutCard(rollout) {

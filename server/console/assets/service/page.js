@@ -17,6 +17,7 @@ import { rolloutCard } from './evidence.js';
 import { historyTab } from './history.js';
 import { instancesTab } from './instances.js';
 import { policyTab } from './policy.js';
+import { statusesOf, statusesTab } from './statuses.js';
 import { trafficCard } from './traffic.js';
 
 /** @typedef {{id: string, name: string, total?: number, view: (status: DescribeResponse) => Child}} Tab */
@@ -44,6 +45,7 @@ export function servicePage(service) {
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
         { id: 'callers', name: 'Callers', total: status.callers, view: callers },
+        { id: 'statuses', name: 'Statuses', total: statusesOf(status).length, view: statusesTab },
         { id: 'history', name: 'History', view: events },
         { id: 'policy', name: 'Policy', view: policyTab },
       ]),

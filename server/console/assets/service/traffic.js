@@ -30,8 +30,20 @@ export function trafficCard(status, changes) {
   return card('Traffic', h('span.muted', {}, observation(status)),
     fallback && notice('warn', `Callers use the route that instances reported: ${weights(fallback)}.`),
     lost > 0 && notice('bad', `${plural(lost, 'call')} found no instance.`),
+    groups.map((group) => cause(status, group)),
     groups.map((group) => directCalls(status, group)),
     h('div.flow', {}, callers(status), lines(status), h('ul.flow-groups', {}, rows)));
+}
+
+/**
+ * Names the most frequent error status of a group, while an alarm is about its calls.
+ * @type {(status: DescribeResponse, group: GroupStatus) => Child}
+ */
+function cause({ alarms }, { name, statuses: [first] }) {
+  const hasAlarm = alarms.some(({ kind, group }) => kind === 'calls_fail' || (kind === 'release_fails' && group === name));
+  if (!hasAlarm || !first) return null;
+  const calls = `${count(first.calls)} of ${plural(first.method_calls, 'call')}`;
+  return notice('bad', `${name}: ${first.status} for ${calls} of the method ${first.method}.`);
 }
 
 /**

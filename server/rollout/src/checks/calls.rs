@@ -8,35 +8,44 @@ use trimtab_registry::route::WHOLE;
 
 use crate::check::{Answer, Assessment, Check, Context, Start, figure, ready};
 use crate::sample::Interval;
-use crate::step::{MINUTE, Step, intervals_of};
+use crate::step::{MINUTE, Step, interval_seconds, intervals_of};
 
 /// A step needs so many calls to the canary, or more time.
 const CALLS_MIN: u64 = 20;
 
 #[derive(Debug)]
 struct Calls {
-    /// The calls that reached the canary, and those that reached any release.
+    /// The calls that reached the canary, and those that reached any release. One sticky user can
+    /// make most calls, so these do not count.
     last_minute: Window<(u64, u64)>,
+    /// The calls in flight to the canary.
+    open: Window<u64>,
 }
 
 pub(super) fn start(_: &Start<'_>) -> Box<dyn Check> {
     Box::new(Calls {
         last_minute: Window::new(MINUTE),
+        open: Window::new(MINUTE),
     })
 }
 
 impl Check for Calls {
     fn begin_step(&mut self, _: &Step) {
         self.last_minute.clear();
+        self.open.clear();
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval<'_>) {
         // With a warm-up in the policy, callers raise the share of a group slowly.
         let warm_up = context.policy.warm_up.as_millis().div_ceil(1_000) as u32;
         if !context.is_connecting && context.elapsed > intervals_of(context.plan, warm_up) {
-            let calls = interval.canary.load.calls;
+            self.open.push(
+                interval.canary.load.time_in_flight.as_secs()
+                    / u64::from(interval_seconds(context.plan)),
+            );
+            let calls = interval.canary.load.independent_calls();
             self.last_minute
-                .push((calls, calls + interval.control.load.calls));
+                .push((calls, calls + interval.control.load.independent_calls()));
         }
     }
 
@@ -53,8 +62,14 @@ impl Check for Calls {
 
 impl Calls {
     fn missed_share(&self, context: &Context<'_>) -> Option<(Answer, String)> {
-        let calls = self.last_minute.iter().map(|(calls, _)| calls).sum();
-        let all = self.last_minute.iter().map(|(_, all)| all).sum();
+        // Calls that hang have reached the canary too.
+        let piled_up = self
+            .open
+            .iter()
+            .last()?
+            .saturating_sub(*self.open.iter().next()?);
+        let calls = self.last_minute.iter().map(|(calls, _)| calls).sum::<u64>() + piled_up;
+        let all = self.last_minute.iter().map(|(_, all)| all).sum::<u64>() + piled_up;
         let share = f64::from(context.step.share) / f64::from(WHOLE);
         misses_share(calls, all, share).then(|| {
             let message = format!(

@@ -1,5 +1,5 @@
-//! The checks `failures` and `statuses`: the canary fails no more calls than tolerated, and returns
-//! no more client errors. Both have the same rules.
+//! The check `failures`: the canary fails no more calls than tolerated. `statuses` uses the same
+//! rules for client errors and for redirects.
 //!
 //! | the step waits while | because |
 //! |---|---|
@@ -8,18 +8,24 @@
 //! | the whole step has clearly more | a later minute without faults does not undo them |
 //! | in the bake: a zone with a faulty instance has no sound one | the release may fail there |
 //! | in the bake: failures are not proven to be within the margin | few calls show nothing |
+//! | at the end of the bake: one method has clearly more | the other methods can hide it |
 
+mod by_method;
 mod excuses;
+mod totals;
 
 use prost::Message;
-use trimtab_load::rate::{Fault, Rate, clearly_exceeds};
+use trimtab_load::rate::{Fault, Rate, clearly_exceeds, replaces_successes};
 use trimtab_load::window::{RateWindow, Window};
 use trimtab_proto::v1::FigureUnit;
 
+use self::by_method::{ByMethod, Stored};
 use self::excuses::{Excused, Excuses};
+use self::totals::Totals;
 use crate::check::{Answer, Assessment, Check, Context, Start, figure, part, percent, ready};
 use crate::sample::Interval;
 use crate::statistics::failure_test::{FailureTest, TestState};
+use crate::statistics::fisher_test;
 use crate::step::{LONG_WINDOW, MINUTE, Step};
 
 /// So many faults beyond the tolerated ones do not delay a step.
@@ -33,10 +39,11 @@ const STEP_MARGIN: f64 = 0.01;
 const PROOF_CALLS_MIN: u64 = 600;
 
 #[derive(Debug)]
-struct Failures {
+pub(super) struct Failures {
     fault: Fault,
     test: FailureTest,
     excuses: Excuses,
+    by_method: ByMethod,
     step: Totals,
     last_minute: Window<Totals>,
     identities: RateWindow<String>,
@@ -51,34 +58,12 @@ struct State {
     excused: Excused,
     #[prost(message, required, tag = "3")]
     step: Totals,
-}
-
-/// Sums over some intervals. Fields without "control" are those of the canary.
-#[derive(Clone, Copy, Message)]
-struct Totals {
-    #[prost(uint64, tag = "1")]
-    calls: u64,
-    #[prost(uint64, tag = "2")]
-    faults: u64,
-    /// The faults that are not excused.
-    #[prost(double, tag = "3")]
-    counted: f64,
-    #[prost(double, tag = "4")]
-    tolerated: f64,
-    #[prost(uint64, tag = "5")]
-    unreachable: u64,
-    #[prost(uint64, tag = "6")]
-    control_calls: u64,
-    #[prost(uint64, tag = "7")]
-    control_faults: u64,
+    #[prost(message, required, tag = "4")]
+    by_method: Stored,
 }
 
 pub(super) fn start(start: &Start<'_>) -> Box<dyn Check> {
-    Box::new(Failures::new(Fault::Failure, start.decode()))
-}
-
-pub(super) fn start_for_statuses(start: &Start<'_>) -> Box<dyn Check> {
-    Box::new(Failures::new(Fault::ClientError, start.decode()))
+    Box::new(Failures::new(Fault::Failure, start))
 }
 
 impl Check for Failures {
@@ -86,6 +71,7 @@ impl Check for Failures {
         self.test.begin_step();
         self.step = Totals::default();
         self.last_minute.clear();
+        self.by_method = ByMethod::new(self.fault, Stored::default());
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval<'_>) {
@@ -99,8 +85,11 @@ impl Check for Failures {
             unreachable: interval.canary.load.unreachable,
             control_calls: control.rate.calls,
             control_faults: control.rate.faults,
+            unsuccessful: Rate::unsuccessful(&interval.canary.load).faults,
+            control_unsuccessful: Rate::unsuccessful(&interval.control.load).faults,
         };
-        self.has_new_evidence = totals.faults as f64 > tolerated;
+        self.by_method.add(interval);
+        self.has_new_evidence = totals.faults as f64 > tolerated && self.does_harm(&totals);
         self.step = self.step.plus(&totals);
         match self.last_minute.newest_mut() {
             // Silence must not push faults out of the window.
@@ -120,17 +109,19 @@ impl Check for Failures {
             .last_minute
             .iter()
             .fold(Totals::default(), Totals::plus);
-        let is_calm = minute.faults as f64 <= minute.tolerated + CALM_EXCESS;
+        let is_calm =
+            minute.faults as f64 <= minute.tolerated + CALM_EXCESS || !self.does_harm(&minute);
         let counts = if is_calm {
             self.describe(context, &self.step, "in this step")
         } else {
             self.describe(context, &minute, "most recently")
         };
         let step = &self.step;
-        let is_above = clearly_exceeds(
-            step.counted,
-            step.tolerated + STEP_MARGIN * step.calls as f64,
-        );
+        let is_above = self.does_harm(step)
+            && clearly_exceeds(
+                step.counted,
+                step.tolerated + STEP_MARGIN * step.calls as f64,
+            );
         let wait = (self
             .excuses
             .faulty_instance(context, is_calm, step.limit().unwrap_or(0.0)))
@@ -141,20 +132,36 @@ impl Check for Failures {
             .proof_limit(context)
             .filter(|_| wait.is_none())
             .or(step.limit());
-        let answer = wait.map(|message| (Answer::Waits, message));
-        let answer = answer
-            .or_else(|| self.missing_proof(context))
-            .or_else(|| self.no_data(context));
-        let answer = answer.unwrap_or_else(|| (Answer::Passed, self.excuses.describe()));
+        let excused = (step.faults as f64 - step.counted) / step.calls.max(1) as f64;
+        let (by_method, mut figures) = self.by_method.assess(context, excused);
+        let answers = [
+            self.no_data(context),
+            self.missing_proof(context),
+            by_method,
+            wait.map(|message| (Answer::Waits, message)),
+        ];
+        let answer = answers
+            .into_iter()
+            .flatten()
+            .max_by_key(|(answer, _)| *answer);
+        let (answer, message) = answer.unwrap_or_else(|| (Answer::Passed, self.excuses.describe()));
         let values = [part(step.canary()), part(step.control()), limit];
+        figures.insert(0, figure(self.fault.noun(), FigureUnit::Ratio, values));
+        // A smaller number than an e-value is an e-value too.
+        let has_harmed = |totals: &Totals| {
+            self.does_harm(totals) && fisher_test::is_worse_at_any_time(totals.unsuccessful())
+        };
+        let counts_against =
+            self.fault == Fault::Failure || has_harmed(step) || has_harmed(&minute);
         Assessment {
-            evidence: self.test.evidence(),
+            evidence: if counts_against {
+                self.test.evidence()
+            } else {
+                0.0
+            },
             rejection: counts + &self.sources(context),
             must_store: std::mem::take(&mut self.has_new_evidence),
-            ..Assessment::new(
-                answer,
-                vec![figure(self.fault.noun(), FigureUnit::Ratio, values)],
-            )
+            ..Assessment::new((answer, self.with_left_out(context, message)), figures)
         }
     }
 
@@ -163,13 +170,15 @@ impl Check for Failures {
             test: self.test.state.clone(),
             excused: self.excuses.excused.clone(),
             step: self.step,
+            by_method: self.by_method.stored(),
         };
         state.encode_to_vec()
     }
 }
 
 impl Failures {
-    fn new(fault: Fault, state: State) -> Self {
+    pub(super) fn new(fault: Fault, start: &Start<'_>) -> Self {
+        let state: State = start.decode();
         let mut test = FailureTest::default();
         test.state = state.test;
         Self {
@@ -177,10 +186,32 @@ impl Failures {
             test,
             excuses: Excuses::new(fault, state.excused),
             step: state.step,
+            by_method: ByMethod::new(fault, state.by_method),
             last_minute: Window::new(MINUTE),
             identities: RateWindow::new(LONG_WINDOW),
             has_new_evidence: false,
         }
+    }
+
+    /// A client error or a redirect does harm only in place of a success.
+    fn does_harm(&self, totals: &Totals) -> bool {
+        self.fault == Fault::Failure
+            || replaces_successes([totals.canary(), totals.control()], totals.unsuccessful())
+    }
+
+    fn with_left_out(&self, context: &Context<'_>, message: String) -> String {
+        if self.fault != Fault::Failure || context.left_out.is_empty() {
+            return message;
+        }
+        let digits = Vec::from_iter(context.left_out.iter().map(u8::to_string)).join(" or ");
+        let start = if message.is_empty() {
+            "sticky"
+        } else {
+            ". Sticky"
+        };
+        format!(
+            "{message}{start} users whose bucket ends in {digits} do not count, because they have most error statuses"
+        )
     }
 
     fn needs_proof(&self, context: &Context<'_>) -> bool {
@@ -232,7 +263,8 @@ impl Failures {
         let message = match context.calls {
             _ if self.step.calls > 0 => return None,
             [0, _] => format!("no call to {} was reported", context.name()),
-            _ => "gRPC clients report a client error as a failure, so `failures` has these"
+            _ if !context.left_out.is_empty() => format!("no call to {} counts", context.name()),
+            _ => "no status was reported. For gRPC clients, `failures` has the client errors"
                 .to_owned(),
         };
         Some((Answer::NotJudged, message))
@@ -244,9 +276,10 @@ impl Failures {
         let verb = match self.fault {
             Fault::Failure => "failed",
             Fault::ClientError => "returned a client error, such as 404 or NOT_FOUND, for",
+            Fault::Redirect => "redirected",
         };
         format!(
-            "{} {verb} {} of {} calls {when} ({}), and {} {}. The limit is {}",
+            "{} {verb} {} of {} calls {when} ({}), and {} {}. The limit is {}{}",
             context.name(),
             totals.faults,
             totals.calls,
@@ -254,6 +287,7 @@ impl Failures {
             context.canary.control_names(),
             part(totals.control()).map_or("had no calls".to_owned(), percent),
             percent(totals.limit().unwrap_or(0.0)),
+            self.by_method.causes(),
         )
     }
 
@@ -283,37 +317,5 @@ impl Failures {
             );
         }
         text
-    }
-}
-
-impl Totals {
-    fn canary(&self) -> Rate {
-        Rate {
-            calls: self.calls,
-            faults: self.faults,
-        }
-    }
-
-    fn control(&self) -> Rate {
-        Rate {
-            calls: self.control_calls,
-            faults: self.control_faults,
-        }
-    }
-
-    fn limit(&self) -> Option<f64> {
-        (self.calls > 0).then(|| self.tolerated / self.calls as f64)
-    }
-
-    fn plus(self, other: &Totals) -> Totals {
-        Totals {
-            calls: self.calls.saturating_add(other.calls),
-            faults: self.faults.saturating_add(other.faults),
-            counted: self.counted + other.counted,
-            tolerated: self.tolerated + other.tolerated,
-            unreachable: self.unreachable.saturating_add(other.unreachable),
-            control_calls: self.control_calls.saturating_add(other.control_calls),
-            control_faults: self.control_faults.saturating_add(other.control_faults),
-        }
     }
 }

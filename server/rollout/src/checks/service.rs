@@ -277,7 +277,7 @@ fn summary(faults: &mut InstanceFaults, sample: &Sample<'_>, instances: &[&Insta
         calls: sample.load.calls,
         faults: sample.load.errors.saturating_sub(excused.sum()),
     };
-    let mut summary = Summary::new(failures, sample.load.mean_latency());
-    summary.client_errors = sample.load.client_errors;
+    let mut summary = Summary::new(failures, sample.mean_latency());
+    summary.client_errors = sample.load.client_errors + sample.load.redirects;
     summary
 }

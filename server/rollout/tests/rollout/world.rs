@@ -7,7 +7,7 @@ use trimtab_load::history::History;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
-use trimtab_proto::v1::CheckResult;
+use trimtab_proto::v1::{CallCount, CheckResult, MethodCalls};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
 use trimtab_registry::rollout::{Plan, State};
@@ -267,6 +267,23 @@ impl World {
     }
 }
 
+impl Totals {
+    /// Only the timed calls, as one method.
+    fn methods(&self) -> Vec<MethodCalls> {
+        let calls = self.buckets.iter().sum::<f64>() as u64;
+        let counts = vec![CallCount {
+            calls,
+            latency_micros: self.latency_micros as u64,
+            response_bytes: 100 * calls,
+            ..CallCount::default()
+        }];
+        Vec::from_iter((calls > 0).then(|| MethodCalls {
+            method: "other".to_owned(),
+            counts,
+        }))
+    }
+}
+
 impl Replica {
     pub(crate) fn restart(&mut self) {
         self.process_id += 1;
@@ -347,6 +364,7 @@ impl Replica {
                     latency_micros: totals.latency_micros as u64,
                     ..CallTotals::default()
                 }),
+                methods: totals.methods(),
                 ..LoadTotals::default()
             });
         LoadResponse {

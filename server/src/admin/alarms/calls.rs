@@ -4,14 +4,18 @@ use std::collections::BTreeMap;
 
 use trimtab_load::faulty_instances::Diagnosis;
 use trimtab_load::load::{Called, Load};
-use trimtab_load::rate::{FAILED_MIN, Fault, Rate, may_be_chance, misses_share, much_faster};
+use trimtab_load::rate::{
+    FAILED_MIN, Fault, Rate, may_be_chance, misses_share, much_faster, slow_estimate,
+};
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::Status;
 use trimtab_registry::name::GroupName;
 use trimtab_registry::policy::WarmUp;
 use trimtab_registry::route::WHOLE;
+use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, faulty_instances, group_ref};
@@ -30,16 +34,23 @@ const SHARE_TOLERANCE: f64 = 0.01;
 pub(super) struct Calls<'a> {
     view: &'a ServiceView,
     groups: Vec<(&'a GroupName, &'a Load)>,
+    by_name: &'a BTreeMap<Called, Load>,
     no_instance: u64,
 }
 
 impl<'a> Calls<'a> {
-    pub(super) fn of(view: &'a ServiceView, loads: &'a BTreeMap<Called, Load>) -> Self {
+    /// `loads` are those of all callers of `service`, or of one identity.
+    pub(super) fn of(
+        view: &'a ServiceView,
+        service: &'a ServiceLoad,
+        loads: &'a BTreeMap<Called, Load>,
+    ) -> Self {
         let groups = loads.iter();
         let groups = groups.filter_map(|(called, load)| Some((called.as_ref()?, load)));
         Calls {
             view,
             groups: groups.collect(),
+            by_name: &service.by_name,
             no_instance: loads.get(&None).map_or(0, |load| load.calls),
         }
     }
@@ -48,45 +59,52 @@ impl<'a> Calls<'a> {
     /// release without them. If no release fails more calls: an alarm if the whole service fails.
     pub(super) fn failures(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let findings = |fault, check: &dyn Fn(&Calls<'_>) -> Vec<Alarm>| {
-            let check = |loads: &_| check(&Calls::of(view, loads));
+            let check = |loads: &_| check(&Calls::of(view, load, loads));
             load.findings(fault, check, |alarm| &mut alarm.message)
         };
-        let [failures, client_errors] = Fault::ALL.map(|fault| Diagnosis::of(view, load, fault));
+        let [failures, statuses @ ..] = Fault::ALL.map(|fault| Diagnosis::of(view, load, fault));
         let mut alarms = findings(Fault::Failure, &|calls| calls.worse_groups(&failures));
         if alarms.is_empty() {
             alarms = findings(Fault::Failure, &|calls| {
                 Vec::from_iter(calls.failure_of_all(&failures, load.earlier))
             });
         }
-        alarms.extend(findings(Fault::ClientError, &|calls| {
-            calls.worse_groups(&client_errors)
-        }));
+        for diagnosis in statuses {
+            alarms.extend(findings(diagnosis.fault, &|calls| {
+                calls.worse_groups(&diagnosis)
+            }));
+        }
         alarms.extend(faulty_instances::alarms(view, load));
         alarms
     }
 
     fn worse_groups(&self, diagnosis: &Diagnosis<'_>) -> Vec<Alarm> {
-        let worse = self.weighted().filter_map(|(group, load)| {
-            let rate = diagnosis.rate(group, load);
-            let others = self.groups.iter();
-            let others = others.map(|&(other, load)| (other, diagnosis.rate(other, load)));
-            let (other, lower) = rate.clearly_lower(others)?;
-            let mut message = format!(
-                "{group} {} {} of its {} calls, {other} {}",
-                diagnosis.fault.verb(),
-                rate.percent(),
-                rate.calls,
-                lower.percent(),
-            );
-            if diagnosis.fault == Fault::Failure && load.unreachable > 0 {
-                // Such a group has an alarm of its own.
-                if !self.has_ready_instance(group) {
-                    return None;
+        let is_compared = |(group, _): &(&GroupName, &Load)| {
+            diagnosis.fault == Fault::Failure || self.serves_all_paths(group)
+        };
+        let worse = self
+            .in_use()
+            .filter(is_compared)
+            .filter_map(|(group, load)| {
+                let rate = diagnosis.rate(group, load);
+                let others = self.groups.iter().copied().filter(is_compared);
+                let (other, lower) = diagnosis.clearly_better((group, load), others)?;
+                let mut message = format!(
+                    "{group} {} {} of its {} calls, {other} {}",
+                    diagnosis.fault.verb(),
+                    rate.percent(),
+                    rate.calls,
+                    lower.percent(),
+                );
+                if diagnosis.fault == Fault::Failure && load.unreachable > 0 {
+                    // Such a group has an alarm of its own.
+                    if !self.has_ready_instance(group) {
+                        return None;
+                    }
+                    message += &format!("; {} found it unreachable", load.unreachable);
                 }
-                message += &format!("; {} found it unreachable", load.unreachable);
-            }
-            Some(self.with_rollback(group, alarm(AlarmKind::ReleaseFails, message)))
-        });
+                Some(self.with_rollback(group, alarm(AlarmKind::ReleaseFails, message)))
+            });
         worse.collect()
     }
 
@@ -97,13 +115,13 @@ impl<'a> Calls<'a> {
 
     /// Alarms about releases that are clearly slower than another release.
     pub(super) fn slowness(&self) -> Vec<Alarm> {
-        let slow = self.weighted().filter_map(|(group, load)| {
-            let (other, median) = much_faster(load, self.groups.iter().copied())?;
-            let own = load.latencies.quantile(0.5)?;
-            let message = format!(
-                "{group} is slow: half of its calls take more than {own:.0?} ({other}: \
-                 {median:.0?})"
-            );
+        let compared = self
+            .in_use()
+            .filter(|(group, _)| self.serves_all_paths(group));
+        let slow = compared.filter_map(|(group, load)| {
+            let message = self
+                .slow_by_latencies(group, load)
+                .or_else(|| self.slow_by_estimate(group, load))?;
             Some(Alarm {
                 group: group.to_string(),
                 ..alarm(AlarmKind::ReleaseSlow, message)
@@ -112,18 +130,47 @@ impl<'a> Calls<'a> {
         slow.collect()
     }
 
+    fn slow_by_latencies(&self, group: &GroupName, load: &Load) -> Option<String> {
+        let others = self
+            .groups
+            .iter()
+            .copied()
+            .filter(|(other, _)| self.serves_all_paths(other));
+        let (other, median) = much_faster(load, others)?;
+        let own = load.latencies.quantile(0.5)?;
+        Some(format!(
+            "{group} is slow: half of its calls take more than {own:.0?} ({other}: {median:.0?})"
+        ))
+    }
+
+    /// Only for the newest release. An older one keeps its open streams when its share falls.
+    fn slow_by_estimate(&self, group: &GroupName, load: &Load) -> Option<String> {
+        self.view
+            .route
+            .bucket_order
+            .first()
+            .filter(|newest| *newest == group)?;
+        self.groups.iter().find_map(|(other, usual)| {
+            let own = slow_estimate(load, usual)?;
+            Some(format!(
+                "{group} is slow, or has many open streams: by the calls in flight, a call takes \
+                 about {own:.1?}. That is over 10 times as long as with {other}"
+            ))
+        })
+    }
+
     /// Alarms about releases whose share of the calls differs much from their weight. Valid only
     /// when all counted calls are later than the last change of the route.
     pub(super) fn shares(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let groups = load.groups.keys().filter(|called| called.is_some());
-        let all = groups.map(|called| load.calls_by_weight(called));
+        let all = groups.map(|called| load.by_weight(called, Load::independent_calls));
         let all = all.fold(0, u64::saturating_add);
         // With warm-up, the share of a new group grows slowly.
         if all == 0 || view.route.policy.warm_up != WarmUp::default() {
             return Vec::new();
         }
         let shares = view.groups.iter().filter_map(|(group, _)| {
-            let calls = load.calls_by_weight(&Some(group.clone()));
+            let calls = load.by_weight(&Some(group.clone()), Load::independent_calls);
             let intended = f64::from(view.route.weights.get(group)) / f64::from(WHOLE);
             let seen = calls as f64 / all as f64;
             let has_too_many =
@@ -145,15 +192,45 @@ impl<'a> Calls<'a> {
         shares.collect()
     }
 
-    fn weighted(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
-        let weights = &self.view.route.weights;
-        let groups = self.groups.iter().copied();
-        groups.filter(|(group, _)| weights.get(group) > 0)
+    /// The groups that get calls: by weight, by a rule or by their name. The calls of any other
+    /// group are from before a change of the route.
+    fn in_use(&self) -> impl Iterator<Item = (&'a GroupName, &'a Load)> {
+        self.groups.iter().copied().filter(|(group, _)| {
+            let is_named = self
+                .by_name
+                .get(&Some((*group).clone()))
+                .is_some_and(|load| load.calls > 0);
+            let is_rolled_back = || {
+                self.view
+                    .groups
+                    .iter()
+                    .any(|(name, state)| name == *group && *state == GroupState::RolledBack)
+            };
+            self.is_in_route(group) || is_named && !is_rolled_back()
+        })
+    }
+
+    fn is_in_route(&self, group: &GroupName) -> bool {
+        let route = &self.view.route;
+        route.weights.get(group) > 0 || route.rules.iter().any(|rule| rule.group == *group)
+    }
+
+    /// Statuses and latencies differ between paths. So those of a group for one path are not
+    /// compared.
+    fn serves_all_paths(&self, group: &GroupName) -> bool {
+        let mut rules = self.view.route.rules.iter();
+        self.view.route.weights.get(group) > 0
+            || !rules.any(|rule| {
+                rule.group == *group && matches!(rule.condition, Condition::PathPrefix(_))
+            })
     }
 
     /// `earlier` has the failures of the service before the window.
     fn failure_of_all(&self, diagnosis: &Diagnosis<'_>, earlier: Rate) -> Option<Alarm> {
-        let weighted: Vec<_> = self.weighted().filter(|(_, load)| load.calls > 0).collect();
+        let weighted: Vec<_> = self
+            .in_use()
+            .filter(|(group, load)| self.is_in_route(group) && load.calls > 0)
+            .collect();
         let has_weighted = !weighted.is_empty();
         // Calls to a group without weight are from before a rollback, unless there are no others.
         let groups = if has_weighted {
@@ -168,10 +245,16 @@ impl<'a> Calls<'a> {
         let mut certain = all;
         for (group, load) in groups {
             // A call that found its group unreachable went to another group, or found no instance.
-            let faults = diagnosis.rate(group, load).faults.min(load.errors);
-            let calls = load.calls;
+            let excused = load
+                .errors
+                .saturating_sub(diagnosis.rate(group, load).faults);
+            let Rate {
+                calls,
+                faults: failed,
+            } = Rate::of_requests(load);
+            let faults = failed.saturating_sub(excused);
             all = all.merge(Rate { calls, faults });
-            let faults = faults.min(load.errors.saturating_sub(load.ambiguous_errors));
+            let faults = faults.min(failed.saturating_sub(load.ambiguous_errors));
             certain = certain.merge(Rate { calls, faults });
         }
         let is_much = |rate: Rate| rate.faults >= FAILED_MIN && rate.part() >= FAILED_PART_ALARM;
@@ -193,8 +276,8 @@ impl<'a> Calls<'a> {
             AlarmKind::CallsFail,
             format!("{how_many} to {service} fail{without}"),
         );
-        Some(match self.view.route.weights.only() {
-            Some(group) if has_weighted && self.no_instance == 0 => {
+        Some(match weighted[..] {
+            [(group, _)] if self.no_instance == 0 && self.view.route.weights.only().is_some() => {
                 self.with_rollback(group, raised)
             }
             _ => raised,

@@ -59,11 +59,8 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64
     alarms
 }
 
-/// Whether an alarm compares releases. A live rollout does that by its own rule, and one screen
-/// must not show two verdicts. `release_fails` stays, because a rollout may be unable to act.
+/// Whether a live rollout says the same by its own rule. `release_fails` and `release_slow` stay,
+/// because a rollout may be unable to act, and its first steps have no limit of latency.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
-    matches!(
-        alarm.kind(),
-        AlarmKind::ReleaseSlow | AlarmKind::ShareMissed
-    )
+    alarm.kind() == AlarmKind::ShareMissed
 }

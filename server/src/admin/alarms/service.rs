@@ -45,7 +45,7 @@ pub(in crate::admin) fn alarms(
     // Otherwise the calls of the groups are from different seconds, and cannot be compared.
     if follows_route && details.settles_within.is_zero() {
         alarms.extend(Calls::shares(view, load));
-        alarms.extend(Calls::of(view, &load.groups).slowness());
+        alarms.extend(Calls::of(view, load, &load.groups).slowness());
     }
     alarms.extend(
         groups

@@ -27,6 +27,18 @@ static WATCH_REQUEST: Shape = Shape {
         5,
         &Shape {
             field_bytes: 1_024,
+            nested: &[(1, &GROUP_LOAD)],
+        },
+    )],
+};
+
+/// Field 12 has the methods.
+static GROUP_LOAD: Shape = Shape {
+    field_bytes: 48,
+    nested: &[(
+        12,
+        &Shape {
+            field_bytes: 48,
             nested: &[],
         },
     )],

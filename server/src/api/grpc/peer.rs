@@ -203,7 +203,7 @@ impl Peer for PeerService {
         Ok(Response::new(if request.all_groups {
             reports.active_groups(now)
         } else {
-            reports.totals(now, &services)
+            reports.totals(now, &services, request.table())
         }))
     }
 

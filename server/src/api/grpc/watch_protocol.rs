@@ -319,7 +319,7 @@ impl WatchStream {
                     ..Subject::new(&present.view, Some(found.group().clone()))
                         .by_rule(failed.by_rule)
                 };
-                loads.push((subject, load::convert::instance_load(failed)));
+                loads.push((subject, load::convert::instance_load(failed).into()));
             }
         }
         let identity = self.client.identity().map(Identity::as_str);

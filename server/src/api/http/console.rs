@@ -43,6 +43,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "service/plot.js",
     "service/policy.js",
     "service/samples.js",
+    "service/statuses.js",
     "service/traffic.js",
     "session.js",
     "stream.js",

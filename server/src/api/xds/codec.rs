@@ -12,6 +12,7 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_proto::xds::load_stats::v3::LoadStatsRequest;
+use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
 
 use crate::admission::decoded_size::{CheckedDecoder, Shape};
 use crate::admission::limits::REQUEST_BYTES_MAX;
@@ -27,9 +28,12 @@ const fn shape(field_bytes: usize, nested: &'static [(u32, &'static Shape)]) -> 
 
 static DISCOVERY_REQUEST: Shape = shape(32, &[(2, &NODE)]);
 static LOAD_STATS_REQUEST: Shape = shape(56, &[(1, &NODE), (2, &CLUSTER_STATS)]);
-static CLUSTER_STATS: Shape = shape(128, &[(2, &LOCALITY_STATS)]);
-static LOCALITY_STATS: Shape = shape(32, &[]);
+static CLUSTER_STATS: Shape = shape(128, &[]);
 static NODE: Shape = shape(32, &[(3, &STRUCT)]);
+
+static EXPORT: Shape = shape(32, &[(1, &shape(32, &[(2, &shape(96, &[(2, &METRIC)]))]))]);
+static METRIC: Shape = shape(32, &[(7, &POINTS), (9, &POINTS)]);
+static POINTS: Shape = shape(64, &[(1, &shape(32, &[]))]);
 
 // The messages of `google.protobuf.Struct`. Each map takes about a kilobyte.
 static STRUCT: Shape = shape(1_024, &[(1, &ENTRY)]);
@@ -45,6 +49,15 @@ pub(super) fn discovery_requests(body: Body) -> Streaming<DiscoveryRequest> {
 pub(super) fn load_reports(body: Body) -> Streaming<LoadStatsRequest> {
     let decoder = CheckedDecoder::new(&LOAD_STATS_REQUEST);
     Streaming::new_request(decoder, body, None, Some(REQUEST_BYTES_MAX))
+}
+
+pub(super) fn exports(body: Body) -> Streaming<ExportMetricsServiceRequest> {
+    Streaming::new_request(
+        CheckedDecoder::new(&EXPORT),
+        body,
+        None,
+        Some(REQUEST_BYTES_MAX),
+    )
 }
 
 /// The response with these messages. It ends with the first error.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use prost_types::Value;
 use prost_types::value::Kind;
@@ -10,7 +11,7 @@ use trimtab_registry::name::ServiceName;
 use crate::api::xds::error::XdsError;
 use crate::api::xds::names::SERVICES_MAX;
 
-const HOSTS_MAX: usize = 64;
+const ENTRIES_MAX: usize = 256;
 
 /// Maximum length of the name of a host, a header or a cookie.
 const NAME_BYTES_MAX: usize = 253;
@@ -24,9 +25,16 @@ pub struct EdgeConfig {
     pub listen: Option<SocketAddr>,
     /// `group_names`: whether the host `GROUP.SERVICE` reaches that group.
     pub has_group_names: bool,
-    /// `hosts`: hosts that reach the only service of a route, although they look like the name of a
-    /// group. In lower case.
-    pub hosts: BTreeSet<String>,
+    /// `hosts`: public names in lower case, each with its service.
+    pub hosts: BTreeMap<String, ServiceName>,
+    /// `response_timeouts`: the seconds until the response headers, by service. `*`: of all others.
+    pub response_timeouts: BTreeMap<String, Duration>,
+    /// `keep_bucket_header`: whether callers on other machines may choose their bucket.
+    pub keeps_bucket_header: bool,
+    /// `exports_calls`: whether its bootstrap exports the statistics of calls.
+    pub exports_calls: bool,
+    /// `no_methods`: whether these count all methods as one.
+    pub has_no_methods: bool,
     /// `sticky_header` or `sticky_cookie`.
     pub sticky: Option<Sticky>,
     /// `trusted_proxies`: the number of proxies before the Envoy.
@@ -49,16 +57,21 @@ impl EdgeConfig {
         let services = field(fields, "trimtab.services", &rule, |value| {
             list(value, SERVICES_MAX)?.iter().map(service).collect()
         })?;
-        let host = |value: &Value| Some(name(value)?.to_ascii_lowercase());
-        let rule = format!("must be a list of at most {HOSTS_MAX} host names without a port");
+        let rule = format!("must map at most {ENTRIES_MAX} host names without a port to services");
         let hosts = field(fields, "trimtab.hosts", &rule, |value| {
-            list(value, HOSTS_MAX)?.iter().map(host).collect()
+            map(value, is_name, service)
         })?;
+        let rule = format!("must map at most {ENTRIES_MAX} services to 0.001 to 86400 seconds");
+        let timeouts = field(fields, "trimtab.response_timeouts", &rule, |value| {
+            map(value, |key| key == "*" || is_name(key), seconds)
+        })?;
+        let is_set = |path| {
+            field(fields, path, "must be true or false", flag).map(Option::unwrap_or_default)
+        };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
         let listen = field(fields, "trimtab.listen", rule, |value| {
             text(value)?.parse().ok()
         })?;
-        let group_names = field(fields, "trimtab.group_names", "must be true or false", flag)?;
         let proxies = field(fields, "trimtab.trusted_proxies", "must be 0 to 255", count)?;
         let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
         let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
@@ -69,7 +82,11 @@ impl EdgeConfig {
         Ok(EdgeConfig {
             services: services.unwrap_or_default(),
             listen,
-            has_group_names: group_names.unwrap_or_default(),
+            has_group_names: is_set("trimtab.group_names")?,
+            response_timeouts: timeouts.unwrap_or_default(),
+            keeps_bucket_header: is_set("trimtab.keep_bucket_header")?,
+            exports_calls: is_set("trimtab.exports_calls")?,
+            has_no_methods: is_set("trimtab.no_methods")?,
             hosts: hosts.unwrap_or_default(),
             sticky: header.map(Sticky::Header).or(cookie.map(Sticky::Cookie)),
             trusted_proxies: proxies.unwrap_or_default(),
@@ -96,11 +113,39 @@ pub(super) fn text(value: &Value) -> Option<&str> {
     }
 }
 
-fn name(value: &Value) -> Option<String> {
-    let name = text(value)?;
+fn is_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed);
-    is_valid.then(|| name.to_owned())
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+fn name(value: &Value) -> Option<String> {
+    text(value).filter(|name| is_name(name)).map(str::to_owned)
+}
+
+/// The keys are in lower case.
+fn map<T>(
+    value: &Value,
+    is_key: fn(&str) -> bool,
+    parse: impl Fn(&Value) -> Option<T>,
+) -> Option<BTreeMap<String, T>> {
+    let entry = |(key, value): (&String, _)| {
+        is_key(key).then_some((key.to_ascii_lowercase(), parse(value)?))
+    };
+    match &value.kind {
+        Some(Kind::StructValue(map)) if map.fields.len() <= ENTRIES_MAX => {
+            map.fields.iter().map(entry).collect()
+        }
+        _ => None,
+    }
+}
+
+fn seconds(value: &Value) -> Option<Duration> {
+    match value.kind {
+        Some(Kind::NumberValue(seconds @ 0.001..=86_400.0)) => {
+            Some(Duration::from_secs_f64(seconds))
+        }
+        _ => None,
+    }
 }
 
 fn list(value: &Value, length_max: usize) -> Option<&[Value]> {

@@ -95,9 +95,6 @@ impl Stream for LoadReports {
         };
         let now = self.shared.started.elapsed();
         if !self.report_limit.allows(now) {
-            if let Some(reporter) = &mut self.reporter {
-                reporter.reader.skip();
-            }
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -130,7 +127,7 @@ impl Reporter {
         let id = format!("{}#{:08x}", client.name, rand::random::<u32>());
         let name = connection.own_id(&client.name);
         Ok(Reporter {
-            reader: LoadReader::new(client.is_envoy()),
+            reader: LoadReader::of(&client),
             connection: shared.callers.connect_reporter(id, name, client.kind),
         })
     }

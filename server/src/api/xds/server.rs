@@ -16,8 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use futures_util::StreamExt;
+use futures_util::{StreamExt, TryStreamExt};
 use http::{Request, Response};
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::Handle;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -27,7 +28,10 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tower::service_fn;
 use tracing::{info, warn};
+use trimtab_proto::xds::v1::ExportMetricsServiceRequest;
+use trimtab_tls::Identity;
 
+use super::call_stats::reader::Reader;
 use super::codec;
 use super::load_reports::LoadReports;
 use super::session::{Session, SharedState};
@@ -152,6 +156,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
     let snapshots = Arc::new(SnapshotCache::default());
     let service = Service {
         closing: closing.clone(),
+        call_stats: Arc::default(),
         shared: SharedState {
             started: context.started,
             new_until: context.new_until,
@@ -189,6 +194,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
 struct Service {
     shared: SharedState,
     closing: CancellationToken,
+    call_stats: Arc<Mutex<Reader>>,
 }
 
 impl Service {
@@ -201,6 +207,18 @@ impl Service {
                 () = leaving.cancelled() => {}
             }
         }
+    }
+
+    fn count(&self, client: &ClientConnection, export: &ExportMetricsServiceRequest) {
+        let (shared, now) = (&self.shared, self.shared.started.elapsed());
+        let report = self
+            .call_stats
+            .lock()
+            .read(now, export, |service| shared.views.latest(service));
+        shared
+            .reports
+            .report(now, client.identity().map(Identity::as_str), report.loads);
+        shared.callers.set_long_calls(now, report.in_flight);
     }
 
     fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
@@ -216,6 +234,13 @@ impl Service {
             Some("StreamLoadStats") => {
                 let reports = LoadReports::new(shared, client, codec::load_reports(body));
                 Ok(codec::responses(reports.take_until(until)))
+            }
+            Some("Export") => {
+                let service = self.clone();
+                let done = codec::exports(body)
+                    .take(1)
+                    .map_ok(move |export| service.count(&client, &export));
+                Ok(codec::responses(done.take_until(until)))
             }
             _ => Err(Status::unimplemented("this port serves only xDS")),
         }

@@ -12,6 +12,12 @@ use crate::sparse_map;
 /// The calls in flight of one caller, by group. Groups without calls in flight are left out.
 pub type CallsByGroup = HashMap<(ServiceName, GroupName), u64>;
 
+/// The caller id of the calls that [`Callers::set_long_calls`] got. No real caller has it.
+pub const LONG_CALLS_ID: &str = "long calls";
+
+/// Envoy exports each second, so this allows for one lost export.
+const LONG_CALLS_TTL: Duration = Duration::from_secs(3);
+
 impl Callers {
     /// An xDS client opened a stream of load reports. It does not count as a caller: its other
     /// stream does.
@@ -61,6 +67,22 @@ impl Callers {
         }
     }
 
+    /// Records the calls that were open at an Envoy for a second or more. Its load reports miss
+    /// those of a cluster or an endpoint that it has replaced.
+    pub fn set_long_calls(&self, now: Duration, calls: CallsByGroup) {
+        let services = &mut self.lock().long_calls;
+        services.retain(|_, groups| {
+            groups.retain(|_, (_, at)| now < *at + LONG_CALLS_TTL);
+            !groups.is_empty()
+        });
+        for ((service, group), calls) in calls {
+            services
+                .entry(service)
+                .or_default()
+                .insert(group, (calls, now));
+        }
+    }
+
     /// Calls in flight to the groups of a service, by caller. A caller whose stream broke counts
     /// for [`BACK_WITHIN`](super::BACK_WITHIN), so an id may occur twice. Beyond `NAMED_MAX`
     /// entries, each group has one entry without an id for all other callers.
@@ -90,6 +112,11 @@ impl Callers {
                 }
             }
         }
+        let long = table.long_calls.get(service).into_iter().flatten();
+        let long = long.filter(|(_, (_, at))| now < *at + LONG_CALLS_TTL);
+        named.extend(
+            long.map(|(group, (calls, _))| entry(LONG_CALLS_ID, "an Envoy", group, *calls)),
+        );
         let others = others.into_iter();
         named.extend(others.map(|(group, calls)| entry("", "other callers", group, calls)));
         named

@@ -71,6 +71,7 @@ fn cells(figure: &CheckFigure) -> [Cell; 4] {
         (Some(millis), FigureUnit::Milliseconds) => {
             format_duration(Duration::from_micros((millis * 1e3) as u64))
         }
+        (Some(bytes), FigureUnit::Bytes) => format!("{} B", format_count(bytes as u64)),
         (Some(value), FigureUnit::Unspecified) => format!("{value:.2}"),
     };
     let is_over = figure.limit.is_some() && figure.canary > figure.limit;

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use prost::Message as _;
 use trimtab_proto::REPORTED_INSTANCES_MAX;
 use trimtab_proto::v1 as wire;
 use wire::watch_request::Kind as Request;
@@ -15,6 +16,10 @@ use crate::watch::subscriptions::{Subscriptions, WatchedService};
 
 /// The maximum number of load reports in one message.
 const LOADS_MAX: usize = 1_024;
+
+/// A message ends with the group that exceeds this size. A replica refuses one with too many
+/// fields.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The time between load reports, if the replica does not set it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,18 +92,33 @@ fn take_reports<'a>(
                 calls: *calls,
                 errors: errors.failed,
                 client_errors: errors.client,
+                redirects: errors.redirects,
                 by_rule: report.by_rule,
             }));
-            loads.push(load_to_wire(service, &report));
+            loads.push(load_to_wire(service, report));
         }
     }
     instance_errors.sort_by_key(|instance| Reverse((instance.errors, instance.client_errors)));
     instance_errors.truncate(REPORTED_INSTANCES_MAX);
-    let reports = loads.chunks(LOADS_MAX).map(|part| wire::LoadReports {
-        loads: part.to_vec(),
-        instance_errors: std::mem::take(&mut instance_errors),
-    });
-    reports.collect()
+    let (mut reports, mut bytes): (Vec<wire::LoadReports>, _) = (Vec::new(), 0);
+    for load in loads {
+        let length = load.encoded_len();
+        match reports.last_mut() {
+            Some(last) if last.loads.len() < LOADS_MAX && bytes < MESSAGE_BYTES_MAX => {
+                last.loads.push(load)
+            }
+            _ => {
+                let instance_errors = std::mem::take(&mut instance_errors);
+                reports.push(wire::LoadReports {
+                    loads: vec![load],
+                    instance_errors,
+                });
+                bytes = 0;
+            }
+        }
+        bytes += length;
+    }
+    reports
 }
 
 pub(super) fn report_interval(welcome: &wire::Welcome) -> Duration {
@@ -126,7 +146,7 @@ pub(super) fn calls_in_flight(watched: &WatchedService) -> Option<Request> {
     })
 }
 
-fn load_to_wire(service: &str, report: &GroupReport) -> wire::GroupLoad {
+fn load_to_wire(service: &str, report: GroupReport) -> wire::GroupLoad {
     let counts = &report.counts;
     wire::GroupLoad {
         service: service.to_owned(),
@@ -140,5 +160,9 @@ fn load_to_wire(service: &str, report: &GroupReport) -> wire::GroupLoad {
         latency_buckets: counts.latencies.to_counts(),
         in_flight: report.in_flight.into(),
         by_rule: report.by_rule,
+        methods: report.methods,
+        fallback_calls: counts.fallback_calls,
+        fallback_errors: counts.fallback_errors,
+        retried: counts.retried,
     }
 }

@@ -232,13 +232,13 @@ fn faults(
     mut excused: impl FnMut(&InstanceId, Rate) -> u64,
 ) -> Faults {
     let mut rate = fault.rate(&sample.load);
-    if fault == Fault::ClientError {
+    if fault != Fault::Failure {
         rate.calls = rate.calls.saturating_sub(sample.load.calls_without_status);
     }
-    let by_instance = sample.instances.iter().filter_map(|&(id, load)| {
+    let by_instance = sample.instances.iter().filter_map(|(id, load)| {
         let rate = fault.rate(load);
         let excused = excused(id, rate);
-        (rate.faults > 0).then(|| (id.clone(), rate.faults, excused))
+        (rate.faults > 0).then(|| ((*id).clone(), rate.faults, excused))
     });
     Faults {
         rate,

@@ -23,7 +23,7 @@ pub(super) struct Usual {
     /// The mean, in seconds.
     #[prost(double, optional, tag = "2")]
     latency: Option<f64>,
-    /// The calls before the release has shipped, and their client errors.
+    /// The calls before the release has shipped, and their client errors and redirects.
     #[prost(double, tag = "3")]
     calls: f64,
     #[prost(double, tag = "4")]
@@ -104,7 +104,7 @@ impl Usual {
             let has_no_control = context.step.index as usize == context.plan.steps.len();
             let usual = self.client_errors / self.calls.max(1.0);
             rate(
-                "client error rate",
+                "rate of client errors and redirects",
                 |of| of.client_errors,
                 usual,
                 usual.midpoint(1.0),

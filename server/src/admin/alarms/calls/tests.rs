@@ -146,7 +146,7 @@ fn slow_release_is_compared_with_the_fastest() {
         }
     };
     let (view, loads) = half_and_half([("v41", took(2)), ("v44", took(100))]);
-    let alarms = texts(Calls::of(&view, &loads).slowness());
+    let alarms = texts(Calls::of(&view, &ServiceLoad::default(), &loads).slowness());
     assert_eq!(alarms.len(), 1);
     assert!(alarms[0].starts_with("v44 is slow: half of its calls take more than "));
 }
@@ -156,7 +156,8 @@ fn calls_by_name_do_not_count_for_shares() {
     let (view, loads) = half_and_half([("v41", load(9_000, 0)), ("v44", load(300, 0))]);
     let mut load = observed(&[("", &loads)]);
     assert_eq!(Calls::shares(&view, &load).len(), 1);
-    load.by_name.insert(GroupName::parse("v41").ok(), 8_700);
+    load.by_name
+        .insert(GroupName::parse("v41").ok(), self::load(8_700, 0));
     assert_eq!(texts(Calls::shares(&view, &load)), [""; 0]);
 }
 
@@ -242,5 +243,63 @@ fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
         with_failing_instances(&bad, &[("v44-0", 1_000_000)]),
     ] {
         assert!(alarms[0].starts_with("v44 fails 10.0%"), "{alarms:?}");
+    }
+}
+
+#[test]
+fn sticky_calls_do_not_count_for_shares() {
+    let sticky = Load {
+        sticky_calls: 8_700,
+        ..load(9_000, 0)
+    };
+    let (view, loads) = half_and_half([("v41", sticky), ("v44", load(300, 0))]);
+    assert_eq!(
+        texts(Calls::shares(&view, &observed(&[("", &loads)]))),
+        [""; 0]
+    );
+}
+
+#[test]
+fn redirects_count_only_in_place_of_successes() {
+    let redirects = Load {
+        redirects: 300,
+        ..load(600, 0)
+    };
+    let alarm = "v44 redirects 50.0% of its 600 calls, v41 0.0%. If v44 is the new release: \
+                 trimtab rollback catalog v44";
+    assert_failures([("v41", load(600, 0)), ("v44", redirects)], &[alarm]);
+    let not_found = Load {
+        client_errors: 300,
+        ..load(600, 0)
+    };
+    assert_failures([("v41", not_found), ("v44", redirects)], &[]);
+}
+
+#[test]
+fn attempts_that_were_retried_do_not_make_the_service_fail() {
+    let retried = Load {
+        retried: 100,
+        ..load(600, 100)
+    };
+    assert_failures([("v41", retried), ("v44", retried)], &[]);
+}
+
+#[test]
+fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
+    let slow = Load {
+        time_in_flight: Duration::from_secs(120),
+        ..load(60, 0)
+    };
+    for (loads, alarms) in [
+        ([("v41", load(60, 0)), ("v44", slow)], 1),
+        ([("v41", slow), ("v44", load(60, 0))], 0),
+    ] {
+        let (view, loads) = half_and_half(loads);
+        assert_eq!(
+            Calls::of(&view, &ServiceLoad::default(), &loads)
+                .slowness()
+                .len(),
+            alarms
+        );
     }
 }

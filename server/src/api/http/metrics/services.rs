@@ -10,7 +10,7 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use trimtab_proto::internal::v1::CallTotals;
+use trimtab_proto::internal::v1::{CallTotals, LoadTotals, TablePeriod};
 use trimtab_proto::latency::BOUNDS_US;
 use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
@@ -20,15 +20,18 @@ use crate::admin::overview::Survey;
 use crate::api::http::metrics::label;
 use crate::replica::context::Context;
 
-/// Each service adds up to 60 series.
+/// Each service adds up to 75 series.
 const SERVICES_MAX: usize = 1_000;
 
 type Labels = Vec<(&'static str, String)>;
 
+/// By the names of the service and the group.
+type ByGroup<'a> = HashMap<(&'a str, &'a str), &'a CallTotals>;
+
 /// The name of a metric, its help text, and how to read its value.
 type Definition<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
-const COUNTERS: [Definition<CallTotals, u64>; 4] = [
+const COUNTERS: [Definition<CallTotals, u64>; 7] = [
     ("group_calls", "Calls that followed the weights", |totals| {
         totals.calls
     }),
@@ -43,9 +46,35 @@ const COUNTERS: [Definition<CallTotals, u64>; 4] = [
         |totals| totals.client_errors,
     ),
     (
+        "group_redirects",
+        "Those of the calls that got a redirect",
+        |totals| totals.redirects,
+    ),
+    (
+        "group_cancelled_calls",
+        "Calls that their callers gave up early. They are not among the calls",
+        |totals| totals.cancelled,
+    ),
+    (
+        "group_retried_calls",
+        "Failed attempts that the client crate has retried",
+        |totals| totals.retried,
+    ),
+    (
         "group_unreachable_calls",
         "Calls for the group whose caller could use none of its instances",
         |totals| totals.unreachable,
+    ),
+];
+
+const DIRECT_COUNTERS: [Definition<CallTotals, u64>; 2] = [
+    ("group_direct_calls", "Calls by rule or by name", |totals| {
+        totals.calls
+    }),
+    (
+        "group_direct_failed_calls",
+        "Those of the calls by rule or by name that failed",
+        |totals| totals.errors,
     ),
 ];
 
@@ -129,36 +158,39 @@ impl ServiceMetrics {
             .iter()
             .map(|service| ServiceName::parse(&service.service));
         let names: Vec<ServiceName> = names.flatten().collect();
-        let own = (self.context.reports).totals(self.context.started.elapsed(), &names);
-        let own: HashMap<(&str, &str), &CallTotals> = (own.totals.iter())
-            .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
-            .filter_map(|row| Some(((&*row.service, &*row.group), row.totals.as_ref()?)))
-            .collect();
+        let reported = self.context.reports.totals(
+            self.context.started.elapsed(),
+            &names,
+            TablePeriod::Unspecified,
+        );
+        let (own, direct) = (by_group(&reported.totals), by_group(&reported.by_name));
         // A counter begins at 0. Otherwise Prometheus would miss its first increase.
-        let zero = CallTotals::default();
-        let totals = |service: &DescribeResponse, group: &str| {
-            own.get(&(&*service.service, group))
-                .map_or(zero.clone(), |&totals| totals.clone())
+        let totals = |rows: &ByGroup<'_>, service: &DescribeResponse, group: &str| {
+            rows.get(&(&*service.service, group))
+                .map_or_else(CallTotals::default, |&totals| totals.clone())
         };
-        let of_groups = groups(services);
-        let of_groups: Vec<(Labels, CallTotals)> = of_groups
-            .map(|(service, group)| (of_group(service, group), totals(service, &group.name)))
-            .collect();
-        for (name, help, value) in COUNTERS {
-            let values = of_groups
-                .iter()
-                .map(|(labels, totals)| (labels.clone(), value(totals)));
-            counters(encoder, name, help, values)?;
+        let [of_groups, direct] = [&own, &direct].map(|rows| {
+            Vec::from_iter(groups(services).map(|(service, group)| {
+                (of_group(service, group), totals(rows, service, &group.name))
+            }))
+        });
+        for (definitions, groups) in [(&COUNTERS[..], &of_groups), (&DIRECT_COUNTERS, &direct)] {
+            for (name, help, value) in definitions {
+                let values = groups
+                    .iter()
+                    .map(|(labels, totals)| (labels.clone(), value(totals)));
+                counters(encoder, name, help, values)?;
+            }
         }
         let no_instance = services.iter();
         let no_instance =
-            no_instance.map(|service| (of_service(service), totals(service, "").calls));
+            no_instance.map(|service| (of_service(service), totals(&own, service, "").calls));
         let help = "Calls that failed because they found no instance";
         counters(encoder, "service_no_instance_calls", help, no_instance)?;
 
         let (name, help) = (
             "group_call_duration_seconds",
-            "Latency, if callers report it",
+            "Time until the response headers of successful calls, if callers report it",
         );
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Histogram)?;
         for (labels, totals) in &of_groups {
@@ -207,6 +239,14 @@ impl Collector for ServiceMetrics {
         self.encode_state(&mut encoder, &services)?;
         self.encode_calls(&mut encoder, &services)
     }
+}
+
+fn by_group(rows: &[LoadTotals]) -> ByGroup<'_> {
+    let rows = rows
+        .iter()
+        .filter(|row| row.instance_id.is_empty() && row.identity.is_empty());
+    rows.filter_map(|row| Some(((&*row.service, &*row.group), row.totals.as_ref()?)))
+        .collect()
 }
 
 fn encode_alarms_and_rollouts(

@@ -46,6 +46,7 @@ pub(super) fn retry_policy() -> RetryPolicy {
     RetryPolicy {
         retry_on: RETRY_ON.to_owned(),
         num_retries: Some(RETRIES),
+        per_try_timeout: None,
         retry_priority: Some(priorities),
         retry_host_predicate: vec![extension("hosts", PREVIOUS_HOSTS, Vec::new())],
         host_selection_retry_max_attempts: CHOICES_MAX,

@@ -11,10 +11,9 @@ use trimtab_proto::xds::v1::{
 };
 
 use super::{ClusterPolicy, Resource, http_options, same_stream};
-use crate::api::xds::client_errors;
 use crate::api::xds::names::{self, Type};
 use crate::api::xds::upstream_tls::{self, CertificateSource};
-use crate::callers::program::{Feature, Program};
+use crate::callers::program::Program;
 
 const PROTOCOL_OPTIONS: &str =
     "type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions";
@@ -43,15 +42,7 @@ pub fn cluster(
 ) -> Resource {
     let identity = names::tls_identity(name);
     let tls = identity.as_deref().zip(certificates);
-    let (http_filters, lrs_report_endpoint_metrics) = if program.has(Feature::ClientErrors) {
-        (
-            client_errors::filters(),
-            vec![client_errors::METRIC.to_owned()],
-        )
-    } else {
-        (Vec::new(), Vec::new())
-    };
-    let protocols = http_options::upstream(names::protocol(name), http_filters);
+    let protocols = http_options::upstream(names::protocol(name));
     let protocols = prost_types::Any {
         type_url: PROTOCOL_OPTIONS.to_owned(),
         value: protocols.encode_to_vec(),
@@ -93,7 +84,6 @@ pub fn cluster(
                 config_source_specifier: Some(ConfigSourceSpecifier::Self_(Nothing {})),
                 ..ConfigSource::default()
             }),
-            lrs_report_endpoint_metrics,
             ..policy.fields(program)
         },
     )

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use trimtab_proto::xds::v1::{
-    CommonHttpProtocolOptions, Filter, Http1ProtocolOptions, Http2ProtocolOptions,
-    HttpConnectionManager, HttpProtocolOptions, HttpVersions, RegexMatcher,
-    ServerHeaderTransformation, StringMatcher, UpgradeConfig,
+    CommonHttpProtocolOptions, Http1ProtocolOptions, Http2ProtocolOptions, HttpProtocolOptions,
+    HttpVersions,
 };
 use trimtab_registry::instance::Protocol;
 
@@ -31,48 +31,40 @@ const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// but `websocket`. RE2 has no negation, and no other upgrade of HTTP/1.1 starts with this letter.
 const IGNORED_UPGRADES: &str = "[^wW].*";
 
-/// The settings for connections from callers.
-pub(super) fn downstream() -> HttpConnectionManager {
-    let ignored_upgrades = StringMatcher {
-        safe_regex: Some(RegexMatcher {
-            google_re2: None,
-            regex: IGNORED_UPGRADES.to_owned(),
-        }),
-        ..StringMatcher::default()
-    };
-    HttpConnectionManager {
-        http_protocol_options: Some(Http1ProtocolOptions {
-            accept_http_10: true,
-            default_host_for_http_10: "localhost".to_owned(),
-            enable_trailers: true,
-            allow_custom_methods: true,
-            ignore_http_11_upgrade: vec![ignored_upgrades],
-        }),
-        http2_protocol_options: Some(http2()),
-        common_http_protocol_options: Some(CommonHttpProtocolOptions {
-            max_headers_count: Some(HEADERS_MAX),
-            ..CommonHttpProtocolOptions::default()
-        }),
-        max_request_headers_kb: Some(HEADERS_KIB_MAX),
-        upgrade_configs: vec![UpgradeConfig {
-            upgrade_type: "websocket".to_owned(),
-        }],
+/// The fields of a connection manager, for connections from callers.
+pub(super) fn downstream() -> Value {
+    let seconds = |time: Duration| format!("{}s", time.as_secs());
+    json!({
+        "http_protocol_options": {
+            "accept_http_10": true,
+            "default_host_for_http_10": "localhost",
+            "enable_trailers": true,
+            "allow_custom_methods": true,
+            "ignore_http_11_upgrade": [{ "safe_regex": { "regex": IGNORED_UPGRADES } }],
+        },
+        // As in `http2`.
+        "http2_protocol_options": {
+            "allow_connect": true,
+            "override_stream_error_on_invalid_http_message": true,
+        },
+        "common_http_protocol_options": { "max_headers_count": HEADERS_MAX },
+        "max_request_headers_kb": HEADERS_KIB_MAX,
+        "upgrade_configs": [{ "upgrade_type": "websocket" }],
         // The instance decides whether it wants the body.
-        proxy_100_continue: true,
-        server_header_transformation: ServerHeaderTransformation::PassThrough.into(),
-        stream_idle_timeout: QUIET_CALL_TIMEOUT.try_into().ok(),
-        request_headers_timeout: REQUEST_HEADERS_TIMEOUT.try_into().ok(),
-        stream_flush_timeout: FLUSH_TIMEOUT.try_into().ok(),
-        ..HttpConnectionManager::default()
-    }
+        "proxy_100_continue": true,
+        "server_header_transformation": "PASS_THROUGH",
+        "use_remote_address": true,
+        "stream_idle_timeout": seconds(QUIET_CALL_TIMEOUT),
+        "request_headers_timeout": seconds(REQUEST_HEADERS_TIMEOUT),
+        "stream_flush_timeout": seconds(FLUSH_TIMEOUT),
+    })
 }
 
 /// The settings for connections to instances with this protocol. Without one, Envoy uses the
 /// version of each request. gRPC clients ignore all of it.
-pub(super) fn upstream(protocol: Option<Protocol>, filters: Vec<Filter>) -> HttpProtocolOptions {
+pub(super) fn upstream(protocol: Option<Protocol>) -> HttpProtocolOptions {
     let http1 = Http1ProtocolOptions {
         enable_trailers: true,
-        ..Http1ProtocolOptions::default()
     };
     let may_be_http1 = protocol != Some(Protocol::Http2);
     let versions = HttpVersions {
@@ -92,7 +84,6 @@ pub(super) fn upstream(protocol: Option<Protocol>, filters: Vec<Filter>) -> Http
         }),
         explicit_http_config,
         use_downstream_protocol_config,
-        http_filters: filters,
     }
 }
 

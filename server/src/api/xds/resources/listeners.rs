@@ -3,23 +3,28 @@
 use std::net::SocketAddr;
 
 use prost::Message;
+use prost_types::value::Kind;
+use prost_types::{ListValue, Struct};
+use serde_json::{Value, json};
 use trimtab_proto::xds::v1::{
-    ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds,
+    ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds, TypedStruct,
 };
 
 use super::{Resource, address, http_options, same_stream, sticky};
+use crate::api::xds::call_stats::config::{self as call_stats, extension};
 use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{EDGE_ROUTE, Type};
 
 const ROUTER: &str = "type.googleapis.com/envoy.extensions.filters.http.router.v3.Router";
 const CONNECTION_MANAGER: &str = "type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager";
+const TYPED_STRUCT: &str = "type.googleapis.com/xds.type.v3.TypedStruct";
 
 /// Name of the listener for an Envoy at the edge.
 pub const EDGE_LISTENER: &str = "trimtab-edge";
 
 /// The listener that a gRPC client requests for `xds:///NAME`.
 pub fn listener(name: &str, route: &str) -> Resource {
-    let manager = connection_manager(route, HttpConnectionManager::default());
+    let manager = connection_manager(route);
     Resource::new(
         Type::Listener,
         &Listener {
@@ -34,15 +39,16 @@ pub fn listener(name: &str, route: &str) -> Resource {
 
 /// A listener of Envoy for all its services.
 pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
-    let options = HttpConnectionManager {
-        http_filters: edge.sticky.iter().map(|_| sticky::filter()).collect(),
-        use_remote_address: Some(true),
-        xff_num_trusted_hops: edge.trusted_proxies.into(),
-        ..http_options::downstream()
+    let manager = TypedStruct {
+        type_url: CONNECTION_MANAGER.to_owned(),
+        value: Some(to_struct(&edge_manager(edge))),
     };
     let filter = Filter {
         name: "http".to_owned(),
-        typed_config: Some(connection_manager(EDGE_ROUTE, options)),
+        typed_config: Some(prost_types::Any {
+            type_url: TYPED_STRUCT.to_owned(),
+            value: manager.encode_to_vec(),
+        }),
     };
     Resource::new(
         Type::Listener,
@@ -57,8 +63,37 @@ pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
     )
 }
 
-/// Adds the route and the router to `manager`.
-fn connection_manager(route: &str, mut manager: HttpConnectionManager) -> prost_types::Any {
+/// The filter of [`edge_listener`], for a listener in a bootstrap.
+pub fn edge_filter(edge: &EdgeConfig) -> Value {
+    let mut manager = edge_manager(edge);
+    manager["@type"] = json!(CONNECTION_MANAGER);
+    json!({ "name": "http", "typed_config": manager })
+}
+
+fn edge_manager(edge: &EdgeConfig) -> Value {
+    let mut manager = http_options::downstream();
+    let mut filters = Vec::from_iter(edge.sticky.iter().map(|_| sticky::filter()));
+    if edge.exports_calls {
+        filters.push(call_stats::filter(!edge.has_no_methods));
+        manager["access_log"] = json!(call_stats::loggers());
+        manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
+    }
+    filters.push(extension(
+        "router",
+        "filters.http.router.v3.Router",
+        json!({}),
+    ));
+    manager["http_filters"] = json!(filters);
+    manager["xff_num_trusted_hops"] = json!(edge.trusted_proxies);
+    manager["stat_prefix"] = json!(EDGE_ROUTE);
+    manager["rds"] = json!({
+        "route_config_name": EDGE_ROUTE,
+        "config_source": { "resource_api_version": "V3", "ads": {} },
+    });
+    manager
+}
+
+fn connection_manager(route: &str) -> prost_types::Any {
     let router = Filter {
         name: "router".to_owned(),
         typed_config: Some(prost_types::Any {
@@ -66,14 +101,39 @@ fn connection_manager(route: &str, mut manager: HttpConnectionManager) -> prost_
             value: Vec::new(),
         }),
     };
-    manager.http_filters.push(router);
-    manager.stat_prefix = route.to_owned();
-    manager.rds = Some(Rds {
-        config_source: Some(same_stream()),
-        route_config_name: route.to_owned(),
-    });
+    let manager = HttpConnectionManager {
+        http_filters: vec![router],
+        stat_prefix: route.to_owned(),
+        rds: Some(Rds {
+            config_source: Some(same_stream()),
+            route_config_name: route.to_owned(),
+        }),
+    };
     prost_types::Any {
         type_url: CONNECTION_MANAGER.to_owned(),
         value: manager.encode_to_vec(),
     }
+}
+
+fn to_struct(object: &Value) -> Struct {
+    let fields = object.as_object().into_iter().flatten();
+    Struct {
+        fields: fields
+            .map(|(name, value)| (name.clone(), to_value(value)))
+            .collect(),
+    }
+}
+
+fn to_value(value: &Value) -> prost_types::Value {
+    let kind = match value {
+        Value::Null => Kind::NullValue(0),
+        Value::Bool(flag) => Kind::BoolValue(*flag),
+        Value::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
+        Value::String(text) => Kind::StringValue(text.clone()),
+        Value::Array(all) => Kind::ListValue(ListValue {
+            values: all.iter().map(to_value).collect(),
+        }),
+        Value::Object(_) => Kind::StructValue(to_struct(value)),
+    };
+    kind.into()
 }

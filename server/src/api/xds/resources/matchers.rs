@@ -7,7 +7,7 @@ use trimtab_proto::xds::v1::route_match::PathSpecifier;
 use trimtab_proto::xds::v1::{GoogleRe2, HeaderMatcher, Int64Range, RegexMatcher, RouteMatch};
 use trimtab_registry::rule::{Condition, ValueMatch};
 
-const BUCKET_HEADER: &str = "trimtab-bucket";
+pub(super) const BUCKET_HEADER: &str = "trimtab-bucket";
 
 /// Enough for the longest cookie of a rule. With its default of 100, Envoy would reject the route.
 const PROGRAM_SIZE_MAX: u32 = 4_096;

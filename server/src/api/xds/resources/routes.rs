@@ -11,10 +11,10 @@ use trimtab_proto::xds::v1::{
 };
 
 use super::{Resource, attempts, matchers, sticky};
-use crate::api::xds::client_errors;
 use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{DOMAIN, EDGE_ROUTE, Type};
 use crate::api::xds::routing::{Routing, Split};
+use crate::convert;
 
 /// Envoy appends `1` to the value of this header of each request. A service can register the
 /// address of the Envoy itself. Then a request would go round until the Envoy has no memory left.
@@ -53,8 +53,8 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
     let virtual_hosts = match hosts {
         [host] if edge.services.len() == 1 => only_service(*host, edge),
         _ => {
-            let services = hosts.iter().copied().map(service_host);
-            let groups = hosts.iter().copied().flat_map(group_hosts);
+            let services = hosts.iter().map(|host| public_host(*host, edge));
+            let groups = hosts.iter().flat_map(|host| group_hosts(*host, edge));
             services.chain(groups).collect()
         }
     };
@@ -64,9 +64,8 @@ pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
 /// A service takes requests for any host, except for the names of groups and of other services.
 /// Otherwise a test of one release could pass on another.
 fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
-    let mut service = service_host(host);
+    let mut service = public_host(host, edge);
     service.domains.push("*".to_owned());
-    service.domains.extend(edge.hosts.iter().cloned());
     // The host itself can be a `GROUP.SERVICE`.
     let name = host.service.rsplit('.').next().unwrap_or(host.service);
     let reason = if edge.has_group_names {
@@ -86,7 +85,7 @@ fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
             reason,
         )],
     };
-    let others = group_hosts(host).chain([unknown]);
+    let others = group_hosts(host, edge).chain([unknown]);
     [service].into_iter().chain(others).collect()
 }
 
@@ -104,10 +103,40 @@ fn service_host(host: Host<'_>) -> VirtualHost {
     virtual_host(host.service, routes.collect())
 }
 
-fn group_hosts(host: Host<'_>) -> impl Iterator<Item = VirtualHost> {
-    host.routing.group_names.iter().map(|(name, split)| {
+fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
+    let mut service = with_settings(service_host(host), host.service, edge);
+    let names = edge
+        .hosts
+        .iter()
+        .filter(|(_, service)| service.as_str() == host.service);
+    service.domains.extend(names.map(|(name, _)| name.clone()));
+    service
+}
+
+fn with_settings(mut host: VirtualHost, service: &str, edge: &EdgeConfig) -> VirtualHost {
+    let timeout = edge
+        .response_timeouts
+        .get(service)
+        .or_else(|| edge.response_timeouts.get("*"));
+    for route in &mut host.routes {
+        // `method.lua` keeps the methods of each service apart by this name.
+        service.clone_into(&mut route.name);
+        // Unlike the timeout of the route, this one ends with the response headers.
+        if let Some(retries) = route
+            .route
+            .as_mut()
+            .and_then(|action| action.retry_policy.as_mut())
+        {
+            retries.per_try_timeout = timeout.copied().map(convert::duration);
+        }
+    }
+    host
+}
+
+fn group_hosts(host: Host<'_>, edge: &EdgeConfig) -> impl Iterator<Item = VirtualHost> {
+    host.routing.group_names.iter().map(move |(name, split)| {
         let route = forward(matchers::any_request(), split);
-        virtual_host(name.as_str(), vec![route])
+        with_settings(virtual_host(name.as_str(), vec![route]), host.service, edge)
     })
 }
 
@@ -140,11 +169,19 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         }),
         append_action: HeaderAppendAction::OverwriteIfExistsOrAdd.into(),
     };
+    let is_local = name == EDGE_ROUTE
+        && edge.trusted_proxies == 0
+        && edge
+            .listen
+            .is_some_and(|address| address.ip().is_loopback());
     RouteConfiguration {
         name: name.to_owned(),
         virtual_hosts: hosts,
         request_headers_to_add: vec![hop],
-        response_headers_to_remove: vec![client_errors::HEADER.to_owned()],
+        // Envoy takes no address for internal, so it removes these before it chooses a route.
+        internal_only_headers: Vec::from_iter(
+            (!is_local && !edge.keeps_bucket_header).then(|| matchers::BUCKET_HEADER.to_owned()),
+        ),
         ignore_port_in_host_matching: true,
         typed_per_filter_config: edge.sticky.iter().map(sticky::script).collect(),
     }
@@ -153,6 +190,7 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
 fn refusal(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {
     Route {
         r#match: Some(matcher),
+        name: String::new(),
         route: None,
         direct_response: Some(DirectResponseAction {
             status: status.as_u16().into(),
@@ -182,6 +220,7 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
     };
     Route {
         r#match: Some(matcher),
+        name: String::new(),
         route: Some(action),
         direct_response: None,
     }

@@ -3,7 +3,9 @@
 
 local BUCKET_HEADER = "trimtab-bucket"
 local BUCKETS = 10000
-local COOKIE_ATTRIBUTES = "; Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax"
+local COOKIE_ATTRIBUTES = "; Path=/; Max-Age=31536000; HttpOnly; SameSite="
+-- A shared cache obeys these before Cache-Control.
+local CDN_HEADERS = { "cdn-cache-control", "surrogate-control", "x-accel-expires" }
 
 -- Jenkins's one-at-a-time hash. It needs only the 32-bit operations of LuaJIT.
 local function bucket_of(key)
@@ -28,6 +30,27 @@ local function bucket_in_cookie(cookies)
   end
 end
 
+-- A browser can leave the cookie out of a request from another site. A new one would replace it.
+local function may_withhold_cookie(headers)
+  local site, origin = headers:get("sec-fetch-site"), headers:get("origin")
+  if site then
+    return site == "cross-site" and not (headers:get(":method") == "GET" and headers:get("sec-fetch-dest") == "document")
+  end
+  -- Browsers send Sec-Fetch-Site only with HTTPS.
+  return origin and origin:match("://(.*)") ~= headers:get(":authority")
+end
+
+-- Whether the instance asks shared caches to store the response.
+local function is_for_shared_caches(headers, control)
+  for _, name in ipairs(CDN_HEADERS) do
+    if (headers:get(name) or ""):find("[1-9]") then return true end
+  end
+  if control:find("private") or control:find("no%-store") or control:find("no%-cache") then return false end
+  local seconds = control:match("s%-maxage=(%d+)") or control:match("max%-age=(%d+)")
+  if seconds then return tonumber(seconds) > 0 end
+  return control:find("public") or (headers:get("expires") or ""):find("2%d%d%d")
+end
+
 function envoy_on_request(request)
   local headers = request:headers()
   local bucket
@@ -39,7 +62,12 @@ function envoy_on_request(request)
     if not bucket then
       -- math.random would start with the same numbers in each thread, after each change of routes.
       bucket = bucket_of(request:timestampString(EnvoyTimestampResolution.MICROSECOND))
-      request:streamInfo():dynamicMetadata():set("trimtab", "new_bucket", bucket)
+      if not may_withhold_cookie(headers) then
+        -- With None, a POST from another site has the cookie. Browsers accept that only with HTTPS.
+        local same_site = headers:get("x-forwarded-proto") == "https" and "None; Secure" or "Lax"
+        local cookie = COOKIE .. "=" .. bucket .. COOKIE_ATTRIBUTES .. same_site
+        request:streamInfo():dynamicMetadata():set("trimtab", "new_cookie", cookie)
+      end
     end
   end
   if bucket then
@@ -51,7 +79,14 @@ end
 
 function envoy_on_response(response)
   local noted = response:streamInfo():dynamicMetadata():get("trimtab")
-  if noted and noted.new_bucket then
-    response:headers():add("set-cookie", COOKIE .. "=" .. noted.new_bucket .. COOKIE_ATTRIBUTES)
+  if not (noted and noted.new_cookie) then return end
+  local headers = response:headers()
+  local control = (headers:get("cache-control") or ""):lower()
+  -- A cache would give this bucket to all its users.
+  if is_for_shared_caches(headers, control) then return end
+  if not control:find("private") and not control:find("no%-store") then
+    local private, replaced = control:gsub("public", "private")
+    headers:replace("cache-control", replaced > 0 and private or control == "" and "private" or "private, " .. control)
   end
+  headers:add("set-cookie", noted.new_cookie)
 end

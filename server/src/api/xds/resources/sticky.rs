@@ -5,23 +5,18 @@
 //! release. The script is a part of the route configuration, so that it works on any listener.
 
 use prost::Message;
-use trimtab_proto::xds::v1::{DataSource, Filter, LuaPerRoute};
+use serde_json::{Value, json};
+use trimtab_proto::xds::v1::{DataSource, LuaPerRoute};
 
+use crate::api::xds::call_stats::config::extension;
 use crate::api::xds::edge_config::Sticky;
 
 const FILTER: &str = "trimtab.sticky";
-const LUA: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua";
 const LUA_PER_ROUTE: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.LuaPerRoute";
 
 /// The filter of the listener, without a script.
-pub(super) fn filter() -> Filter {
-    Filter {
-        name: FILTER.to_owned(),
-        typed_config: Some(prost_types::Any {
-            type_url: LUA.to_owned(),
-            value: Vec::new(),
-        }),
-    }
+pub(super) fn filter() -> Value {
+    extension(FILTER, "filters.http.lua.v3.Lua", json!({}))
 }
 
 /// The name of the filter, and its script.

@@ -1,0 +1,143 @@
+//! Counts the calls to one group by method and status, in bounded memory.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use http::header::CONTENT_TYPE;
+use http::request;
+use slab::Slab;
+use trimtab_proto::calls::{Status, method};
+use trimtab_proto::v1::{CallCount, MethodCalls};
+
+/// After each report, the most frequent half stays. So random paths take only the other half.
+const METHODS_MAX: usize = 64;
+
+/// The scores are halved after so many reports, so that a method that is no longer called leaves.
+const HALF_LIFE_REPORTS: u32 = 600;
+
+#[derive(Debug, Default)]
+pub(super) struct Methods {
+    keys: BTreeMap<Box<str>, usize>,
+    methods: Slab<Method>,
+    reports: u32,
+    /// Saves an allocation for each call.
+    name: String,
+}
+
+#[derive(Debug, Default)]
+struct Method {
+    counts: Vec<CallCount>,
+    /// The calls that have its key.
+    open: u32,
+    score: u64,
+}
+
+/// Where a call is counted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Key {
+    method: usize,
+    bucket_set: Option<u8>,
+}
+
+impl Methods {
+    /// Returns the key of a call. It is valid until [`Methods::close`].
+    pub(super) fn open(&mut self, request: Option<&request::Parts>, bucket_set: Option<u8>) -> Key {
+        let name = match request {
+            None => method::OTHER,
+            Some(request) if is_grpc(request) => request.uri.path(),
+            Some(request) => {
+                self.name.clear();
+                method::write_http(&mut self.name, request.method.as_str(), request.uri.path());
+                &self.name
+            }
+        };
+        let method = self.keys.get(name).copied().unwrap_or_else(|| {
+            let has_room = self.keys.len() < METHODS_MAX && method::is_valid(name);
+            let entry = self
+                .keys
+                .entry(if has_room { name } else { method::OTHER }.into());
+            *entry.or_insert_with(|| self.methods.insert(Method::default()))
+        });
+        self.methods[method].open += 1;
+        Key { method, bucket_set }
+    }
+
+    pub(super) fn close(&mut self, key: Key) {
+        self.methods[key.method].open -= 1;
+    }
+
+    pub(super) fn count(&mut self, key: Key, status: Status, latency: Duration, bytes: u64) {
+        let Method { counts, score, .. } = &mut self.methods[key.method];
+        *score += u64::from(!status.is_unknown_method());
+        let (status, bucket_set) = (status.number(), key.bucket_set.map(u32::from));
+        let is_same = |count: &CallCount| (count.status, count.bucket_set) == (status, bucket_set);
+        let index = counts.iter().position(is_same).unwrap_or_else(|| {
+            counts.push(CallCount {
+                status,
+                bucket_set,
+                ..CallCount::default()
+            });
+            counts.len() - 1
+        });
+        let count = &mut counts[index];
+        count.calls += 1;
+        count.latency_micros += latency.as_micros() as u64;
+        count.response_bytes += bytes;
+    }
+
+    /// Takes the counts since the last report.
+    pub(super) fn report(&mut self) -> Vec<MethodCalls> {
+        self.reports = (self.reports + 1) % HALF_LIFE_REPORTS;
+        let mut ranked = Vec::from_iter(std::mem::take(&mut self.keys));
+        ranked.sort_by_key(|(_, key)| Reverse(self.methods[*key].score));
+        let mut report = Vec::new();
+        for (rank, (name, key)) in ranked.into_iter().enumerate() {
+            let method = &mut self.methods[key];
+            method.score >>= u32::from(self.reports == 0);
+            if !method.counts.is_empty() {
+                let counts = std::mem::take(&mut method.counts);
+                report.push(MethodCalls {
+                    method: name.to_string(),
+                    counts,
+                });
+            }
+            if rank < METHODS_MAX / 2 || method.open > 0 {
+                self.keys.insert(name, key);
+            } else {
+                self.methods.remove(key);
+            }
+        }
+        report
+    }
+}
+
+/// Includes gRPC-Web.
+fn is_grpc(request: &request::Parts) -> bool {
+    let kind = request.headers.get(CONTENT_TYPE);
+    kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn random_paths_neither_grow_a_report_nor_push_a_method_out() {
+        let mut methods = Methods::default();
+        let call = |methods: &mut Methods, path: &str| {
+            let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
+            let key = methods.open(Some(&request), None);
+            methods.count(key, Status::OK, Duration::ZERO, 0);
+            methods.close(key);
+        };
+        call(&mut methods, "/users/7");
+        for second in 0..100 {
+            (0..100).for_each(|path| call(&mut methods, &format!("/a{second}/b{path}")));
+            call(&mut methods, "/users/8");
+            let report = methods.report();
+            assert!(report.len() <= METHODS_MAX + 1);
+            assert!(report.iter().any(|calls| calls.method == "GET /users/*"));
+        }
+    }
+}

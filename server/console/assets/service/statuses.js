@@ -1,0 +1,30 @@
+// The methods and statuses of the calls that did not succeed.
+
+/** @import { DescribeResponse } from 'trimtab-api' */
+import { h } from '../dom.js';
+import { count, duration, percent, ratio } from '../format.js';
+import { groupName } from '../groups.js';
+import { empty, table } from '../parts.js';
+
+/** @param {DescribeResponse} status */
+export function statusesOf({ groups }) {
+  const all = groups.flatMap(({ name, statuses }) => statuses.map((entry) => ({ ...entry, group: name })));
+  return all.sort((a, b) => Number(b.is_failure) - Number(a.is_failure) || b.calls - a.calls);
+}
+
+/** @param {DescribeResponse} described */
+export function statusesTab(described) {
+  const rows = statusesOf(described).map(({ group, method, status, is_failure, calls, method_calls }) => ({
+    key: `${group} ${method} ${status}`,
+    cells: [
+      h('code', {}, method),
+      groupName(described.service, group),
+      h('span', { class: is_failure && 'over' }, status),
+      count(calls),
+      percent(ratio(calls, method_calls)),
+    ],
+  }));
+  if (rows.length > 0) return table('Statuses', ['Method', 'Group', 'Status', '>Calls', '>Of the method'], rows);
+  return empty(`No error status was reported in the last ${duration(described.window_ms ?? 0)}`,
+    h('p', {}, 'The client crate and Envoy report methods and statuses. gRPC clients do not.'));
+}

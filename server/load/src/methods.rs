@@ -1,0 +1,84 @@
+//! Chooses the methods of a service that get rows of their own.
+//!
+//! The score of a name is the number of its recent calls, without those that got 404. A new name
+//! replaces another one only with more than twice its score. So random paths replace no method.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::calls::method::OTHER;
+
+use crate::table::{Method, Sums, Table};
+
+/// The most methods of a service, without "other".
+pub const METHODS_MAX: usize = 20;
+
+/// With more candidates, the half with the lowest scores is forgotten.
+const CANDIDATES_MAX: usize = 128;
+
+const HALF_LIFE: Duration = Duration::from_secs(600);
+
+/// The scores of the chosen methods, and of some other names.
+#[derive(Debug, Default)]
+pub struct Methods {
+    chosen: BTreeMap<Method, u64>,
+    candidates: BTreeMap<Method, u64>,
+    halved_at: Duration,
+}
+
+impl Methods {
+    /// Counts the calls of a report. Returns whether a method was replaced.
+    pub fn count(&mut self, now: Duration, report: &Table) -> bool {
+        if now >= self.halved_at + HALF_LIFE {
+            self.halved_at = now;
+            let scores = self.chosen.values_mut().chain(self.candidates.values_mut());
+            scores.for_each(|score| *score /= 2);
+        }
+        let mut has_replaced = false;
+        for (method, rows) in report.methods().filter(|(method, _)| &***method != OTHER) {
+            let served: Sums = rows
+                .iter()
+                .filter(|row| !row.status.is_unknown_method())
+                .sum();
+            match self.chosen.get_mut(method) {
+                Some(score) => *score = score.saturating_add(served.calls),
+                None if served.calls > 0 => has_replaced |= self.propose(method, served.calls),
+                None => {}
+            }
+        }
+        has_replaced
+    }
+
+    /// The name under which the calls of a method are stored.
+    pub fn name<'a>(&self, method: &'a str) -> &'a str {
+        if self.chosen.contains_key(method) {
+            method
+        } else {
+            OTHER
+        }
+    }
+
+    fn propose(&mut self, method: &Method, calls: u64) -> bool {
+        let score = self
+            .candidates
+            .remove(method)
+            .unwrap_or(0)
+            .saturating_add(calls);
+        let weakest = self.chosen.iter().min_by_key(|(_, score)| **score);
+        let weakest = weakest.filter(|_| self.chosen.len() >= METHODS_MAX);
+        if weakest.is_some_and(|(_, weakest)| score / 2 <= *weakest) {
+            if self.candidates.len() >= CANDIDATES_MAX {
+                let mut ranked = Vec::from_iter(std::mem::take(&mut self.candidates));
+                ranked.sort_by_key(|(_, score)| *score);
+                self.candidates.extend(ranked.drain(CANDIDATES_MAX / 2..));
+            }
+            self.candidates.insert(method.clone(), score);
+            return false;
+        }
+        let replaced = weakest.map(|(name, _)| name.clone());
+        self.chosen.insert(method.clone(), score);
+        replaced
+            .and_then(|name| self.chosen.remove(&name))
+            .is_some()
+    }
+}

@@ -1,0 +1,215 @@
+//! The table of calls to one release: by method, status and set of buckets.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::iter::Sum;
+use std::sync::Arc;
+
+use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::v1::{CallCount, MethodCalls, MethodStatus};
+
+/// The name of a method.
+pub type Method = Arc<str>;
+
+/// The rows of each method. A method has one row for each status and set.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Table(BTreeMap<Method, Vec<Row>>);
+
+/// The calls of one method that ended alike.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Row {
+    /// How they ended.
+    pub status: Status,
+    /// The set of their bucket, below [`BUCKET_SETS`]. `None`: they are not sticky.
+    pub set: Option<u8>,
+    /// Their number, latency and size.
+    pub sums: Sums,
+}
+
+/// Sums over some calls. They wrap around, so that the difference of two totals is exact.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub struct Sums {
+    /// The number of calls.
+    pub calls: u64,
+    /// The time until their response headers.
+    pub micros: u64,
+    /// The size of their response bodies.
+    pub bytes: u64,
+}
+
+// === impl Table ===
+
+impl Table {
+    /// Reads a table. An invalid name counts as "other", and an invalid set as none.
+    pub fn from_messages(methods: &[MethodCalls]) -> Table {
+        let mut table = Table::default();
+        for MethodCalls { method, counts } in methods {
+            for count in counts {
+                let set = count.bucket_set.and_then(|set| u8::try_from(set).ok());
+                let row = Row {
+                    status: Status::from_number(count.status),
+                    set: set.filter(|set| *set < BUCKET_SETS),
+                    sums: Sums {
+                        calls: count.calls,
+                        micros: count.latency_micros,
+                        bytes: count.response_bytes,
+                    },
+                };
+                table.add(method, row);
+            }
+        }
+        table
+    }
+
+    /// Converts it for another replica.
+    pub fn to_messages(&self) -> Vec<MethodCalls> {
+        let count = |row: &Row| CallCount {
+            status: row.status.number(),
+            bucket_set: row.set.map(u32::from),
+            calls: row.sums.calls,
+            latency_micros: row.sums.micros,
+            response_bytes: row.sums.bytes,
+        };
+        let methods = self.methods().map(|(method, rows)| MethodCalls {
+            method: method.to_string(),
+            counts: rows.iter().map(count).collect(),
+        });
+        methods.collect()
+    }
+
+    /// Adds calls. An invalid name counts as "other".
+    pub fn add(&mut self, method: &str, row: Row) {
+        match self.0.get_mut(method) {
+            Some(rows) => add_row(rows, row),
+            None if method::is_valid(method) => drop(self.0.insert(method.into(), vec![row])),
+            None => self.add(method::OTHER, row),
+        }
+    }
+
+    /// Adds all calls of another table.
+    pub fn merge(&mut self, other: &Table) {
+        for (method, rows) in other.methods() {
+            let own = self.0.entry(Arc::clone(method)).or_default();
+            rows.iter().for_each(|row| add_row(own, *row));
+        }
+    }
+
+    /// Removes the calls of an earlier table. A row with fewer calls has begun again, and stays.
+    pub fn subtract(&mut self, earlier: &Table) {
+        self.retain(|method, row| {
+            if let Some(old) = earlier.of(method).iter().find(|old| old.is_like(row)) {
+                let growth = row.sums.combine(old.sums, u64::wrapping_sub);
+                if growth.calls.max(growth.micros).max(growth.bytes) < u64::MAX / 2 {
+                    row.sums = growth;
+                }
+            }
+            row.sums != Sums::default()
+        });
+    }
+
+    /// Keeps only some rows. `keep` may change their sums.
+    pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut Row) -> bool) {
+        self.0.retain(|method, rows| {
+            rows.retain_mut(|row| keep(method, row));
+            !rows.is_empty()
+        });
+    }
+
+    /// The methods with their rows, by name.
+    pub fn methods(&self) -> impl ExactSizeIterator<Item = (&Method, &[Row])> {
+        self.0.iter().map(|(method, rows)| (method, &rows[..]))
+    }
+
+    /// The rows of one method.
+    pub fn of(&self, method: &str) -> &[Row] {
+        self.0.get(method).map_or(&[], |rows| rows)
+    }
+
+    /// The rows of all methods.
+    pub fn rows(&self) -> impl Iterator<Item = &Row> {
+        self.0.values().flatten()
+    }
+
+    /// The sticky calls with one outcome, by set.
+    pub fn by_set(&self, outcome: Outcome) -> [Sums; BUCKET_SETS as usize] {
+        let mut sets = [Sums::default(); BUCKET_SETS as usize];
+        for row in self.rows().filter(|row| row.status.outcome() == outcome) {
+            if let Some(sums) = row.set.and_then(|set| sets.get_mut(usize::from(set))) {
+                *sums = sums.merge(row.sums);
+            }
+        }
+        sets
+    }
+
+    /// The calls with some outcomes by method and status: failures first, then the most frequent.
+    pub fn statuses(&self, is_wanted: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
+        let mut all = Vec::new();
+        for (method, rows) in self.methods() {
+            let mut by_status: BTreeMap<Status, Sums> = BTreeMap::new();
+            for row in rows
+                .iter()
+                .filter(|row| row.sums.calls > 0 && is_wanted(row.status.outcome()))
+            {
+                let sums = by_status.entry(row.status).or_default();
+                *sums = sums.merge(row.sums);
+            }
+            all.extend(by_status.into_iter().map(|(status, sums)| MethodStatus {
+                method: method.to_string(),
+                status: status.to_string(),
+                is_failure: status.outcome() == Outcome::Failure,
+                calls: sums.calls,
+                method_calls: rows.iter().sum::<Sums>().calls,
+            }));
+        }
+        all.sort_by_key(|entry| Reverse((entry.is_failure, entry.calls)));
+        all
+    }
+}
+
+fn add_row(rows: &mut Vec<Row>, row: Row) {
+    match rows.iter_mut().find(|known| known.is_like(&row)) {
+        Some(known) => known.sums = known.sums.merge(row.sums),
+        None => rows.push(row),
+    }
+}
+
+// === impl Row ===
+
+impl Row {
+    /// Whether these calls have succeeded.
+    pub fn is_success(&self) -> bool {
+        self.status.outcome() == Outcome::Success
+    }
+
+    /// Whether these calls remain if a set is left out.
+    pub fn is_outside(&self, set: Option<u8>) -> bool {
+        set.is_none() || self.set != set
+    }
+
+    pub(crate) fn is_like(&self, other: &Row) -> bool {
+        (self.status, self.set) == (other.status, other.set)
+    }
+}
+
+// === impl Sums ===
+
+impl Sums {
+    /// The sum of both.
+    pub fn merge(self, other: Sums) -> Sums {
+        self.combine(other, u64::wrapping_add)
+    }
+
+    pub(crate) fn combine(self, other: Sums, with: impl Fn(u64, u64) -> u64) -> Sums {
+        Sums {
+            calls: with(self.calls, other.calls),
+            micros: with(self.micros, other.micros),
+            bytes: with(self.bytes, other.bytes),
+        }
+    }
+}
+
+impl<'a> Sum<&'a Row> for Sums {
+    fn sum<I: Iterator<Item = &'a Row>>(rows: I) -> Sums {
+        rows.fold(Sums::default(), |sum, row| sum.merge(row.sums))
+    }
+}

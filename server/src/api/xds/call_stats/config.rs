@@ -1,0 +1,172 @@
+//! The parts of Envoy's configuration that count and export calls (pure).
+//!
+//! Each series has one tag, because that is cheaper than several. It has these fields:
+//! `METHOD|SET|INSTANCE|WAIT|CODE|FLAGS|GRPC|GROUP|CLUSTER`. Those that it does not need are empty.
+
+use serde_json::{Value, json};
+use trimtab_proto::latency::BOUNDS_US;
+
+/// A call without a response is exported when it has waited for one of these times, in seconds.
+pub(super) const WAITS_SECONDS: [u64; 3] = [5, 30, 120];
+
+/// The wait of a cancelled call is rounded down to one of these, in milliseconds.
+const CANCEL_WAITS_MS: [u64; 10] = [
+    100, 200, 400, 900, 1_900, 5_000, 9_000, 19_000, 30_000, 120_000,
+];
+
+const METHOD_AND_SET: &str =
+    "%DYNAMIC_METADATA(trimtab:method)%|%CEL(int(request.headers['trimtab-bucket']) % 10)%";
+const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
+const STATUS: &str =
+    "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%GRPC_STATUS_NUMBER%%DYNAMIC_METADATA(trimtab:grpc)%";
+const TARGET: &str = "%CEL(upstream.locality.region)%|%UPSTREAM_CLUSTER_RAW%";
+
+/// "0" if the instance has the whole request, otherwise empty. A slow upload is no hang.
+const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
+
+/// A full logger drops new series. Callers choose paths, so methods have a logger of their own.
+const SERIES_MAX: u32 = 50_000;
+const POINTS_PER_EXPORT_MAX: u32 = 5_000;
+
+/// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
+pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
+    config["@type"] = json!(format!("type.googleapis.com/envoy.extensions.{kind}"));
+    json!({ "name": name, "typed_config": config })
+}
+
+/// The fields of a bootstrap that export the statistics to the replicas in `cluster`.
+pub fn bootstrap_fields(cluster: &str) -> [(&'static str, Value); 4] {
+    let ours = json!({ "prefix": "trimtab." });
+    let name = extension(
+        "name",
+        "matching.common_inputs.stats.v3.StatFullNameMatchInput",
+        json!({}),
+    );
+    let drop = extension(
+        "drop",
+        "stat_sinks.open_telemetry.v3.SinkConfig.DropAction",
+        json!({}),
+    );
+    // An export that may have arrived is not sent again, because it would count twice.
+    let retry = json!({ "retry_on": "connect-failure", "num_retries": 2 });
+    let sink = json!({
+        "grpc_service": { "envoy_grpc": { "cluster_name": cluster }, "retry_policy": retry },
+        "report_counters_as_deltas": true,
+        "report_histograms_as_deltas": true,
+        "max_data_points_per_request": POINTS_PER_EXPORT_MAX,
+        "custom_metric_conversions": { "matcher_list": { "matchers": [{
+            "predicate": {
+                "not_matcher": { "single_predicate": { "input": name, "value_match": ours } },
+            },
+            "on_match": { "action": drop },
+        }] } },
+    });
+    let sink = extension("trimtab", "stat_sinks.open_telemetry.v3.SinkConfig", sink);
+    let buckets = json!({ "match": ours, "buckets": BOUNDS_US[..] });
+    [
+        ("stats_flush_interval", json!("1s")),
+        ("stats_eviction_interval", json!("60s")),
+        (
+            "stats_config",
+            json!({ "histogram_bucket_settings": [buckets] }),
+        ),
+        ("stats_sinks", json!([sink])),
+    ]
+}
+
+/// The HTTP filter that finds what the loggers cannot read by themselves.
+pub(in crate::api::xds) fn filter(has_methods: bool) -> Value {
+    let methods = if has_methods {
+        include_str!("method.lua")
+    } else {
+        ""
+    };
+    let script = [methods, include_str!("grpc_web.lua")].concat();
+    let config = json!({ "default_source_code": { "inline_string": script } });
+    extension("trimtab.calls", "filters.http.lua.v3.Lua", config)
+}
+
+/// The access loggers of a connection manager. It must flush them each second.
+pub(in crate::api::xds) fn loggers() -> Vec<Value> {
+    let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
+        .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
+    let [answered, unanswered] =
+        [("GE", 1), ("EQ", 0)].map(|(op, code)| compare("status_code_filter", op, code));
+    let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
+    let by_wait = |name, wait: &str| {
+        let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
+        json!({ "counters": [stat(name, &key, None)] })
+    };
+    let latency = latency();
+    let calls = json!({
+        "counters": [stat("calls", &format!("||{INSTANCE}||{STATUS}|{TARGET}"), None)],
+        "histograms": [stat("latency", &format!("||||{STATUS}|{TARGET}"), Some(&latency))],
+    });
+    let methods = json!({ "counters": [
+        stat("method_calls", &by_method, None),
+        stat("method_micros", &by_method, Some(&latency)),
+        stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
+    ] });
+    let long_calls = json!({ "counters": [stat("open", &format!("|||||||{TARGET}"), None)] });
+    let mut loggers = vec![
+        logger(&[&ended, &answered], calls),
+        logger(&[&open], long_calls),
+        logger(&[&ended, &answered], methods),
+        logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
+    ];
+    for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
+        // One flush of each call is in this second. Envoy's timers can be a little early.
+        let [from, to] = [("GE", millis - 100), ("LE", millis + 899)]
+            .map(|(op, ms)| compare("duration_filter", op, ms));
+        loggers.push(logger(
+            &[&open, &unanswered, &from, &to],
+            by_wait("waiting", &millis.to_string()),
+        ));
+    }
+    loggers
+}
+
+/// The microseconds from the end of the request to the response headers. An instance can answer
+/// before that end. If Envoy answers itself, any number serves.
+fn latency() -> String {
+    let since =
+        |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:US_RX_BEG:us") });
+    let operators = json!({ "operators": [since("US_TX_END"), since("US_TX_BEG"), "DURATION"] });
+    format!("%COALESCE({operators})%")
+}
+
+fn cancel_wait() -> String {
+    let cases = CANCEL_WAITS_MS
+        .iter()
+        .rev()
+        .map(|ms| format!("request.duration >= duration('{ms}ms') ? {ms} : "));
+    format!("%CEL({}0)%", String::from_iter(cases))
+}
+
+fn compare(filter: &str, op: &str, value: u64) -> Value {
+    json!({ filter: { "comparison": { "op": op, "value": { "default_value": value } } } })
+}
+
+/// Without a `value`, each call adds 1.
+fn stat(name: &str, key: &str, value: Option<&str>) -> Value {
+    let stat = json!({ "name": name, "tags": [{ "name": "key", "value_format": key }] });
+    match value {
+        Some(format) => json!({ "stat": stat, "value_format": format }),
+        None => json!({ "stat": stat, "value_fixed": 1 }),
+    }
+}
+
+fn logger(filters: &[&Value], mut stats: Value) -> Value {
+    stats["stats_scope"] = json!({
+        "prefix": "trimtab",
+        "enable_eviction": true,
+        "max_counters": SERIES_MAX,
+        "max_histograms": SERIES_MAX / 10,
+    });
+    let mut logger = extension("trimtab", "access_loggers.stats.v3.Config", stats);
+    logger["filter"] = match filters {
+        [filter] => json!(filter),
+        all => json!({ "and_filter": { "filters": all } }),
+    };
+    logger
+}

@@ -1,0 +1,32 @@
+-- Finds the status of a gRPC-web response, for the statistics of calls. It can be in the last frame
+-- of the body. The body is not buffered.
+
+-- A multiple of 4, so that it starts with a group of Base64.
+local TAIL_BYTES = 4096
+local BASE64 = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"
+
+local function decode(group)
+  local bits = 0
+  for index = 1, 4 do
+    bits = bits * 64 + (BASE64:find(group:sub(index, index), 1, true) or 1) - 1
+  end
+  local bytes = string.char(bit.rshift(bits, 16), bit.rshift(bits, 8) % 256, bits % 256)
+  return bytes:sub(1, #group:match("^[^=]*") - 1)
+end
+
+function envoy_on_response(response)
+  local headers = response:headers()
+  local kind = headers:get("content-type") or ""
+  if not kind:find("^application/grpc%-web") then return end
+  local status = (headers:get("grpc-status") or ""):match("^%d%d?$")
+  if not status then
+    local tail = ""
+    for chunk in response:bodyChunks() do
+      local length = math.min(chunk:length(), TAIL_BYTES)
+      tail = (tail .. chunk:getBytes(chunk:length() - length, length)):sub(-TAIL_BYTES)
+    end
+    if kind:find("^application/grpc%-web%-text") then tail = tail:gsub("....", decode) end
+    status = (tail:match("^.*\128%z%z..(.*)") or ""):lower():match("grpc%-status: ?(%d%d?)")
+  end
+  if status then response:streamInfo():dynamicMetadata():set("trimtab", "grpc", status) end
+end

@@ -1,0 +1,57 @@
+-- Names the method of a request, for the statistics of calls.
+-- The names are those of proto/src/calls/method.rs.
+--
+-- Each name is a series in Envoy, and callers choose the paths. So a name counts from its second
+-- request on, and each service has a limited number. Each worker thread has its own tables.
+
+local SEGMENTS_MAX, SEGMENT_BYTES_MAX, NAME_BYTES_MAX = 4, 32, 100
+local NAMES_MAX, CANDIDATES_MAX, PERIOD_SECONDS = 64, 500, 300
+local services = {}
+
+local function name_of(headers)
+  local path = (headers:get(":path") or ""):match("^[^?]*")
+  if (headers:get("content-type") or ""):find("^application/grpc") then
+    return path:match("^/[%w._/-]*$")
+  end
+  local route, segments = "", 0
+  for segment in path:gmatch("[^/]+") do
+    local is_name = #segment <= SEGMENT_BYTES_MAX and segment:find("^%a[%w._-]*$") and not segment:find("%d.*%d.*%d")
+    route, segments = route .. "/" .. (is_name and segment or "*"), segments + 1
+    if segments == SEGMENTS_MAX then break end
+  end
+  local verb = headers:get(":method"):match("^%u+$")
+  return verb and verb .. " " .. (segments > 0 and route or "/")
+end
+
+-- Keeps the more frequent half of the names.
+local function make_room(service)
+  local calls, names = service.calls, {}
+  for name in pairs(calls) do names[#names + 1] = name end
+  table.sort(names, function(a, b) return calls[a] > calls[b] end)
+  for rank, name in ipairs(names) do
+    calls[name] = rank <= NAMES_MAX / 2 and calls[name] / 2 or nil
+  end
+  service.names, service.full_until = NAMES_MAX / 2, os.time() + PERIOD_SECONDS
+end
+
+local function admits(service, name)
+  if service.calls[name] then
+    service.calls[name] = service.calls[name] + 1
+  elseif not service.seen[name] then
+    if service.candidates == CANDIDATES_MAX then service.seen, service.candidates = {}, 0 end
+    service.seen[name], service.candidates = true, service.candidates + 1
+  else
+    if service.names == NAMES_MAX and os.time() >= service.full_until then make_room(service) end
+    if service.names < NAMES_MAX then service.calls[name], service.names = 2, service.names + 1 end
+  end
+  return service.calls[name]
+end
+
+function envoy_on_request(request)
+  local headers, stream = request:headers(), request:streamInfo()
+  local name, route = name_of(headers), stream:routeName()
+  services[route] = services[route] or { calls = {}, names = 0, seen = {}, candidates = 0, full_until = 0 }
+  if name and #name <= NAME_BYTES_MAX and admits(services[route], name) then
+    stream:dynamicMetadata():set("trimtab", "method", name)
+  end
+end

@@ -1,0 +1,222 @@
+//! Converts the exports of all Envoys to calls (pure).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_load::load::Load;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status};
+use trimtab_proto::latency::Latencies;
+use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
+use trimtab_registry::name::ServiceName;
+
+use super::hangs::{PERIOD, Waits};
+use crate::api::xds::report::{Report, Target};
+use crate::views::encoded_view::Published;
+
+/// Remembers the usual waits of each service.
+#[derive(Debug, Default)]
+pub(in crate::api::xds) struct Reader {
+    waits: HashMap<ServiceName, Waits>,
+    period_start: Duration,
+}
+
+/// The tag of a series. [`super::config`] describes it.
+struct Key<'a> {
+    method: &'a str,
+    set: Option<u8>,
+    sub_zone: &'a str,
+    /// `None` while the request was not sent completely.
+    wait: Option<Duration>,
+    status: Status,
+    group: &'a str,
+    cluster: &'a str,
+}
+
+impl Reader {
+    /// Ignores series that it does not understand.
+    pub(in crate::api::xds) fn read(
+        &mut self,
+        now: Duration,
+        export: &ExportMetricsServiceRequest,
+        latest: impl Fn(&ServiceName) -> Arc<Published>,
+    ) -> Report {
+        if now >= self.period_start + PERIOD {
+            self.period_start = now;
+            self.waits.retain(|_, waits| waits.end_period(now));
+        }
+        let scopes = export
+            .resource_metrics
+            .iter()
+            .flat_map(|resource| &resource.instrumentation_library_metrics);
+        let metrics = scopes.flat_map(|scope| &scope.metrics);
+        let (mut report, mut targets) = (Report::default(), HashMap::new());
+        // Latencies come first, because they decide which calls hang.
+        for point in metrics
+            .clone()
+            .flat_map(|metric| &metric.histogram)
+            .flat_map(|histogram| &histogram.data_points)
+        {
+            if let Some(key) = Key::parse(&point.attributes)
+                && key.status.outcome() == Outcome::Success
+                && let Some(target) = Target::find(key.cluster, key.group, &latest)
+                && let Some(load) = latencies(point)
+            {
+                self.waits(&target)
+                    .add_answers(now, &target.group, &load.latencies);
+                report.add_calls(&target, "", load);
+            }
+        }
+        for metric in metrics {
+            for point in metric.sum.iter().flat_map(|sum| &sum.data_points) {
+                if let Some(key) = Key::parse(&point.attributes)
+                    && let Ok(value @ 1..) = u64::try_from(point.as_int)
+                    && let Some(target) = targets
+                        .entry((key.cluster, key.group))
+                        .or_insert_with(|| Target::find(key.cluster, key.group, &latest))
+                    && let Some(status) = self.status(now, &metric.name, &key, target)
+                {
+                    count(
+                        &mut report,
+                        &metric.name,
+                        &Key { status, ..key },
+                        target,
+                        value,
+                    );
+                }
+            }
+        }
+        report
+    }
+
+    /// `None` for calls that do not count now. A call that hangs counts while it waits, and not
+    /// again when it is cancelled.
+    fn status(
+        &mut self,
+        now: Duration,
+        metric: &str,
+        key: &Key<'_>,
+        target: &Target,
+    ) -> Option<Status> {
+        match (metric, key.wait) {
+            ("trimtab.waiting", wait) => {
+                let (wait, waits) = (wait?, self.waits(target));
+                waits.add_waiting(now, &target.group);
+                (waits.patience() == Some(wait)).then_some(Status::TIMEOUT)
+            }
+            ("trimtab.cancelled", Some(wait)) if self.waits(target).is_unusual(wait) => self
+                .waits(target)
+                .patience()
+                .is_none_or(|patience| wait < patience)
+                .then_some(Status::TIMEOUT),
+            ("trimtab.cancelled", _) => Some(Status::CANCELLED),
+            _ => Some(key.status),
+        }
+    }
+
+    fn waits(&mut self, target: &Target) -> &mut Waits {
+        self.waits.entry(target.service().clone()).or_default()
+    }
+}
+
+fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
+    let (status, mut sums) = (key.status, Sums::default());
+    // Some callers always exceed a rate limit, or give up a long poll.
+    let load = |may_be_usual| {
+        let load = Load::of_status(status, value);
+        Load {
+            ambiguous_errors: if may_be_usual { load.errors } else { 0 },
+            last_call_age: Some(Duration::ZERO),
+            ..load
+        }
+    };
+    match metric {
+        "trimtab.open" => return report.add_in_flight(target, value),
+        "trimtab.calls" if status == Status::NO_INSTANCE => {
+            return report.add_refused(target, value);
+        }
+        "trimtab.calls" => {
+            return report.add_calls(target, key.sub_zone, load(status.is_overload()));
+        }
+        "trimtab.cancelled" | "trimtab.waiting" => {
+            report.add_calls(target, key.sub_zone, load(true));
+            sums.calls = value;
+        }
+        "trimtab.method_calls" => sums.calls = value,
+        "trimtab.method_micros" => sums.micros = value,
+        "trimtab.method_bytes" => sums.bytes = value,
+        _ => return,
+    }
+    report.add_row(
+        target,
+        key.method,
+        Row {
+            status,
+            set: key.set,
+            sums,
+        },
+    );
+}
+
+fn latencies(point: &HistogramDataPoint) -> Option<Load> {
+    let counts: Option<Vec<u32>> = point
+        .bucket_counts
+        .iter()
+        .map(|count| (*count).try_into().ok())
+        .collect();
+    Some(Load {
+        latencies: Latencies::from_counts(&counts?)
+            .ok()
+            .filter(|latencies| latencies.calls() > 0)?,
+        // The cast saturates, and makes NaN 0.
+        latency_total: Duration::from_micros(point.sum as u64),
+        ..Load::default()
+    })
+}
+
+impl Key<'_> {
+    /// The user's configuration can add tags of its own.
+    fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
+        tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
+            let mut fields = tag.string_value.splitn(9, '|');
+            Some(Key {
+                method: fields.next()?,
+                set: fields.next()?.parse().ok().filter(|set| *set < BUCKET_SETS),
+                sub_zone: fields.next()?,
+                wait: fields
+                    .next()?
+                    .strip_prefix("0+")
+                    .and_then(|millis| millis.parse().ok())
+                    .map(Duration::from_millis),
+                status: classify(
+                    fields.next()?.parse().unwrap_or(0),
+                    fields.next()?,
+                    fields.next()?.parse().ok(),
+                ),
+                group: fields.next()?,
+                cluster: fields.next()?,
+            })
+        })
+    }
+}
+
+/// `flags` are Envoy's response flags, separated by commas.
+fn classify(code: u16, flags: &str, grpc: Option<u16>) -> Status {
+    let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
+    let status = grpc
+        .filter(|_| code == 200)
+        .map_or(Status::http(code), Status::grpc);
+    // Envoy gives UNKNOWN to a gRPC response that has no status yet.
+    let is_unfinished = (200..300).contains(&code) && matches!(grpc, None | Some(2));
+    match status.outcome() {
+        // Either side can close a WebSocket.
+        _ if code == 101 => status,
+        Outcome::Failure if has(&["UF", "UH", "UO", "NC"]) => Status::NO_INSTANCE,
+        _ if has(&["UT"]) => Status::TIMEOUT,
+        _ if is_unfinished && has(&["UC", "UR", "UPE"]) => Status::BROKEN,
+        Outcome::Failure if has(&["UC", "UR", "UPE"]) => Status::RESET,
+        _ if is_unfinished && has(&["DC", "DR", "DPE", "SI"]) => Status::STREAM_CLOSED,
+        _ => status,
+    }
+}

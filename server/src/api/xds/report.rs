@@ -1,0 +1,151 @@
+//! The calls in one report of an xDS client, by group and instance (pure).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use trimtab_load::load::{Called, Load};
+use trimtab_load::table::Row;
+use trimtab_proto::COUNTED_INSTANCES_MAX;
+use trimtab_proto::calls::Status;
+use trimtab_registry::name::{GroupName, ServiceName};
+
+use super::names::{self, Chosen};
+use crate::callers::connected::in_flight::CallsByGroup;
+use crate::load::reports::{Reported, Subject};
+use crate::views::encoded_view::Published;
+
+#[derive(Debug, Default)]
+pub(super) struct Report {
+    pub(super) loads: HashMap<Subject, Reported>,
+    pub(super) in_flight: CallsByGroup,
+}
+
+/// The cluster and the locality of some calls.
+#[derive(Debug)]
+pub(super) struct Target {
+    latest: Arc<Published>,
+    /// Without a group.
+    subject: Subject,
+    /// The group of the cluster, unless it has ended.
+    routed: Option<GroupName>,
+    /// The group of the locality. It is another one after a fallback.
+    pub(super) group: GroupName,
+}
+
+impl Target {
+    /// `None` for an unknown service or group, so that a client cannot make this replica store
+    /// names without bound. `region` is empty for calls without a locality.
+    pub(super) fn find(
+        cluster: &str,
+        region: &str,
+        latest: impl Fn(&ServiceName) -> Arc<Published>,
+    ) -> Option<Target> {
+        let (service, routed) = names::group(cluster)?;
+        let latest = latest(&service);
+        let group = GroupName::parse(region).unwrap_or_else(|_| routed.clone());
+        Some(Target {
+            subject: Subject::new(&latest.present()?.view, None)
+                .by_rule(names::chosen(cluster) == Chosen::ByName),
+            routed: Some(routed).filter(|group| latest.has_group(group)),
+            group: Some(group).filter(|group| latest.has_group(group))?,
+            latest,
+        })
+    }
+
+    pub(super) fn service(&self) -> &ServiceName {
+        &self.subject.service
+    }
+
+    fn subject(&self, called: Called) -> Subject {
+        Subject {
+            called,
+            ..self.subject.clone()
+        }
+    }
+}
+
+impl Report {
+    /// Adds calls that reached a locality.
+    pub(super) fn add_calls(&mut self, target: &Target, sub_zone: &str, load: Load) {
+        let subject = target.subject(Some(target.group.clone()));
+        if let Some(view) = target.latest.present().map(|present| &present.view)
+            && let Some(id) = names::instance(sub_zone)
+            && view
+                .instances
+                .get(&id)
+                .is_some_and(|instance| *instance.group() == target.group)
+        {
+            let is_split = view.effective_route().weights.only().is_none();
+            let has_all = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
+            let of_instance = Load {
+                calls: if has_all { load.calls } else { load.faults() },
+                errors: load.errors,
+                client_errors: load.client_errors,
+                redirects: load.redirects,
+                ..Load::default()
+            };
+            self.add(
+                Subject {
+                    instance: Some(id),
+                    ..subject.clone()
+                },
+                of_instance,
+            );
+        }
+        self.add(subject, load);
+        if target.routed.as_ref() != Some(&target.group) {
+            self.add_unreachable(target, load.calls);
+        }
+    }
+
+    /// Adds calls that no instance accepted. Those by rule or by name count for their group.
+    pub(super) fn add_refused(&mut self, target: &Target, calls: u64) {
+        let mut subject = target.subject(None);
+        if subject.is_by_name {
+            subject.called.clone_from(&target.routed);
+        } else {
+            self.add_unreachable(target, calls);
+        }
+        self.add(subject, Load::of_status(Status::NO_INSTANCE, calls));
+    }
+
+    pub(super) fn add_row(&mut self, target: &Target, method: &str, row: Row) {
+        let subject = target.subject(Some(target.group.clone()));
+        if subject.is_by_name || row.status != Status::NO_INSTANCE {
+            let Reported { load, table } = self.loads.entry(subject).or_default();
+            load.sticky_calls = load
+                .sticky_calls
+                .saturating_add(row.set.map_or(0, |_| row.sums.calls));
+            table.add(method, row);
+        }
+    }
+
+    pub(super) fn add_in_flight(&mut self, target: &Target, calls: u64) {
+        if calls > 0 {
+            let sum = self
+                .in_flight
+                .entry((target.service().clone(), target.group.clone()))
+                .or_default();
+            *sum = sum.saturating_add(calls);
+        }
+    }
+
+    fn add_unreachable(&mut self, target: &Target, unreachable: u64) {
+        if target.routed.is_some() {
+            self.add(
+                target.subject(target.routed.clone()),
+                Load {
+                    unreachable,
+                    ..Load::default()
+                },
+            );
+        }
+    }
+
+    fn add(&mut self, subject: Subject, load: Load) {
+        if load != Load::default() {
+            let sum = &mut self.loads.entry(subject).or_default().load;
+            *sum = sum.merge(load);
+        }
+    }
+}

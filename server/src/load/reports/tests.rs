@@ -1,0 +1,216 @@
+//! Tests of the totals of reports.
+
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::poll::Poll;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::v1::{CallCount, MethodCalls};
+
+use super::*;
+
+fn catalog() -> ServiceName {
+    ServiceName::parse("catalog").expect("valid")
+}
+
+fn v1() -> Called {
+    Some(GroupName::parse("v1").expect("valid"))
+}
+
+fn subject(called: Called) -> Subject {
+    Subject {
+        service: catalog(),
+        is_by_name: false,
+        called,
+        instance: None,
+    }
+}
+
+fn at(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+fn calls(calls: u64, errors: u64, age_ms: u64) -> Load {
+    Load {
+        calls,
+        errors,
+        latency_total: Duration::from_millis(calls),
+        latencies: Latencies::from_counts(&[0, calls as u32]).expect("few"),
+        last_call_age: Some(Duration::from_millis(age_ms)),
+        ..Load::default()
+    }
+}
+
+fn recent(reports: &Reports, now: u64) -> ServiceLoad {
+    let mut poll = Poll::default();
+    poll.add(
+        1,
+        Some(reports.totals(at(now), &[catalog()], TablePeriod::Total)),
+    );
+    poll.recent().of(&catalog()).clone()
+}
+
+#[test]
+fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
+    let reports = Reports::default();
+    reports.report(at(100), None, [(subject(v1()), calls(10, 1, 500))]);
+    reports.report(at(105), None, [(subject(v1()), calls(5, 0, 100))]);
+    assert_eq!(recent(&reports, 106).groups[&v1()], calls(15, 1, 1_100));
+    assert_eq!(recent(&reports, 112).groups[&v1()], calls(5, 0, 7_100));
+    assert_eq!(recent(&reports, 300).groups[&v1()], calls(0, 0, 195_100));
+    let totals = reports
+        .totals(at(300), &[catalog()], TablePeriod::Total)
+        .totals
+        .remove(0);
+    assert_eq!(totals.totals.map(|totals| totals.calls), Some(15));
+
+    reports.retain_groups(&catalog(), |_| false);
+    assert!(recent(&reports, 300).groups.is_empty());
+}
+
+#[test]
+fn identities_that_report_most_errors_are_remembered() {
+    let reports = Reports::default();
+    let report = |caller: usize, errors| {
+        let load = calls(errors, errors, 0);
+        let identity = caller.to_string();
+        reports.report(at(100), Some(&identity), [(subject(v1()), load)]);
+    };
+    report(0, 1_000);
+    (1..=FAILING_MAX).for_each(|caller| report(caller, 1));
+    report(0, 1_000);
+    let identities = recent(&reports, 101).identities;
+    assert_eq!(identities.len(), FAILING_MAX);
+    assert_eq!(identities["0"][&v1()].errors, 2_000);
+    assert!(recent(&reports, 111).identities.is_empty());
+}
+
+#[test]
+fn calls_of_an_identity_are_forgotten_with_the_group() {
+    let reports = Reports::default();
+    let loads = [v1(), None].map(|called| (subject(called), calls(5, 5, 0)));
+    reports.report(at(100), Some("web"), loads);
+    assert_eq!(recent(&reports, 100).identities["web"].len(), 2);
+    reports.retain_groups(&catalog(), Option::is_none);
+    assert_eq!(recent(&reports, 100).identities["web"].len(), 1);
+}
+
+#[test]
+fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
+    let reports = Reports::default();
+    let by_name = Subject {
+        is_by_name: true,
+        ..subject(v1())
+    };
+    let instance = Subject {
+        instance: InstanceId::parse("a").ok(),
+        ..subject(v1())
+    };
+    let loads = [(by_name, calls(7, 0, 0)), (instance, calls(2, 2, 0))];
+    reports.report(at(1), None, loads);
+    let names = |totals: &[LoadTotals]| -> Vec<String> {
+        let name = |totals: &LoadTotals| format!("{}/{}", totals.group, totals.instance_id);
+        totals.iter().map(name).collect()
+    };
+    let response = reports.totals(at(1), &[catalog()], TablePeriod::Total);
+    assert_eq!(names(&response.totals), ["v1/a"]);
+    assert_eq!(names(&response.by_name), ["v1/"]);
+    assert_eq!(recent(&reports, 1).by_weight(&v1(), |load| load.calls), 0);
+}
+
+#[test]
+fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method() {
+    let (reports, mut random) = (Reports::default(), rand::rngs::SmallRng::seed_from_u64(1));
+    let report = |second, method, status, bucket_set| {
+        let counts = vec![CallCount {
+            status,
+            bucket_set,
+            calls: 1,
+            ..CallCount::default()
+        }];
+        let table = Table::from_messages(&[MethodCalls { method, counts }]);
+        reports.report(
+            at(second),
+            None,
+            [(
+                subject(v1()),
+                Reported {
+                    load: calls(1, 0, 0),
+                    table,
+                },
+            )],
+        );
+    };
+    for number in 0..100_000 {
+        let second = number / 50;
+        report(
+            second,
+            format!("GET /a{number}"),
+            random.random_range(0..700),
+            Some(random.random_range(0..20)),
+        );
+        // The methods begin during the scan. Then each has a call in 20 seconds.
+        if (1_000..1_100).contains(&number) || (number > 1_000 && number % 101 == 0) {
+            report(second, format!("GET /real{}", number % 10), 0, None);
+        }
+    }
+    for period in [TablePeriod::Recent, TablePeriod::Total] {
+        let methods = reports
+            .totals(at(2_000), &[catalog()], period)
+            .totals
+            .remove(0)
+            .methods;
+        let rows: usize = methods.iter().map(|method| method.counts.len()).sum();
+        assert!(
+            methods.len() <= 21 && rows < 700,
+            "{} methods, {rows} rows",
+            methods.len()
+        );
+        let real = methods
+            .iter()
+            .filter(|calls| calls.method.contains("real") && calls.counts[0].calls > 100);
+        assert!(
+            period == TablePeriod::Recent || real.count() == 10,
+            "{methods:?}"
+        );
+    }
+}
+
+#[test]
+fn charts_have_calls_without_an_instance_and_by_rule_and_no_retries() {
+    let (reports, mut history) = (
+        Reports::default(),
+        trimtab_load::history::History::default(),
+    );
+    for second in [1, 2] {
+        let lost = Load {
+            last_call_age: None,
+            ..calls(3, 3, 0)
+        };
+        let retried = Load {
+            retried: 4,
+            ..calls(10, 5, 0)
+        };
+        reports.report(
+            at(second),
+            None,
+            [
+                (subject(None), lost),
+                (subject(v1()).by_rule(true), retried),
+            ],
+        );
+        let mut poll = Poll::default();
+        poll.add(1, Some(reports.active_groups(at(second))));
+        history.add(second * 1_000, &poll);
+    }
+    let groups = history.of("catalog", 0).periods.remove(0).groups;
+    assert_eq!(
+        Vec::from_iter(groups.iter().map(|group| (group.calls, group.errors))),
+        [(3, 3), (6, 1)]
+    );
+}
+
+#[test]
+fn report_without_calls_does_not_look_like_a_call() {
+    let reports = Reports::default();
+    reports.report(at(1), None, [(subject(v1()), Load::default())]);
+    assert_eq!(recent(&reports, 1).groups[&v1()].last_call_age, None);
+}
