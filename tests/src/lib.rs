@@ -18,6 +18,7 @@ pub mod instance;
 pub mod operations;
 pub mod process;
 pub mod proxy;
+pub mod releases;
 pub mod replica_processes;
 pub mod server;
 pub mod simulated_caller;

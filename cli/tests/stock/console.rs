@@ -20,8 +20,8 @@ const DNS: &str = "DNS";
 
 /// An admin client with blocking methods.
 pub(crate) struct Console {
-    runtime: Runtime,
-    operator: AdminClient,
+    pub(crate) runtime: Runtime,
+    pub(crate) operator: AdminClient,
 }
 
 impl Console {

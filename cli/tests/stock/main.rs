@@ -26,6 +26,7 @@ mod page;
 mod registry;
 mod runner;
 mod scenarios;
+mod scripted;
 mod stage;
 mod table;
 

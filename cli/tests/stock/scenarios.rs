@@ -6,17 +6,20 @@ mod edge_hosts;
 mod faults;
 mod go_and_java;
 mod older;
+mod outcomes;
 mod over_tls;
 mod plain_http;
 mod policy;
 mod protos;
 mod proxy_loop;
+mod public_edge;
 mod quiet_call;
 mod refusal;
 mod reports;
 mod rules;
 mod sticky;
 mod tutorials;
+mod verdicts;
 mod without_quorum;
 
 use std::path::Path;
@@ -42,6 +45,14 @@ pub(crate) const ALONE: &[Scenario] = &[
     Scenario {
         name: "stock_clients_leave_release_that_dies_without_quorum",
         play: without_quorum::play,
+    },
+    Scenario {
+        name: "verdicts_through_envoy",
+        play: verdicts::through_envoy,
+    },
+    Scenario {
+        name: "verdicts_with_the_crate",
+        play: verdicts::with_the_crate,
     },
 ];
 
@@ -90,6 +101,14 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "tutorial_for_go",
         play: tutorials::go,
+    },
+    Scenario {
+        name: "edge_and_crate_report_outcomes_alike",
+        play: outcomes::play,
+    },
+    Scenario {
+        name: "edge_is_safe_on_the_internet",
+        play: public_edge::play,
     },
     Scenario {
         name: "dark_release_is_called_by_its_name",

@@ -11,6 +11,7 @@ mod evidence;
 mod leader;
 mod noisy_service;
 mod registry;
+mod releases;
 mod restarts;
 mod simulated;
 mod step_back;

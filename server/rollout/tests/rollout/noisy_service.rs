@@ -1,6 +1,6 @@
 //! One rollout of a simulated service with random failures and latencies.
 
-use std::f64::consts::TAU;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use prost::Message as _;
@@ -9,11 +9,14 @@ use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::{Row, Sums, Table};
+use trimtab_proto::calls::Status;
 use trimtab_proto::latency::{BUCKETS, Latencies, bucket};
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rollout::{Move, Plan, State};
 use trimtab_rollout::Judge;
+use trimtab_tests::releases::normal;
 
 use crate::registry::Log;
 
@@ -21,7 +24,10 @@ const INTERVALS_PER_HOUR: f64 = 720.0;
 const INSTANCES: usize = 10;
 
 /// The most latencies that are drawn for a release in one interval. Each stands for several calls.
-const DRAWS_MAX: u64 = 50;
+const DRAWS_MAX: u64 = 250;
+
+static METHODS: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..20).map(|number| format!("GET /m{number}")).collect());
 
 /// How the canary differs from its control, and what callers report.
 #[derive(Clone, Copy)]
@@ -47,13 +53,15 @@ pub(crate) const IDENTICAL: Case = Case {
 /// The first hold or rollback of a rollout, or else that it has shipped.
 pub(crate) struct End {
     pub(crate) state: State,
+    pub(crate) message: String,
     pub(crate) minute: f64,
     /// The calls that failed because of the release.
     pub(crate) failed: f64,
 }
 
 /// About 0.1 % of its calls fail. Twice an hour a dependency fails, and each instance hangs every
-/// two hours. Latencies are log-normal around 20 ms, with a sigma of 0.5.
+/// two hours. It has 20 methods of 10 to 200 ms, and the slow ones are rare. Their latencies are
+/// log-normal, with a sigma of 1. Each instance pauses for a second twice an hour.
 struct Service {
     random: SmallRng,
     case: Case,
@@ -118,30 +126,62 @@ impl Service {
                     );
                 }
             }
-            service
-                .groups
-                .insert(Some(group), self.with_latencies(load, 0.02 * slowdown));
+            // Each report has the calls that are in flight at that moment.
+            load.time_in_flight =
+                Duration::from_secs(binomial(&mut self.random, load.calls, 0.12 * slowdown));
+            if self.case.reports_latencies {
+                service
+                    .tables
+                    .insert(Some(group.clone()), self.table(&mut load, slowdown));
+            }
+            service.groups.insert(Some(group), load);
         }
         service
     }
 
-    fn with_latencies(&mut self, mut load: Load, median: f64) -> Load {
-        // Each report has the calls that are in flight at that moment.
-        load.time_in_flight = Duration::from_secs(binomial(&mut self.random, load.calls, median));
-        let (draws, mut counts) = (load.calls.min(DRAWS_MAX), [0; BUCKETS]);
-        for draw in (0..draws).filter(|_| self.case.reports_latencies) {
-            // The transform of Box and Muller.
-            let [a, b]: [f64; 2] = self.random.random();
-            let normal = (-2.0 * (1.0 - a).ln()).sqrt() * (TAU * b).cos();
-            let latency = Duration::from_secs_f64(median * (0.5 * normal).exp());
-            let calls = ((load.calls + draw) / draws) as u32;
-            counts[bucket(latency)] += calls;
-            load.latency_total += latency * calls;
+    /// Also adds the latencies to `load`.
+    fn table(&mut self, load: &mut Load, slowdown: f64) -> Table {
+        let (random, mut table) = (&mut self.random, Table::default());
+        let has_pause = random.random_bool(2.0 * INSTANCES as f64 / INTERVALS_PER_HOUR);
+        let mut counts = [0; BUCKETS];
+        for (status, all) in [(Status::OK, load.successes()), (Status::ERROR, load.errors)] {
+            let (draws, mut methods) = (all.min(DRAWS_MAX), [Sums::default(); 20]);
+            for draw in 0..draws {
+                let method = (20.0 * (1.0 - random.random::<f64>().sqrt())) as usize % 20;
+                let is_paused = has_pause && random.random_bool(0.2 / INSTANCES as f64);
+                let seconds = 0.01 * (method + 1) as f64 * slowdown * normal(random).exp();
+                let (latency, calls) = (
+                    Duration::from_secs_f64(seconds + f64::from(is_paused)),
+                    (all + draw) / draws,
+                );
+                let micros = latency.as_micros() as u64 * calls;
+                methods[method] = methods[method].merge(Sums {
+                    calls,
+                    micros,
+                    bytes: micros / 10,
+                });
+                if status == Status::OK {
+                    counts[bucket(latency)] += calls as u32;
+                    load.latency_total += latency * calls as u32;
+                }
+            }
+            for (name, sums) in METHODS
+                .iter()
+                .zip(methods)
+                .filter(|(_, sums)| sums.calls > 0)
+            {
+                table.add(
+                    name,
+                    Row {
+                        status,
+                        set: None,
+                        sums,
+                    },
+                );
+            }
         }
-        Load {
-            latencies: Latencies::from_counts(&counts).unwrap(),
-            ..load
-        }
+        load.latencies = Latencies::from_counts(&counts).unwrap();
+        table
     }
 }
 
@@ -166,23 +206,33 @@ pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> End {
         outage: Episode::default(),
         hangs: Default::default(),
     };
-    let mut log = Log::new(&["s"], INSTANCES);
+    let mut failed = 0.0;
+    let end = judge(INSTANCES, case.watched_until, |log, share, minute| {
+        let calls = [share, 1.0 - share].map(|share| 5.0 * calls_per_second * share);
+        let fails = (case.fails)(share, minute);
+        failed += calls[0] * fails[0] + calls[1] * fails[1];
+        service.interval(log, calls, fails)
+    });
+    End { failed, ..end }
+}
+
+/// Runs a rollout with the default plan. `calls` returns an interval, by the share and the minute.
+pub(crate) fn judge(
+    instances: usize,
+    watched_until: f64,
+    mut calls: impl FnMut(&Log, f64, f64) -> ServiceLoad,
+) -> End {
+    let mut log = Log::new(&["s"], instances);
     log.start(Plan::default());
     let mut rollout = log.rollout();
     let mut judge = Judge::new(&rollout, &History::default());
-    let mut failed = 0.0;
     for now_ms in (5_000..3 * 3_600_000).step_by(5_000) {
         let minute = now_ms as f64 / 60e3;
         let share = f64::from(log.registry.canary_weight(&rollout.canaries[0])) / 10_000.0;
-        let (calls, fails) = (
-            [share, 1.0 - share].map(|share| 5.0 * calls_per_second * share),
-            (case.fails)(share, minute),
-        );
-        failed += calls[0] * fails[0] + calls[1] * fails[1];
         judge.add(
             &log.registry,
             &rollout,
-            &[service.interval(&log, calls, fails)],
+            &[calls(&log, share, minute)],
             now_ms,
         );
         let (to, finding) = judge.decide(&log.registry, &rollout);
@@ -200,13 +250,14 @@ pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> End {
             judge.follow(&rollout);
         }
         let state = rollout.state;
-        if state != State::Progressing && (state != State::Done || minute >= case.watched_until) {
+        if state != State::Progressing && (state != State::Done || minute >= watched_until) {
             return End {
                 state,
                 minute: rollout.changed_at_ms as f64 / 60e3,
-                failed,
+                failed: 0.0,
+                message: rollout.finding.message.clone(),
             };
         }
     }
-    panic!("no answer in three hours, with seed {seed}");
+    panic!("no answer in three hours");
 }

@@ -26,7 +26,7 @@ const BAD_RELEASES: [(&str, Case); 7] = [
         failing(|share, _| [0.05 * f64::from(share >= 0.5); 2]),
     ),
     (
-        "1.3 times as slow, and callers use the client crate",
+        "1.3 times as slow",
         Case {
             slowdown: 1.3,
             ..IDENTICAL
@@ -67,6 +67,24 @@ fn at_most_15_of_1000_identical_releases_are_stopped() {
     let ends = runs(case, 100.0, 1_000);
     let counts = [State::Done, State::RolledBack].map(|state| count(&ends, state));
     assert!(counts[0] >= 985 && counts[1] <= 10, "{counts:?}");
+}
+
+#[test]
+fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
+    let ends = runs(
+        Case {
+            watched_until: 0.0,
+            ..IDENTICAL
+        },
+        10.0,
+        100,
+    );
+    let stopped = Vec::from_iter(
+        ends.iter()
+            .filter(|end| end.state != State::Done)
+            .map(|end| &end.message),
+    );
+    assert!(stopped.len() <= 3, "{stopped:#?}");
 }
 
 /// Shows that the simulated service is noisy enough to test anything.

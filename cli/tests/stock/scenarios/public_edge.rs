@@ -1,0 +1,133 @@
+//! An edge on the internet: cookies, the bucket header, public names and limits.
+
+use std::io::Read as _;
+use std::net::TcpStream;
+use std::path::Path;
+
+use trimtab_client::Client;
+use trimtab_tests::eventually::{PATIENCE, wait_until};
+
+use crate::callers::{Edge, plain};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::scripted;
+use crate::stage::Stage;
+
+/// Headers of a first request, the end of the cookie that it gets, and its Cache-Control.
+const FIRST_REQUESTS: [(&str, Option<&str>, Option<&str>); 9] = [
+    ("origin: http://catalog", Some("Lax"), Some("private")),
+    (
+        "x-forwarded-proto: https",
+        Some("None; Secure"),
+        Some("private"),
+    ),
+    ("origin: http://bank.example", None, None),
+    (
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: image",
+        None,
+        None,
+    ),
+    (
+        "sec-fetch-site: cross-site\r\nsec-fetch-dest: document",
+        Some("Lax"),
+        Some("private"),
+    ),
+    ("echo: cache-control: max-age=60", None, Some("max-age=60")),
+    ("echo: surrogate-control: max-age=60", None, None),
+    (
+        "echo: cache-control: public, max-age=0",
+        Some("Lax"),
+        Some("private, max-age=0"),
+    ),
+    (
+        "echo: cache-control: private, max-age=60",
+        Some("Lax"),
+        Some("private, max-age=60"),
+    ),
+];
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let stage = Stage::single(directory);
+    let _here = stage.console.runtime.enter();
+    let client = Client::new(&stage.registry.endpoints()).expect("a client");
+    let start = |(service, group)| {
+        stage
+            .console
+            .runtime
+            .block_on(scripted::instance(&client, service, group))
+    };
+    let _instances = [(SERVICE, "v1"), (SERVICE, "v2"), ("cart", "v7")].map(start);
+    stage.console.weights(&[("v1", 90), ("v2", 10)]);
+    let edge = |name, flags: &str| {
+        Edge::start_with(
+            &stage.ground(installs),
+            name,
+            &Vec::from_iter(flags.split(' ')),
+        )
+    };
+
+    let sticky = edge("sticky", "--sticky-cookie release --trusted-proxies 1");
+    for (headers, cookie, control) in FIRST_REQUESTS {
+        let response = plain::get(sticky.address(), SERVICE, &[headers]);
+        let end = response
+            .header("set-cookie")
+            .and_then(|cookie| cookie.rsplit('=').next());
+        assert_eq!(
+            (end, response.header("cache-control")),
+            (cookie, control),
+            "{headers}"
+        );
+    }
+    let post = "POST / HTTP/1.1\r\nhost: catalog\r\nsec-fetch-site: cross-site\r\nsec-fetch-dest: document\r\n\r\n";
+    assert_eq!(
+        plain::send(sticky.address(), post).header("set-cookie"),
+        None
+    );
+
+    let public = edge(
+        "public",
+        "--trusted-proxies 1 --host cart=Cart.example --response-timeout cart=1s --no-methods",
+    );
+    let gateway = edge("gateway", "--trusted-proxies 1 --keep-bucket-header");
+    let obeys = |edge: &Edge| {
+        (0..20)
+            .all(|_| plain::get(edge.address(), SERVICE, &["trimtab-bucket: 0"]).outcome() == "v2")
+    };
+    assert_eq!([&public, &gateway].map(obeys), [false, true]);
+
+    // The numbers are those of `scripted`: this instance hangs.
+    assert_eq!(
+        plain::get(public.address(), "cart.example", &["v7: 200 0 0 0"]).status,
+        504
+    );
+
+    // The body stalls. A second instance then makes Envoy replace the cluster.
+    let stream = plain::get(gateway.address(), "cart", &["v7: 200 0 1 2"]);
+    let _second = start(("cart", "v7"));
+    stage
+        .registry
+        .print(&["policy", "cart", "--eject-after", "off", "--wait"]);
+    let cart = || {
+        stage
+            .console
+            .runtime
+            .block_on(stage.console.operator.describe("cart"))
+            .ok()?
+            .groups
+            .pop()
+    };
+    let later = wait_until("reports from after the change", || {
+        cart().filter(|group| group.calls == 0 && group.last_call_age.is_some())
+    });
+    assert!(later.in_flight > 0, "{later:?}");
+    drop(stream);
+    wait_until("no call in flight", || {
+        cart().filter(|group| group.in_flight == 0)
+    });
+
+    let small = edge("small", "--max-connections 3");
+    let [_a, _b, _c, _d, mut last] =
+        [(); 5].map(|()| TcpStream::connect(small.address()).expect("connected"));
+    last.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    assert_eq!(last.read(&mut [0]).expect("closed"), 0);
+}

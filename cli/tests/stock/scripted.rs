@@ -1,0 +1,129 @@
+//! An HTTP/1.1 instance that answers as each request says, and the callers for it.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::{Request, request};
+use http_body_util::{BodyExt as _, Empty};
+use hyper_util::client::legacy::Client as Http;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tower::{BoxError, Layer as _, ServiceExt as _};
+use trimtab_client::layer::{Resolve, ResolveLayer};
+use trimtab_client::{Client, Registration};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::releases::{Answer, Fault};
+
+use crate::callers::Edge;
+
+/// Calls through an Envoy, or with the client crate.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    edge: Option<String>,
+    http: Resolve<Http<HttpConnector, Empty<Bytes>>>,
+}
+
+impl Caller {
+    pub(crate) fn new(client: &Client, edge: Option<&Edge>) -> Caller {
+        let http = Http::builder(TokioExecutor::new()).build_http();
+        Caller {
+            edge: edge.map(|edge| edge.address().to_owned()),
+            http: ResolveLayer::new(client.clone()).layer(http),
+        }
+    }
+
+    /// `answers` are those of v2 and v1.
+    pub(crate) fn request(
+        &self,
+        service: &str,
+        path: &str,
+        answers: [Answer; 2],
+    ) -> request::Builder {
+        let host = format!("{service}.trimtab");
+        let [v2, v1] = answers.map(script);
+        let request = Request::get(format!(
+            "http://{}{path}",
+            self.edge.as_ref().unwrap_or(&host)
+        ));
+        request
+            .header("host", host)
+            .header("v2", v2)
+            .header("v1", v1)
+    }
+
+    /// Reads the whole response, unless it fails or `patience` ends.
+    pub(crate) async fn send(self, request: request::Builder, patience: Duration) {
+        let call = async {
+            let response = self.http.oneshot(request.body(Empty::new())?).await?;
+            Ok::<_, BoxError>(response.into_body().collect().await?)
+        };
+        let _any_end = tokio::time::timeout(patience, call).await;
+    }
+}
+
+/// Starts and registers an instance. It obeys the request header with the name of its group, and
+/// returns each header `echo: NAME: VALUE`.
+pub(crate) async fn instance(client: &Client, service: &str, group: &'static str) -> Registration {
+    let listener = TcpListener::bind(unused_address()).await.expect("bound");
+    let address = listener.local_addr().expect("an address").to_string();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream, group));
+        }
+    });
+    client
+        .register(service, group, address)
+        .start()
+        .await
+        .expect("registered")
+}
+
+fn script(answer: Answer) -> String {
+    let fault = answer.fault.map_or(u8::MAX, |fault| fault as u8);
+    format!(
+        "{} {} {} {fault}",
+        answer.status,
+        answer.latency.as_micros(),
+        answer.bytes
+    )
+}
+
+async fn serve(stream: TcpStream, group: &str) -> io::Result<()> {
+    let (reader, mut writer) = stream.into_split();
+    let mut lines = BufReader::new(reader).lines();
+    let (mut script, mut headers) = (Vec::new(), String::new());
+    while let Some(line) = lines.next_line().await? {
+        if let Some(numbers) = line.strip_prefix(group) {
+            script = numbers.split(' ').flat_map(str::parse).collect();
+        } else if let Some(header) = line.strip_prefix("echo: ") {
+            headers.extend([header, "\r\n"]);
+        } else if line.is_empty() {
+            let [status, micros, length, fault] = std::mem::take(&mut script)
+                .try_into()
+                .unwrap_or([200, 0, 0, usize::MAX]);
+            let has = |wanted: Fault| fault == wanted as usize;
+            if has(Fault::Hangs) {
+                continue;
+            }
+            tokio::time::sleep(Duration::from_micros(micros as u64)).await;
+            let mut body = vec![b'x'; length];
+            if has(Fault::GrpcWeb) {
+                headers += "content-type: application/grpc-web+proto\r\n";
+                body.extend(b"\x80\0\0\0\x10grpc-status:13\r\n");
+            }
+            let length = body.len() + usize::from(has(Fault::Breaks) || has(Fault::Stalls));
+            let headers = std::mem::take(&mut headers);
+            let head = format!(
+                "HTTP/1.1 {status} X\r\n{headers}demo-release: {group}\r\ncontent-length: {length}\r\n\r\n"
+            );
+            writer.write_all(&[head.as_bytes(), &body].concat()).await?;
+            if has(Fault::Breaks) {
+                break;
+            }
+        }
+    }
+    Ok(())
+}
