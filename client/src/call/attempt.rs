@@ -75,6 +75,9 @@ impl Attempts {
             address = &**endpoint.connection.address(),
             outcome = Empty,
         );
+        // Most calls have one attempt. Room for four would be too large for the fast path of
+        // malloc.
+        self.0.reserve_exact(1);
         self.0.push(Attempt {
             in_flight,
             span,
