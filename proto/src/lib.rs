@@ -17,6 +17,7 @@ pub mod duration;
 pub mod error_details;
 pub mod json;
 pub mod latency;
+pub mod metrics_endpoint;
 pub mod timestamp;
 pub mod view;
 

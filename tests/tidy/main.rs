@@ -113,7 +113,7 @@ fn crates_without_io_depend_on_data_alone() {
     assert_eq!(dependencies("server/registry"), registry);
     assert_eq!(
         dependencies("server/load"),
-        ["trimtab-proto", "trimtab-registry"]
+        ["thiserror", "trimtab-proto", "trimtab-registry"]
     );
     let rollout = ["prost", "trimtab-load", "trimtab-proto", "trimtab-registry"];
     assert_eq!(dependencies("server/rollout"), rollout);

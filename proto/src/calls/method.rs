@@ -12,8 +12,25 @@ const DIGITS_MAX: usize = 2;
 
 /// Whether a name has 1 to 100 of `[A-Za-z0-9 ._/*{}:-]`. Such a name is safe to print.
 pub fn is_valid(name: &str) -> bool {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b" ._/*{}:-".contains(&byte);
-    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
+/// Makes a name valid: cuts it, and replaces other characters by `_`.
+pub fn sanitize(name: &str) -> String {
+    name.chars()
+        .take(NAME_BYTES_MAX)
+        .map(|character| {
+            if is_allowed(character) {
+                character
+            } else {
+                '_'
+            }
+        })
+        .collect()
+}
+
+fn is_allowed(character: char) -> bool {
+    character.is_ascii_alphanumeric() || " ._/*{}:-".contains(character)
 }
 
 /// Appends the name of an HTTP request: its method and the first four segments of its path, with

@@ -45,6 +45,8 @@ pub enum Outcome {
 impl Status {
     /// OK in gRPC, or 2xx. Only the bytes of these responses are compared.
     pub const OK: Status = Status(0);
+    /// A 3xx without a status of its own.
+    pub const REDIRECT: Status = Status(399);
     /// A client error without a status of its own.
     pub const CLIENT_ERROR: Status = Status(499);
     /// A failure without a status of its own.
@@ -82,6 +84,30 @@ impl Status {
         })
     }
 
+    /// Reads the label of a metric: `404`, `4xx`, `NOT_FOUND` or `NotFound`.
+    pub fn from_label(label: &str) -> Option<Status> {
+        if label.starts_with(|first: char| first.is_ascii_digit()) {
+            return label
+                .replace(['x', 'X'], "9")
+                .parse()
+                .ok()
+                .map(Status::http);
+        }
+        fn letters(name: &str) -> impl Iterator<Item = u8> {
+            name.bytes()
+                .filter(|byte| *byte != b'_')
+                .map(|byte| byte.to_ascii_uppercase())
+        }
+        let label = if label == "Canceled" {
+            "CANCELLED"
+        } else {
+            label
+        };
+        (0..)
+            .zip(GRPC_NAMES)
+            .find_map(|(code, name)| letters(name).eq(letters(label)).then_some(Status(code)))
+    }
+
     /// Reads `status` of a [`CallCount`](crate::v1::CallCount). An unknown number is a failure.
     pub fn from_number(number: u32) -> Status {
         match u16::try_from(number) {
@@ -113,7 +139,7 @@ impl Status {
     pub fn general(self) -> Status {
         match self.outcome() {
             Outcome::Success | Outcome::Cancelled => self,
-            Outcome::Redirect => Status(399),
+            Outcome::Redirect => Status::REDIRECT,
             Outcome::ClientError => Status::CLIENT_ERROR,
             Outcome::Failure => Status::ERROR,
         }

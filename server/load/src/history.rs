@@ -76,15 +76,10 @@ impl History {
             .unwrap_or_default();
         let known = std::mem::take(&mut self.groups);
         let mut rows = Vec::new();
-        for ((service, by_weight), by_name) in services
-            .into_iter()
-            .zip(&period.services)
-            .zip(&period.by_name)
-        {
-            for called in BTreeSet::from_iter(by_weight.groups.keys().chain(by_name.groups.keys()))
-            {
-                let [load, by_name] = [by_weight, by_name]
-                    .map(|loads| loads.groups.get(called).copied().unwrap_or_default());
+        for (service, calls) in services.into_iter().zip(&period.services) {
+            for called in BTreeSet::from_iter(calls.groups.keys().chain(calls.by_name.keys())) {
+                let [load, by_name] = [&calls.groups, &calls.by_name]
+                    .map(|loads| loads.get(called).copied().unwrap_or_default());
                 let group = Group {
                     service: service.to_owned(),
                     called: called.clone(),

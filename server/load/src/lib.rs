@@ -2,6 +2,7 @@
 //!
 //! There is no clock, no I/O and no randomness. Each replica adds reports to its [`totals`]. A
 //! [`poll`] has the totals of all replicas, and the calls of a period are the difference of two.
+//! [`scrape`] reads what instances count themselves.
 
 pub mod faulty_instances;
 pub mod history;
@@ -9,6 +10,7 @@ pub mod load;
 pub mod methods;
 pub mod poll;
 pub mod rate;
+pub mod scrape;
 pub mod service_load;
 pub mod summary;
 pub mod table;

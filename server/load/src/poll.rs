@@ -31,10 +31,9 @@ type Row = (u64, bool, [String; 4]);
 /// The calls between two polls.
 #[derive(Debug, Default)]
 pub struct Period {
-    /// The calls that followed the weights, in the order in which the services were named.
+    /// In the order in which the services were named. Only `by_name` has the calls by rule or by
+    /// name.
     pub services: Vec<ServiceLoad>,
-    /// The calls by rule or by name, in the same order.
-    pub(crate) by_name: Vec<ServiceLoad>,
     /// Whether calls may be missing, because a replica has restarted or missed one of the polls.
     pub is_partial: bool,
 }
@@ -102,7 +101,7 @@ impl Cursor {
         self.replicas.clone_from(&poll.replicas);
         let mut period = Period {
             services: Vec::new(),
-            by_name: Vec::new(),
+
             is_partial: poll.replicas.values().any(Option::is_none),
         };
         for service in services {
@@ -130,8 +129,10 @@ impl Cursor {
                 self.totals
                     .insert(key, (row.totals.clone().unwrap_or_default(), table));
             }
-            period.services.push(by_weight);
-            period.by_name.push(by_name);
+            period.services.push(ServiceLoad {
+                by_name: by_name.groups,
+                ..by_weight
+            });
         }
         (!before.replicas.is_empty()).then_some(period)
     }

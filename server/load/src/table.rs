@@ -107,6 +107,20 @@ impl Table {
         });
     }
 
+    /// The same calls under other names.
+    pub fn renamed<'a>(&'a self, name: impl Fn(&'a str) -> &'a str) -> Table {
+        let mut renamed = Table::default();
+        for (method, rows) in self.methods() {
+            rows.iter().for_each(|row| renamed.add(name(method), *row));
+        }
+        renamed
+    }
+
+    /// The number of all calls.
+    pub fn calls(&self) -> u64 {
+        self.rows().sum::<Sums>().calls
+    }
+
     /// Keeps only some rows. `keep` may change their sums.
     pub fn retain(&mut self, mut keep: impl FnMut(&str, &mut Row) -> bool) {
         self.0.retain(|method, rows| {

@@ -18,6 +18,7 @@ mod disk;
 pub mod dns_query;
 mod golden;
 pub mod log_segment;
+pub mod scrape;
 pub mod snapshot;
 pub mod view_delta;
 

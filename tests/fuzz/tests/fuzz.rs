@@ -15,6 +15,7 @@ const TARGETS: &[Target] = &[
     decoded_size::TARGET,
     dns_query::TARGET,
     log_segment::TARGET,
+    scrape::TARGET,
     snapshot::TARGET,
     view_delta::TARGET,
 ];

@@ -1,0 +1,33 @@
+//! The metadata by which an instance names its Prometheus endpoint.
+
+/// The value is `/PATH` or `:PORT/PATH`. The host is always the registered one.
+pub const KEY: &str = "trimtab.metrics";
+
+/// The paths of health checks, separated by commas. Their calls are not judged.
+pub const PROBES_KEY: &str = "trimtab.probes";
+
+/// What [`parse`] accepts, for error messages.
+pub const RULE: &str = "/PATH or :PORT/PATH, with at most 200 of [A-Za-z0-9/._~-] in the path";
+
+/// Returns the port, if the value has one, and the path. `None` if it breaks [`RULE`].
+///
+/// ```
+/// use trimtab_proto::metrics_endpoint::parse;
+/// assert_eq!(parse(":9090/metrics"), Some((Some(9090), "/metrics")));
+/// assert_eq!(["db:80/metrics", "/delete?all", ":0/"].map(parse), [None; 3]);
+/// ```
+pub fn parse(value: &str) -> Option<(Option<u16>, &str)> {
+    let (port, path) = value.split_at(value.find('/')?);
+    let port = match port {
+        "" => None,
+        port => Some(
+            port.strip_prefix(':')
+                .filter(|digits| digits.len() <= 5)?
+                .parse()
+                .ok()
+                .filter(|port| *port > 0)?,
+        ),
+    };
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"/._~-".contains(&byte);
+    (path.len() <= 200 && path.bytes().all(is_allowed)).then_some((port, path))
+}

@@ -1,0 +1,114 @@
+//! The figures in the Prometheus metrics of an instance, and their growth between two scrapes.
+
+pub mod error;
+pub mod names;
+pub mod parser;
+pub mod probes;
+pub mod series;
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::calls::method::OTHER;
+
+use self::names::{Figure, Served};
+use crate::table::{Row, Sums, Table};
+
+/// The most instances of a release that are scraped.
+pub const INSTANCES_MAX: usize = 20;
+
+/// Some exporters compute the start of their process anew for each scrape.
+const START_JITTER_SECONDS: f64 = 2.0;
+
+/// A sum of floats depends a little on their order.
+const ROUNDING: f64 = 1e-9;
+
+/// The sums of one scrape, or their growth since an earlier one.
+#[derive(Clone, Debug, Default)]
+pub struct Scrape {
+    /// The series of `calls`. `None`: the instance has no known one.
+    pub served: Option<&'static Served>,
+    /// The calls that it has served, by route, without probes.
+    pub calls: Table,
+    /// The other figures that it has.
+    pub figures: BTreeMap<Figure, f64>,
+    /// Whether some routes count as "other", because there were too many.
+    has_overflow: bool,
+}
+
+impl Scrape {
+    /// Whether another process gave the earlier scrape.
+    pub fn has_restarted(&self, earlier: &Scrape) -> bool {
+        let [now, then] = [self, earlier].map(|scrape| scrape.figures.get(&Figure::StartTime));
+        now.zip(then)
+            .is_some_and(|(now, then)| (now - then).abs() > START_JITTER_SECONDS)
+    }
+
+    /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
+    pub fn since(&self, earlier: &Scrape) -> Option<Scrape> {
+        let mut figures = self.figures.clone();
+        figures.retain(|figure, _| figure.is_counter());
+        for (figure, then) in earlier
+            .figures
+            .iter()
+            .filter(|(figure, _)| figure.is_counter())
+        {
+            match figures
+                .get_mut(figure)
+                .filter(|now| **now >= then * (1.0 - ROUNDING))
+            {
+                Some(now) => *now = (*now - then).max(0.0),
+                // A user may have named a gauge. That must not spoil the other figures.
+                None if matches!(figure, Figure::Named(_)) => drop(figures.remove(figure)),
+                None => return None,
+            }
+        }
+        let (mut calls, old) = (self.calls_known_to(earlier), earlier.calls_known_to(self));
+        let has_grown = |route, old: &Row| {
+            calls
+                .of(route)
+                .iter()
+                .any(|new| new.is_like(old) && new.sums.combine(old.sums, u64::max) == new.sums)
+        };
+        if self.has_restarted(earlier)
+            || !old
+                .methods()
+                .all(|(route, rows)| rows.iter().all(|old| has_grown(route, old)))
+        {
+            return None;
+        }
+        calls.subtract(&old);
+        if self
+            .served
+            .is_some_and(|served| !served.has_latency_by_status())
+        {
+            calls = with_mean_of_all(&calls);
+        }
+        Some(Scrape {
+            calls,
+            figures,
+            ..*self
+        })
+    }
+
+    /// Counts a route as "other" if the other scrape may have done so.
+    fn calls_known_to(&self, other: &Scrape) -> Table {
+        self.calls.renamed(|route| {
+            if other.has_overflow && other.calls.of(route).is_empty() {
+                OTHER
+            } else {
+                route
+            }
+        })
+    }
+}
+
+/// Gives each status of a route the mean latency of all its calls.
+fn with_mean_of_all(calls: &Table) -> Table {
+    let mut spread = calls.clone();
+    spread.retain(|route, row| {
+        let all: Sums = calls.of(route).iter().sum();
+        row.sums.micros = (all.micros as f64 * row.sums.calls as f64 / all.calls as f64) as u64;
+        row.sums.calls > 0
+    });
+    spread
+}

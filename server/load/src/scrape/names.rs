@@ -1,0 +1,162 @@
+//! The names that exporters give to the figures. A new exporter is a row here, and a file in
+//! `server/load/tests/scrapes/`.
+
+use self::Figure::{Compiler, Cpu, Files, Memory, Outgoing, StartTime, Threads};
+use self::Peer::{Grpc, Http, Redis, Sql};
+
+/// The series of the calls that an instance serves.
+#[derive(Debug)]
+pub struct Served {
+    /// The counter of the calls.
+    pub count: &'static str,
+    /// The sum of their latencies, in seconds.
+    pub seconds: &'static str,
+}
+
+/// A number other than the served calls.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Figure {
+    /// The CPU time of the process, in seconds.
+    Cpu,
+    /// The time for which a JVM has compiled, in seconds. It is elapsed time, and no part of `Cpu`.
+    Compiler,
+    /// The calls that it has made.
+    Outgoing(Peer),
+    /// The failed ones of these.
+    Failed(Peer),
+    /// The counter with this index in the plan.
+    Named(usize),
+    /// The start of the process, in seconds since 1970.
+    StartTime,
+    /// Open files.
+    Files,
+    /// Threads or goroutines.
+    Threads,
+    /// Resident memory, in bytes.
+    Memory,
+}
+
+/// The kind of an outgoing call.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[allow(missing_docs, reason = "the names say it")]
+pub enum Peer {
+    Http,
+    Grpc,
+    Redis,
+    Sql,
+}
+
+/// Only the first row with calls counts, because an instance can count a call in several.
+#[rustfmt::skip]
+pub(super) static SERVED: [Served; 8] = [
+    // Spring Boot
+    served("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
+    // OpenTelemetry for HTTP; the same for Node.js
+    served("http_server_request_duration_seconds_count", "http_server_request_duration_seconds_sum"),
+    served("http_server_request_duration_count", "http_server_request_duration_sum"),
+    // gRPC's own plugin; otelgrpc; go-grpc-prometheus
+    served("grpc_server_call_duration_seconds_count", "grpc_server_call_duration_seconds_sum"),
+    served("rpc_server_call_duration_seconds_count", "rpc_server_call_duration_seconds_sum"),
+    served("grpc_server_handled_total", "grpc_server_handling_seconds_sum"),
+    // FastAPI's instrumentator and promhttp; express-prom-bundle
+    served("http_requests_total", "http_request_duration_seconds_sum"),
+    served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
+];
+
+/// Each series, its figure, and the factor to the unit of that.
+pub(super) static FIGURES: &[(&str, Figure, f64)] = &[
+    ("process_cpu_seconds_total", Cpu, 1.0),
+    ("process_cpu_time_ns_total", Cpu, 1e-9),
+    ("jvm_compilation_time_ms_total", Compiler, 1e-3),
+    ("process_start_time_seconds", StartTime, 1.0),
+    ("process_open_fds", Files, 1.0),
+    ("process_files_open_files", Files, 1.0),
+    ("go_goroutines", Threads, 1.0),
+    ("jvm_threads_live_threads", Threads, 1.0),
+    ("process_resident_memory_bytes", Memory, 1.0),
+    ("http_client_requests_seconds_count", Outgoing(Http), 1.0),
+    (
+        "http_client_request_duration_seconds_count",
+        Outgoing(Http),
+        1.0,
+    ),
+    ("http_client_request_duration_count", Outgoing(Http), 1.0),
+    (
+        "grpc_client_attempt_duration_seconds_count",
+        Outgoing(Grpc),
+        1.0,
+    ),
+    ("lettuce_seconds_count", Outgoing(Redis), 1.0),
+    // It counts borrowed connections.
+    (
+        "hikaricp_connections_usage_seconds_count",
+        Outgoing(Sql),
+        1.0,
+    ),
+];
+
+/// The labels of calls. The first one that a series has counts.
+pub(super) const ROUTE: &[&str] = &["uri", "http_route", "route", "handler", "path", "endpoint"];
+pub(super) const HTTP_METHOD: &[&str] = &["method", "http_request_method"];
+pub(super) const GRPC_METHOD: &[&str] = &["grpc_method", "rpc_method"];
+pub(super) const STATUS: &[&str] = &[
+    "status",
+    "http_response_status_code",
+    "code",
+    "status_code",
+    "grpc_status",
+    "grpc_code",
+    "rpc_response_status_code",
+];
+
+const fn served(count: &'static str, seconds: &'static str) -> Served {
+    Served { count, seconds }
+}
+
+impl Served {
+    /// Whether both series belong to one histogram, and so have the same labels.
+    pub(super) fn has_latency_by_status(&self) -> bool {
+        self.count.ends_with("_count")
+    }
+}
+
+impl Figure {
+    /// The figures that a leak raises.
+    pub const LEVELS: [Figure; 3] = [Files, Threads, Memory];
+
+    /// Whether it only grows.
+    pub fn is_counter(self) -> bool {
+        self != StartTime && !Figure::LEVELS.contains(&self)
+    }
+
+    /// The names of its series.
+    pub fn series(self) -> impl Iterator<Item = &'static str> {
+        FIGURES
+            .iter()
+            .filter_map(move |&(name, figure, _)| (figure == self).then_some(name))
+    }
+
+    /// Its name for people. Failed calls have that of all calls.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Cpu => "CPU time",
+            Compiler => "compile time",
+            Outgoing(peer) | Figure::Failed(peer) => match peer {
+                Http => "outgoing HTTP calls",
+                Grpc => "outgoing gRPC calls",
+                Redis => "Redis calls",
+                Sql => "SQL connections",
+            },
+            Figure::Named(_) => "counter",
+            StartTime => "start time",
+            Files => "open files",
+            Threads => "threads",
+            Memory => "memory",
+        }
+    }
+}
+
+impl Peer {
+    /// All kinds.
+    pub const ALL: [Peer; 4] = [Http, Grpc, Redis, Sql];
+}

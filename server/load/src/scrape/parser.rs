@@ -1,0 +1,217 @@
+//! Reads a scrape line by line, and keeps only sums. It skips comments and bad lines.
+//!
+//! The published parsers need the whole response, and drop or refuse lines of common exporters.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use trimtab_proto::calls::{Outcome, Status, method};
+
+use super::error::ScrapeError;
+use super::names::{FIGURES, Figure, GRPC_METHOD, HTTP_METHOD, Peer, ROUTE, SERVED, STATUS};
+use super::series::{Labels, Selector, split_name};
+use super::{Scrape, probes};
+use crate::table::{Row, Sums};
+
+const BYTES_MAX: usize = 16 << 20;
+const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// Routes that begin with a 404 get only half of these, because scanners make them.
+pub const ROUTES_MAX: usize = 100;
+
+/// No real counter is larger, and no sum of such values is infinite.
+const VALUE_MAX: f64 = 1e19;
+
+/// The state of one scrape.
+#[derive(Debug, Default)]
+pub struct Parser {
+    probes: Vec<String>,
+    counters: Vec<Selector>,
+    bytes: usize,
+    /// The start of a line that has not ended.
+    line: Vec<u8>,
+    /// The calls by the index of their row in `SERVED`.
+    served: BTreeMap<usize, Scrape>,
+    figures: BTreeMap<Figure, f64>,
+}
+
+impl Parser {
+    /// `probes` are the paths of the instance's health checks and metrics.
+    pub fn new(probes: Vec<String>, counters: Vec<Selector>) -> Parser {
+        Parser {
+            probes,
+            counters,
+            ..Parser::default()
+        }
+    }
+
+    /// Reads the next part of the response.
+    ///
+    /// # Errors
+    /// The response or a line is too long, or a known counter has no valid value.
+    pub fn feed(&mut self, bytes: &[u8]) -> Result<(), ScrapeError> {
+        self.bytes += bytes.len();
+        if self.bytes > BYTES_MAX {
+            return Err(ScrapeError::TooLarge);
+        }
+        let mut line = mem::take(&mut self.line);
+        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+            if line.len() + part.len() > LINE_BYTES_MAX {
+                return Err(ScrapeError::LongLine);
+            }
+            line.extend_from_slice(part);
+            if line.ends_with(b"\n") {
+                self.read_line(&line)?;
+                line.clear();
+            }
+        }
+        self.line = line;
+        Ok(())
+    }
+
+    /// Ends the response.
+    ///
+    /// # Errors
+    /// As for [`Parser::feed`], or it had no known series.
+    pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
+        let line = mem::take(&mut self.line);
+        self.read_line(&line)?;
+        let rows = self.served.into_values().filter(|row| row.served.is_some());
+        let served = rows.min_by_key(|row| row.calls.calls() == 0);
+        if served.is_none() && self.figures.is_empty() {
+            return Err(ScrapeError::NoMetrics);
+        }
+        Ok(Scrape {
+            figures: self.figures,
+            ..served.unwrap_or_default()
+        })
+    }
+
+    fn read_line(&mut self, line: &[u8]) -> Result<(), ScrapeError> {
+        let (name, rest) = split_name(str::from_utf8(line).unwrap_or_default().trim_ascii_start());
+        // Only for the few lines with a known name.
+        let sample = || {
+            let (labels, rest) = Labels::parse(rest)?;
+            let value: f64 = rest.split_ascii_whitespace().next()?.parse().ok()?;
+            Some((
+                labels,
+                Some(value).filter(|value| (0.0..=VALUE_MAX).contains(value)),
+            ))
+        };
+        for (index, row) in SERVED.iter().enumerate() {
+            if let Some(name) = [row.count, row.seconds]
+                .into_iter()
+                .find(|known| *known == name)
+                && let Some((labels, value)) = sample()
+            {
+                self.add_served(
+                    index,
+                    name == row.count,
+                    &labels,
+                    value.ok_or(ScrapeError::BadValue(name))?,
+                );
+            }
+        }
+        if let Some(&(name, figure, factor)) = FIGURES.iter().find(|(known, ..)| *known == name)
+            && let Some((labels, value)) = sample()
+        {
+            match value {
+                Some(value) => self.add_figure(figure, &labels, value * factor),
+                None if figure.is_counter() => return Err(ScrapeError::BadValue(name)),
+                None => {}
+            }
+        }
+        for (index, counter) in self.counters.iter().enumerate() {
+            if counter.name == name
+                && let Some((labels, Some(value))) = sample()
+            {
+                *self.figures.entry(Figure::Named(index)).or_default() +=
+                    if counter.matches(&labels) { value } else { 0.0 };
+            }
+        }
+        Ok(())
+    }
+
+    fn add_figure(&mut self, figure: Figure, labels: &Labels<'_>, value: f64) {
+        *self.figures.entry(figure).or_default() += value;
+        if let Figure::Outgoing(peer) = figure {
+            let has_failed = match peer {
+                // A call without a response has no status, or a word in its place.
+                Peer::Http | Peer::Grpc => {
+                    status(labels).is_none_or(|status| status.outcome() == Outcome::Failure)
+                }
+                Peer::Redis => labels
+                    .first(&["error"])
+                    .is_some_and(|error| error != "none"),
+                Peer::Sql => return,
+            };
+            *self.figures.entry(Figure::Failed(peer)).or_default() +=
+                if has_failed { value } else { 0.0 };
+        }
+    }
+
+    fn add_served(&mut self, index: usize, is_count: bool, labels: &Labels<'_>, value: f64) {
+        let (series, scrape) = (&SERVED[index], self.served.entry(index).or_default());
+        let status = match status(labels) {
+            Some(status) => status,
+            None if labels.first(&["error_type"]).is_some() => Status::ERROR,
+            // Without statuses, each call would look like a success.
+            None if is_count || series.has_latency_by_status() => return,
+            None => Status::OK,
+        };
+        scrape.served = scrape.served.or(is_count.then_some(series));
+        let Some(mut route) = (value > 0.0).then(|| route(labels, &self.probes)).flatten() else {
+            return;
+        };
+        let room = if status.is_unknown_method() {
+            ROUTES_MAX / 2
+        } else {
+            ROUTES_MAX
+        };
+        if scrape.calls.of(&route).is_empty() && scrape.calls.methods().len() >= room {
+            (route, scrape.has_overflow) = (method::OTHER.to_owned(), true);
+        }
+        let sums = if is_count {
+            Sums {
+                calls: value as u64,
+                ..Sums::default()
+            }
+        } else {
+            Sums {
+                micros: (value * 1e6) as u64,
+                ..Sums::default()
+            }
+        };
+        scrape.calls.add(
+            &route,
+            Row {
+                status,
+                set: None,
+                sums,
+            },
+        );
+    }
+}
+
+fn status(labels: &Labels<'_>) -> Option<Status> {
+    Status::from_label(labels.first(STATUS)?)
+}
+
+/// The name of the method. `None` for a probe.
+fn route(labels: &Labels<'_>, probes: &[String]) -> Option<String> {
+    let path = match (
+        labels.first(&["grpc_service"]),
+        labels.first(GRPC_METHOD),
+        labels.first(ROUTE),
+    ) {
+        (Some(service), Some(method), _) => format!("/{service}/{method}"),
+        (None, Some(method), _) if method.contains('/') => format!("/{method}"),
+        (.., Some(route)) => route.to_owned(),
+        _ => return Some(method::OTHER.to_owned()),
+    };
+    let verb = labels
+        .first(HTTP_METHOD)
+        .map(|verb| verb.to_ascii_uppercase() + " ");
+    (!probes::is_probe(&path, probes))
+        .then(|| method::sanitize(&(verb.unwrap_or_default() + &path)))
+}

@@ -1,0 +1,76 @@
+//! Tells the calls of users from health checks and scrapes.
+
+use std::cmp::Reverse;
+
+use trimtab_proto::calls::method::OTHER;
+
+use crate::rate::clearly_exceeds;
+use crate::table::{Sums, Table};
+
+const PATHS: [&str; 9] = [
+    "/metrics",
+    "/health",
+    "/healthz",
+    "/ready",
+    "/readyz",
+    "/live",
+    "/livez",
+    "/ping",
+    "/actuator",
+];
+const PREFIXES: [&str; 3] = ["/actuator/", "/health/", "/grpc.health."];
+
+/// The probes that one instance gets in a second: on routes that may hide them, and on the others.
+const UNNAMED_PER_SECOND: f64 = 2.0;
+const NAMED_PER_SECOND: f64 = 0.2;
+
+/// `own` has the paths that the instance names. A probe of `/` shares its route with users.
+pub(super) fn is_probe(route: &str, own: &[String]) -> bool {
+    PATHS.contains(&route)
+        || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
+        || route != "/" && own.iter().any(|path| path == route)
+}
+
+/// Whether most of these calls may be probes that have no route of their own. `seconds` is the sum
+/// over the instances.
+pub fn may_be_most(calls: &Table, seconds: f64) -> bool {
+    let unnamed = unnamed(calls);
+    unnamed > calls.calls() as f64 / 2.0 && !clearly_exceeds(unnamed, UNNAMED_PER_SECOND * seconds)
+}
+
+/// The number of calls that probes do not explain. 0 unless that is beyond chance.
+pub fn unexplained(calls: &Table, seconds: f64) -> f64 {
+    let unnamed = unnamed(calls);
+    let both = [
+        (unnamed, UNNAMED_PER_SECOND),
+        (calls.calls() as f64 - unnamed, NAMED_PER_SECOND),
+    ];
+    let clear = both
+        .into_iter()
+        .filter(|(calls, rate)| clearly_exceeds(*calls, rate * seconds));
+    clear.map(|(calls, rate)| calls - rate * seconds).sum()
+}
+
+/// The three most frequent routes, such as "GET /cart (12), other (3)".
+pub fn busiest(calls: &Table) -> String {
+    let mut routes = Vec::from_iter(
+        calls
+            .methods()
+            .map(|(route, rows)| (route, rows.iter().sum::<Sums>().calls)),
+    );
+    routes.sort_by_key(|(_, calls)| Reverse(*calls));
+    Vec::from_iter(
+        routes
+            .iter()
+            .take(3)
+            .map(|(route, calls)| format!("{route} ({calls})")),
+    )
+    .join(", ")
+}
+
+fn unnamed(calls: &Table) -> f64 {
+    let rows = [OTHER, "/", "GET /"]
+        .into_iter()
+        .flat_map(|route| calls.of(route));
+    rows.filter(|row| row.is_success()).sum::<Sums>().calls as f64
+}

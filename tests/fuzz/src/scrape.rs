@@ -1,0 +1,47 @@
+//! The metrics of an instance. It can register any address.
+
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
+use trimtab_load::scrape::series::Selector;
+
+use crate::Target;
+
+/// Checks that the result is bounded, and does not depend on the parts in which it arrives.
+pub const TARGET: Target = Target {
+    name: "scrape",
+    run,
+    seeds: || {
+        vec![
+            include_bytes!("../../../server/load/tests/scrapes/spring.txt").to_vec(),
+            include_bytes!("../../../server/load/tests/scrapes/go-promhttp.txt").to_vec(),
+        ]
+    },
+};
+
+fn run(input: &[u8]) -> Option<()> {
+    let whole = parse(input, usize::MAX)?;
+    let parts = parse(input, 7).expect("the same input");
+    assert_eq!(
+        (&whole.calls, &whole.figures),
+        (&parts.calls, &parts.figures)
+    );
+    assert!(whole.calls.methods().len() <= ROUTES_MAX + 1);
+    assert!(whole.figures.values().all(|value| value.is_finite()));
+    assert_eq!(
+        whole.since(&parts).expect("no counter falls").calls.calls(),
+        0
+    );
+    let _any = parse(&input[..input.len() / 2], usize::MAX).map(|half| whole.since(&half));
+    Some(())
+}
+
+fn parse(input: &[u8], part_bytes: usize) -> Option<Scrape> {
+    let counters =
+        Selector::parse_all(&[r#"orders_total{result="declined"}"#.to_owned()]).expect("valid");
+    let mut parser = Parser::new(Vec::new(), counters);
+    input
+        .chunks(part_bytes)
+        .try_for_each(|part| parser.feed(part))
+        .ok()?;
+    parser.finish().ok()
+}
