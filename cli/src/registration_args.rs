@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use trimtab_client::{Protocol, RegistrationBuilder};
+use trimtab_proto::metrics_endpoint;
 
 use crate::args::duration;
 
@@ -31,6 +32,10 @@ pub(crate) struct RegistrationArgs {
     /// each request]
     #[arg(long, value_parser = protocol)]
     protocol: Option<Protocol>,
+
+    /// Its Prometheus endpoint, such as /metrics or :9090/metrics. Rollouts also judge it by these
+    #[arg(long, value_name = "[:PORT]/PATH", value_parser = metrics)]
+    pub(crate) metrics: Option<String>,
 
     /// How long it stays registered without keepalives, 3s to 10m [default: 15s]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
@@ -96,6 +101,9 @@ impl RegistrationArgs {
         for (key, value) in &self.metadata {
             instance = instance.metadata(key, value);
         }
+        if let Some(endpoint) = &self.metrics {
+            instance = instance.metrics(endpoint);
+        }
         if let Some(protocol) = self.protocol {
             instance = instance.protocol(protocol);
         }
@@ -142,6 +150,12 @@ fn protocol(text: &str) -> Result<Protocol, &'static str> {
         "http2" => Ok(Protocol::Http2),
         _ => Err("must be http1 or http2"),
     }
+}
+
+fn metrics(text: &str) -> Result<String, String> {
+    metrics_endpoint::parse(text)
+        .map(|_| text.to_owned())
+        .ok_or_else(|| format!("must be {}", metrics_endpoint::RULE))
 }
 
 fn pair(text: &str) -> Result<(String, String), String> {

@@ -149,6 +149,12 @@ impl RegistrationBuilder {
         self.metadata("trimtab.protocol", name)
     }
 
+    /// Names its Prometheus endpoint: `/PATH`, or `:PORT/PATH` for another port. Rollouts then also
+    /// judge the release by these metrics. `trimtab rollout metrics` shows whether that works.
+    pub fn metrics(self, endpoint: impl Into<String>) -> Self {
+        self.metadata(trimtab_proto::metrics_endpoint::KEY, endpoint)
+    }
+
     /// Identifies the process that listens at the address. Default: this process.
     ///
     /// Set it in a program that registers other processes. Use a random number for each process, or

@@ -94,7 +94,7 @@ impl Running {
             group: settings.group,
             address: SocketAddr::new(ip, settings.port).to_string(),
             capacity: settings.capacity,
-            metadata: settings.metadata.into_iter().collect(),
+            metadata: settings.metadata,
             ..Instance::default()
         };
         Some(Self {

@@ -12,6 +12,7 @@ use crate::replica::context::Context;
 
 mod acks;
 pub(crate) mod alarms;
+mod bypass_guard;
 mod caller_list;
 mod callers_behind;
 mod certificates;
@@ -24,6 +25,7 @@ pub(crate) mod describe_rollout;
 mod error_rate_guard;
 mod health;
 mod history;
+mod inspect_metrics;
 pub(crate) mod members;
 pub(crate) mod monitor;
 pub(crate) mod overview;

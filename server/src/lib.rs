@@ -28,6 +28,7 @@ pub mod net;
 pub mod node;
 pub mod raft;
 pub mod replica;
+pub mod scrape;
 mod sparse_map;
 pub mod views;
 mod wall_clock;

@@ -67,6 +67,7 @@ use crate::replica::event_dispatch::EventDispatcher;
 use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
+use crate::scrape::Scraper;
 use crate::views::store::Views;
 
 mod main_port;
@@ -308,6 +309,10 @@ impl Node {
             disruptions,
             timeline,
             rollouts: Arc::default(),
+            scraper: Scraper::new(
+                config.tls.as_ref().map(|tls| tls.credentials.clone()),
+                address.ip().is_loopback(),
+            ),
             poller,
             ack_collector: Arc::new(ack_collector),
             no_leader,

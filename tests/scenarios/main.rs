@@ -42,6 +42,7 @@ mod recovery;
 mod register_batch;
 mod roles;
 mod rules;
+mod scrapes;
 #[cfg(feature = "full")]
 mod slow_link;
 mod sources;

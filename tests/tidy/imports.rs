@@ -20,7 +20,7 @@ const SERVER: &[&[&str]] = &[
     &["backup"],
     &["lease"],
     &["callers"],
-    &["load"],
+    &["load", "scrape"],
     &["views"],
     &["raft"],
     &["raft::transport", "raft::storage"],

@@ -27,6 +27,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use rustix::process::Signal;
 use trimtab_client::DRAIN_TIMEOUT;
+use trimtab_proto::metrics_endpoint;
 use trimtab_tls::credentials::TLS_VARIABLE;
 
 use crate::actor::default_actor;
@@ -222,6 +223,10 @@ impl RunArgs {
         let id = flags.id.clone().unwrap_or_else(|| address.clone());
         let program = Program::find(&self.program, self.environment(&id, &address, global))?;
         let client = global.client(format!("trimtab run by {}", default_actor()))?;
+        let mut instance = client.register(&self.service, &self.group, &address);
+        if let Some(path) = check.path().filter(|_| flags.metrics.is_some()) {
+            instance = instance.metadata(metrics_endpoint::PROBES_KEY, path);
+        }
         Ok(Plan {
             program,
             address: parsed,
@@ -233,7 +238,7 @@ impl RunArgs {
                 address: address.clone(),
                 check: check.to_string(),
             },
-            instance: flags.apply(client.register(&self.service, &self.group, &address)),
+            instance: flags.apply(instance),
             client,
             handshake: check.handshake(&address),
             check,

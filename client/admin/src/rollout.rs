@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use trimtab_client::Error;
+use trimtab_client::registry::Retry;
 use trimtab_proto::v1 as wire;
 use trimtab_proto::v1::get_rollout_request::Key;
 
@@ -46,6 +47,10 @@ pub struct Plan {
     pub if_no_data: wire::IfNoData,
     /// Hold the rollout where it would be rolled back.
     pub report_only: bool,
+    /// Counters of the instances that must not rise, such as `orders_total{result="declined"}`.
+    pub counters: Vec<String>,
+    /// Whether the service may get calls that ignore the weights.
+    pub allow_bypass: bool,
     /// The names of the checks that do not count, such as `latency`.
     pub ignore: Vec<String>,
     /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
@@ -139,6 +144,23 @@ impl AdminClient {
         .await
     }
 
+    /// Lets a replica scrape one instance, and returns what a rollout could judge by that.
+    ///
+    /// # Errors
+    /// [`Error::Refused`]: the instance names no endpoint, or the endpoint cannot be read.
+    pub async fn inspect_metrics(
+        &self,
+        request: &wire::InspectMetricsRequest,
+    ) -> Result<wire::InspectMetricsResponse, Error> {
+        // One attempt gets half of the time, and a scrape can take 4 seconds.
+        let left = self.time_for_change("InspectMetrics")?;
+        let attempt =
+            |channel| async move { rollouts(channel).inspect_metrics(request.clone()).await };
+        self.cluster
+            .call("InspectMetrics", Retry::ReadOnly, left, attempt)
+            .await
+    }
+
     /// The live rollouts and the last 10 ended ones, newest first: of one service, or of all.
     pub async fn list_rollouts(
         &self,
@@ -167,6 +189,8 @@ impl Plan {
             if_held: self.if_held.into(),
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,
+            counters: self.counters.clone(),
+            allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
             check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,
             teardown_after: duration_to_wire("teardown_after", self.teardown_after)?,

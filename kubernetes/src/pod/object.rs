@@ -63,10 +63,24 @@ pub(super) struct Spec {
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct Container {
     pub(super) ports: Vec<ContainerPort>,
     pub(super) lifecycle: Lifecycle,
+    pub(super) readiness_probe: Probe,
+    pub(super) liveness_probe: Probe,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Probe {
+    pub(super) http_get: HttpGet,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct HttpGet {
+    pub(super) path: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

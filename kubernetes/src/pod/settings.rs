@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::ContainerPort;
 use kube::ResourceExt;
+use trimtab_proto::metrics_endpoint;
 
 use crate::pod::Warning;
 use crate::pod::object::{Container, Pod};
@@ -14,6 +15,7 @@ const GROUP: &str = "trimtab/group";
 const PORT: &str = "trimtab/port";
 const CAPACITY: &str = "trimtab/capacity";
 const PROTOCOL: &str = "trimtab/protocol";
+const METRICS: &str = "trimtab/metrics";
 const SERVES_TLS: &str = "trimtab/serves-tls";
 
 /// The rule of [`is_name`], for errors.
@@ -27,7 +29,7 @@ pub(super) struct Settings {
     pub(super) group: String,
     pub(super) port: u16,
     pub(super) capacity: u32,
-    pub(super) metadata: Option<(String, String)>,
+    pub(super) metadata: BTreeMap<String, String>,
     pub(super) serves_tls: bool,
 }
 
@@ -66,12 +68,27 @@ impl Settings {
             matches!(value, "http1" | "http2").then(|| value.to_owned())
         })?;
         let serves_tls = annotations.read(SERVES_TLS, "true or false", |v| v.parse().ok())?;
+        let rule = format!("off, {}", metrics_endpoint::RULE);
+        let metrics = annotations.read(METRICS, &rule, |value| match value {
+            "off" => Some(None),
+            _ => metrics_endpoint::parse(value).map(|_| Some(value.to_owned())),
+        })?;
+        let metrics = metrics.unwrap_or_else(|| prometheus_endpoint(pod));
+        let probes = metrics.as_ref().and_then(|_| probe_paths(pod));
+        let metadata = [
+            ("trimtab.protocol", protocol),
+            (metrics_endpoint::KEY, metrics),
+            (metrics_endpoint::PROBES_KEY, probes),
+        ];
         Ok(Self {
             service: service.ok_or_else(|| labels.invalid(SERVICE, "", NAME_RULE))?,
             group: group.unwrap_or_else(|| "main".to_owned()),
             port: port.map_or_else(|| only_port(pod), Ok)?,
             capacity: capacity.unwrap_or(100),
-            metadata: protocol.map(|protocol| ("trimtab.protocol".to_owned(), protocol)),
+            metadata: metadata
+                .into_iter()
+                .filter_map(|(key, value)| Some((key.to_owned(), value?)))
+                .collect(),
             serves_tls: serves_tls.unwrap_or(false),
         })
     }
@@ -107,6 +124,41 @@ pub(crate) fn is_name(value: &str) -> bool {
         && value.starts_with(is_end)
         && value.ends_with(is_end)
         && value.chars().all(|c| is_end(c) || "._-".contains(c))
+}
+
+/// These annotations are for other programs too. So an invalid one does not keep a Pod from its
+/// calls.
+fn prometheus_endpoint(pod: &Pod) -> Option<String> {
+    let get = |name: &str| {
+        pod.annotations()
+            .get(&format!("prometheus.io/{name}"))
+            .map(String::as_str)
+    };
+    get("scrape").filter(|scrape| *scrape == "true")?;
+    let port = match get("port") {
+        Some(port) => format!(":{}", selected_port(pod, port)?),
+        None => String::new(),
+    };
+    let endpoint = format!(
+        "{port}/{}",
+        get("path").unwrap_or("metrics").trim_start_matches('/')
+    );
+    metrics_endpoint::parse(&endpoint)
+        .is_some()
+        .then_some(endpoint)
+}
+
+/// At most two, which fit into a value of the metadata.
+fn probe_paths(pod: &Pod) -> Option<String> {
+    let probes = pod
+        .spec
+        .containers
+        .iter()
+        .flat_map(|container| [&container.readiness_probe, &container.liveness_probe]);
+    let paths =
+        probes.filter_map(|probe| metrics_endpoint::parse(probe.http_get.path.split('?').next()?));
+    let paths = BTreeSet::from_iter(paths.map(|(_, path)| path).take(2));
+    (!paths.is_empty()).then(|| Vec::from_iter(paths).join(","))
 }
 
 /// The port with this number or name. A name can also be that of a sidecar's port.

@@ -272,3 +272,29 @@ fn last_exit_is_the_newest_of_all_containers() {
     let exit = instance.last_exit.unwrap();
     assert_eq!((exit.at(), exit.code), (Some(time(20).into()), 137));
 }
+
+#[test]
+fn annotations_name_the_endpoint_of_the_metrics() {
+    let probe = json!({ "httpGet": { "path": "/up?full" } });
+    let container = json!({ "ports": [{ "containerPort": 80 }], "livenessProbe": probe });
+    for (key, value, expected) in [
+        ("prometheus.io/scrape", "true", Some("/metrics")),
+        ("prometheus.io/scrape", "false", None),
+        ("prometheus.io/port", "9090", Some(":9090/metrics")),
+        ("prometheus.io/path", "/stats", Some("/stats")),
+        ("prometheus.io/path", "/stats?all", None),
+        ("trimtab/metrics", ":81/own", Some(":81/own")),
+        ("trimtab/metrics", "off", None),
+    ] {
+        let annotations = json!({ "annotations": { "prometheus.io/scrape": "true", key: value } });
+        let pod = json!({ "metadata": annotations, "spec": { "containers": [container] } });
+        let metadata = instance(pod).metadata;
+        let found =
+            ["trimtab.metrics", "trimtab.probes"].map(|key| metadata.get(key).map(String::as_str));
+        assert_eq!(
+            found,
+            [expected, expected.and(Some("/up"))],
+            "{key}={value}"
+        );
+    }
+}

@@ -40,6 +40,10 @@ pub struct ServiceCheckpoint {
     pub analysis: ::core::option::Option<super::super::v1::CanaryAnalysis>,
     #[prost(message, optional, tag = "4")]
     pub bake: ::core::option::Option<super::super::v1::CanaryAnalysis>,
+    #[prost(string, tag = "5")]
+    pub bypassed_group: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub bypass: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RaftRequest {

@@ -2084,6 +2084,7 @@ pub enum AlarmKind {
     InstanceFails = 16,
     RolloutHeld = 17,
     CheckOverdue = 49,
+    WeightsBypassed = 50,
     ControlTooSmall = 18,
     RouteGuessed = 19,
     SourceSilent = 20,
@@ -2132,6 +2133,7 @@ impl AlarmKind {
             Self::InstanceFails => "ALARM_KIND_INSTANCE_FAILS",
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
             Self::CheckOverdue => "ALARM_KIND_CHECK_OVERDUE",
+            Self::WeightsBypassed => "ALARM_KIND_WEIGHTS_BYPASSED",
             Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::RouteGuessed => "ALARM_KIND_ROUTE_GUESSED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
@@ -2177,6 +2179,7 @@ impl AlarmKind {
             "ALARM_KIND_INSTANCE_FAILS" => Some(Self::InstanceFails),
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
             "ALARM_KIND_CHECK_OVERDUE" => Some(Self::CheckOverdue),
+            "ALARM_KIND_WEIGHTS_BYPASSED" => Some(Self::WeightsBypassed),
             "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_ROUTE_GUESSED" => Some(Self::RouteGuessed),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
@@ -2316,6 +2319,10 @@ pub struct RolloutPlan {
     #[prost(message, optional, tag = "12")]
     #[serde(rename = "check_timeout_ms", serialize_with = "crate::json::milliseconds")]
     pub check_timeout: ::core::option::Option<::prost_types::Duration>,
+    #[prost(string, repeated, tag = "13")]
+    pub counters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "14")]
+    pub allow_bypass: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4485,6 +4492,40 @@ pub struct ListRolloutsResponse {
     pub possibly_stale: bool,
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectMetricsRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance_id: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "3")]
+    pub counters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InspectMetricsResponse {
+    #[prost(string, tag = "1")]
+    pub instance_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub endpoint: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "4")]
+    pub figures: ::prost::alloc::vec::Vec<InspectedFigure>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct InspectedFigure {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, repeated, tag = "2")]
+    pub checks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "3")]
+    pub found: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -4713,6 +4754,30 @@ pub mod rollouts_client {
                 .insert(GrpcMethod::new("trimtab.v1.Rollouts", "ListRollouts"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn inspect_metrics(
+            &mut self,
+            request: impl tonic::IntoRequest<super::InspectMetricsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectMetricsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Rollouts/InspectMetrics",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Rollouts", "InspectMetrics"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -4755,6 +4820,13 @@ pub mod rollouts_server {
             request: tonic::Request<super::ListRolloutsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRolloutsResponse>,
+            tonic::Status,
+        >;
+        async fn inspect_metrics(
+            &self,
+            request: tonic::Request<super::InspectMetricsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::InspectMetricsResponse>,
             tonic::Status,
         >;
     }
@@ -4999,6 +5071,51 @@ pub mod rollouts_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRolloutsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Rollouts/InspectMetrics" => {
+                    #[allow(non_camel_case_types)]
+                    struct InspectMetricsSvc<T: Rollouts>(pub Arc<T>);
+                    impl<
+                        T: Rollouts,
+                    > tonic::server::UnaryService<super::InspectMetricsRequest>
+                    for InspectMetricsSvc<T> {
+                        type Response = super::InspectMetricsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::InspectMetricsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Rollouts>::inspect_metrics(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = InspectMetricsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

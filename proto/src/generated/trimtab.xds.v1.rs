@@ -572,66 +572,6 @@ pub struct SocketAddress {
     #[prost(uint32, tag = "3")]
     pub port_value: u32,
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExportMetricsServiceRequest {
-    #[prost(message, repeated, tag = "1")]
-    pub resource_metrics: ::prost::alloc::vec::Vec<ResourceMetrics>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ResourceMetrics {
-    #[prost(message, repeated, tag = "2")]
-    pub instrumentation_library_metrics: ::prost::alloc::vec::Vec<ScopeMetrics>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ScopeMetrics {
-    #[prost(message, repeated, tag = "2")]
-    pub metrics: ::prost::alloc::vec::Vec<Metric>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Metric {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "7")]
-    pub sum: ::core::option::Option<Sum>,
-    #[prost(message, optional, tag = "9")]
-    pub histogram: ::core::option::Option<Histogram>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Sum {
-    #[prost(message, repeated, tag = "1")]
-    pub data_points: ::prost::alloc::vec::Vec<NumberDataPoint>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NumberDataPoint {
-    #[prost(sfixed64, tag = "6")]
-    pub as_int: i64,
-    #[prost(message, repeated, tag = "7")]
-    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Histogram {
-    #[prost(message, repeated, tag = "1")]
-    pub data_points: ::prost::alloc::vec::Vec<HistogramDataPoint>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct HistogramDataPoint {
-    #[prost(double, tag = "5")]
-    pub sum: f64,
-    #[prost(fixed64, repeated, tag = "6")]
-    pub bucket_counts: ::prost::alloc::vec::Vec<u64>,
-    #[prost(message, repeated, tag = "9")]
-    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct KeyValue {
-    #[prost(message, optional, tag = "2")]
-    pub value: ::core::option::Option<AnyValue>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct AnyValue {
-    #[prost(string, tag = "1")]
-    pub string_value: ::prost::alloc::string::String,
-}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ApiVersion {
@@ -825,4 +765,64 @@ impl HealthStatus {
             _ => None,
         }
     }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExportMetricsServiceRequest {
+    #[prost(message, repeated, tag = "1")]
+    pub resource_metrics: ::prost::alloc::vec::Vec<ResourceMetrics>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ResourceMetrics {
+    #[prost(message, repeated, tag = "2")]
+    pub instrumentation_library_metrics: ::prost::alloc::vec::Vec<ScopeMetrics>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ScopeMetrics {
+    #[prost(message, repeated, tag = "2")]
+    pub metrics: ::prost::alloc::vec::Vec<Metric>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Metric {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "7")]
+    pub sum: ::core::option::Option<Sum>,
+    #[prost(message, optional, tag = "9")]
+    pub histogram: ::core::option::Option<Histogram>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Sum {
+    #[prost(message, repeated, tag = "1")]
+    pub data_points: ::prost::alloc::vec::Vec<NumberDataPoint>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NumberDataPoint {
+    #[prost(sfixed64, tag = "6")]
+    pub as_int: i64,
+    #[prost(message, repeated, tag = "7")]
+    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Histogram {
+    #[prost(message, repeated, tag = "1")]
+    pub data_points: ::prost::alloc::vec::Vec<HistogramDataPoint>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistogramDataPoint {
+    #[prost(double, tag = "5")]
+    pub sum: f64,
+    #[prost(fixed64, repeated, tag = "6")]
+    pub bucket_counts: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, repeated, tag = "9")]
+    pub attributes: ::prost::alloc::vec::Vec<KeyValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyValue {
+    #[prost(message, optional, tag = "2")]
+    pub value: ::core::option::Option<AnyValue>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AnyValue {
+    #[prost(string, tag = "1")]
+    pub string_value: ::prost::alloc::string::String,
 }

@@ -14,6 +14,7 @@ use trimtab_registry::state::Registry;
 use crate::check::{Answer, Assessment, Check, Context, Start, ready};
 use crate::checks::CHECKS;
 use crate::clock::Clock;
+use crate::metrics::Metrics;
 use crate::sample::Interval;
 use crate::step::{Step, interval, interval_seconds};
 use crate::sticky_users::StickyUsers;
@@ -27,6 +28,11 @@ pub(crate) struct Analysis {
     checks: Vec<Box<dyn Check>>,
     /// Of the canary and of the control.
     sticky_users: [StickyUsers; 2],
+    pub(crate) metrics: Metrics,
+    /// The group that gets calls around the weights, and the figures.
+    bypass: Option<(String, String)>,
+    /// Whether that has begun or ended in the last interval.
+    pub(crate) has_bypass_changed: bool,
     pub(crate) clock: Clock,
     /// The counted intervals of this step that are in the windows: those of this leader.
     pub(crate) own_intervals: u32,
@@ -69,6 +75,9 @@ impl Analysis {
             checks: checks.collect(),
             clock: stored.unwrap_or_else(|| Clock::new(before, interval_seconds(plan))),
             sticky_users: Default::default(),
+            metrics: Metrics::default(),
+            bypass: None,
+            has_bypass_changed: false,
             own_intervals: 0,
             gone_intervals: 0,
             unready_at_ms: None,
@@ -80,7 +89,10 @@ impl Analysis {
 
     pub(crate) fn checkpoint(&self) -> ServiceCheckpoint {
         let checks = CHECKS.iter().zip(&self.checks);
+        let (bypassed_group, bypass) = self.bypass.clone().unwrap_or_default();
         ServiceCheckpoint {
+            bypassed_group,
+            bypass,
             checks: checks
                 .map(|(kind, check)| (kind.name.to_owned(), check.state().into()))
                 .collect(),
@@ -94,6 +106,7 @@ impl Analysis {
         self.checks
             .iter_mut()
             .for_each(|check| check.begin_step(step));
+        self.metrics.begin_step();
         (self.clock.counted, self.own_intervals) = (0, 0);
         self.assessments.clear();
         self.verdict = CanaryAnalysis {
@@ -106,17 +119,35 @@ impl Analysis {
     /// Passes an interval to the checks, and collects their answers.
     pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
         let mut interval = Interval::of(load, canary);
+        self.metrics.fill(&mut interval, load, canary, &moment.step);
+        let bypass = self
+            .metrics
+            .bypass(canary)
+            .filter(|_| !moment.rollout.plan.allow_bypass);
+        self.has_bypass_changed = bypass.is_some() != self.bypass.is_some();
+        self.bypass = bypass;
         let context = self.count(moment, canary, &mut interval);
         let plan = context.plan;
         self.assessments.clear();
         self.verdict.checks.clear();
-        for (kind, check) in CHECKS.iter().zip(&mut self.checks) {
+        for (kind, check) in CHECKS
+            .iter()
+            .zip(&mut self.checks)
+            .filter(|(kind, _)| (kind.applies)(plan))
+        {
             let mut assessment = Assessment::default();
             if moment.rollout.is_live() || kind.runs_after_shipping {
                 if interval.calls() > 0 {
                     check.add(&context, &interval);
                 }
                 assessment = check.assess(&context);
+                if kind
+                    .reads_metrics
+                    .is_some_and(|from| interval.source >= from)
+                {
+                    name_metrics(&mut assessment.message);
+                    name_metrics(&mut assessment.rejection);
+                }
             }
             if plan.ignores(kind.name) {
                 let message = format!("the rollout was started with --ignore {}", kind.name);
@@ -187,6 +218,8 @@ impl Analysis {
         self.sticky_users[1].leave_out(&mut calls.control);
         Context {
             plan,
+            source: calls.source,
+            metrics: self.metrics.releases(),
             left_out: self.sticky_users[0].leave_out(&mut calls.canary),
             step: moment.step,
             canary,
@@ -203,6 +236,15 @@ impl Analysis {
             now_ms: moment.now_ms,
         }
     }
+}
+
+fn name_metrics(message: &mut String) {
+    *message += if message.is_empty() {
+        "from"
+    } else {
+        ". This is from"
+    };
+    *message += " the metrics of the instances";
 }
 
 fn result(name: &str, assessment: &mut Assessment) -> CheckResult {

@@ -11,7 +11,8 @@ use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rollout::{Canary, Plan};
 
 use crate::clock::Clock;
-use crate::sample::Interval;
+use crate::metrics::release::Release;
+use crate::sample::{Interval, Source};
 use crate::step::{Step, interval_seconds};
 
 /// One comparison for one service of a rollout.
@@ -52,6 +53,9 @@ pub(crate) struct Context<'a> {
     pub(crate) elapsed: u32,
     /// The calls of this step to the canary and to the control.
     pub(crate) calls: [u64; 2],
+    pub(crate) source: Source,
+    /// What the instances of the canary and of the control count themselves.
+    pub(crate) metrics: [Release; 2],
     /// The sets of sticky users that are left out of the counts of the canary.
     pub(crate) left_out: Vec<u8>,
     /// Whether callers may not have connected to the canary yet.

@@ -1,29 +1,48 @@
 //! The list of all checks. A new check is a file in `checks/`, and a line here.
 
+mod by_metrics;
 mod calls;
+mod cost;
+mod counters;
 mod failures;
+mod growth;
 mod latency;
 mod responses;
 mod restarts;
 mod service;
 mod statuses;
 
+use trimtab_registry::rollout::Plan;
+
 use crate::check::{Check, Start};
+use crate::sample::Source;
 
 /// A rollout is judged after it has shipped only while this check can judge.
 pub(crate) const SERVICE: &str = "service";
 
 /// In the order of the verdict.
 pub(crate) const CHECKS: &[Kind] = &[
-    Kind::new("calls", calls::start),
-    Kind::new("failures", failures::start).rolls_back(0.5),
-    Kind::new("statuses", statuses::start).rolls_back(0.25),
-    Kind::new("latency", latency::start),
+    Kind::new("calls", calls::start).reads_metrics(Source::Instances),
+    Kind::new("failures", failures::start)
+        .rolls_back(0.5)
+        .reads_metrics(Source::Instances),
+    Kind::new("statuses", statuses::start)
+        .rolls_back(0.25)
+        .reads_metrics(Source::Both),
+    Kind::new("latency", latency::start).reads_metrics(Source::Both),
     Kind::new("responses", responses::start),
     Kind::new("restarts", restarts::start)
         .rolls_back(0.25)
         .continues_after_shipping(),
-    Kind::new(SERVICE, service::start).continues_after_shipping(),
+    Kind::new(SERVICE, service::start)
+        .continues_after_shipping()
+        .reads_metrics(Source::Instances),
+    Kind::new("cost", cost::start),
+    Kind::new("growth", growth::start),
+    Kind {
+        applies: |plan| !plan.counters.is_empty(),
+        ..Kind::new("counters", counters::start)
+    },
 ];
 
 /// An entry of [`CHECKS`].
@@ -36,6 +55,10 @@ pub(crate) struct Kind {
     pub(crate) weight: f64,
     /// Whether it can judge without a control.
     pub(crate) runs_after_shipping: bool,
+    /// From this source on, its calls are those that the instances count. The verdict then says so.
+    pub(crate) reads_metrics: Option<Source>,
+    /// Whether a verdict has it.
+    pub(crate) applies: fn(&Plan) -> bool,
 }
 
 impl Kind {
@@ -45,6 +68,15 @@ impl Kind {
             start,
             weight: 0.0,
             runs_after_shipping: false,
+            reads_metrics: None,
+            applies: |_| true,
+        }
+    }
+
+    const fn reads_metrics(self, from: Source) -> Self {
+        Self {
+            reads_metrics: Some(from),
+            ..self
         }
     }
 

@@ -6,6 +6,8 @@ use std::time::Duration;
 use prost::Message as _;
 use trimtab_load::history::History;
 use trimtab_load::poll::{Cursor, Poll};
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -15,6 +17,7 @@ use trimtab_registry::state::Registry;
 
 use crate::checkpoint::finding_to_wire;
 use crate::judge::Judge;
+use crate::metrics::ScrapeTarget;
 use crate::step::{MINUTE, interval_seconds};
 
 /// The time between two calls of [`Controller::tick`]. It may be longer, but not shorter.
@@ -87,6 +90,34 @@ impl Controller {
         services.sort_unstable();
         services.dedup();
         services
+    }
+
+    /// The instances to scrape in this tick. Call it before [`Self::judge`].
+    pub fn scrape_targets(&mut self, registry: &Registry) -> Vec<ScrapeTarget> {
+        let due = self
+            .rollouts
+            .iter_mut()
+            .filter(|(_, tracked)| tracked.ticks_left == 0);
+        let targets = due.filter_map(|(id, tracked)| {
+            let rollout = registry
+                .rollouts()
+                .get(*id)
+                .filter(|rollout| rollout.is_judged())?;
+            Some(tracked.judge.scrape_targets(registry, rollout))
+        });
+        targets.flatten().collect()
+    }
+
+    /// Adds the result of a scrape, whenever it has arrived. `at` is from a monotonic clock.
+    pub fn add_scrape(
+        &mut self,
+        target: &ScrapeTarget,
+        at: Duration,
+        result: Result<Scrape, ScrapeError>,
+    ) {
+        if let Some(tracked) = self.rollouts.get_mut(&target.rollout) {
+            tracked.judge.add_scrape(target, at, result);
+        }
     }
 
     /// Ends the intervals that are due. `registry` is the one of the tick. `now_ms` is the wall

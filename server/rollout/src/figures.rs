@@ -54,6 +54,10 @@ impl Standing {
 }
 
 impl Waited {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Judges the figures `in_all` and `by_method`. Returns the answer, unless all are within their
     /// limits, and the figures to show.
     pub(crate) fn judge(
@@ -109,11 +113,13 @@ impl Compared {
         let figure = &self.figure;
         let [canary, control, limit] =
             [figure.canary(), figure.control(), figure.limit()].map(|value| match figure.unit() {
+                FigureUnit::Milliseconds if value < 1.0 => format!("{value:.2} ms"),
                 FigureUnit::Milliseconds => format!("{value:.1} ms"),
                 FigureUnit::Ratio => percent(value),
+                FigureUnit::Bytes if value >= 1e6 => format!("{:.0} MB", value / 1e6),
                 FigureUnit::Bytes => format!("{value:.0} bytes"),
                 FigureUnit::Count => format!("{value:.0}"),
-                FigureUnit::Unspecified => format!("{value:.2}"),
+                FigureUnit::Unspecified => format!("{value:.3}"),
             });
         let (subject, name, controls) = (
             &self.subject,

@@ -1,6 +1,10 @@
 //! Judges one rollout: takes its intervals, and turns the answers of all checks into the next move.
 
+use std::time::Duration;
+
 use trimtab_load::history::History;
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_proto::v1::CheckAnswer;
@@ -12,6 +16,7 @@ use crate::analysis::{Analysis, Moment};
 use crate::check::{Answer, Assessment};
 use crate::checkpoint::{finding_from_wire, finding_to_wire, stored_checkpoint};
 use crate::checks::SERVICE;
+use crate::metrics::ScrapeTarget;
 use crate::step::{self, LONG_WINDOW, MINUTE, Step};
 
 /// The evidence at which a release is bad. Its inverse bounds the probability of a false rollback.
@@ -118,6 +123,36 @@ impl Judge {
         self.weigh_evidence();
     }
 
+    /// The instances to scrape. Call it once for each interval.
+    pub fn scrape_targets(&mut self, registry: &Registry, rollout: &Rollout) -> Vec<ScrapeTarget> {
+        let services = self
+            .services
+            .iter_mut()
+            .zip(&rollout.canaries)
+            .enumerate()
+            .filter(|_| self.state.step.is_some());
+        let targets = services.filter_map(|(index, (analysis, canary))| {
+            Some(
+                analysis
+                    .metrics
+                    .targets(registry.service(&canary.service)?, rollout, index),
+            )
+        });
+        targets.flatten().collect()
+    }
+
+    /// Adds the result of a scrape to the current interval. `at` is from a monotonic clock.
+    pub fn add_scrape(
+        &mut self,
+        target: &ScrapeTarget,
+        at: Duration,
+        result: Result<Scrape, ScrapeError>,
+    ) {
+        if let Some(service) = self.services.get_mut(target.service) {
+            service.metrics.add_scrape(target, at, result);
+        }
+    }
+
     /// Decides on the next move. Call it once for each interval.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
         let progress = if !rollout.is_live() {
@@ -164,6 +199,10 @@ impl Judge {
     /// Whether the last interval had evidence that a new leader must not lose.
     pub(crate) fn must_store(&self) -> bool {
         self.assessments().any(|assessment| assessment.must_store)
+            || self
+                .services
+                .iter()
+                .any(|service| service.has_bypass_changed)
     }
 
     /// Whether the controls of a rollout that is done should be torn down now.

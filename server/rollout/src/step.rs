@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
+use trimtab_registry::route::WHOLE;
 
 const INTERVAL_SECONDS_MAX: u32 = 5;
 
@@ -37,6 +38,11 @@ pub struct Step {
 }
 
 impl Step {
+    /// The share of the canary, from 0 to 1.
+    pub(crate) fn part(&self) -> f64 {
+        f64::from(self.share) / f64::from(WHOLE)
+    }
+
     /// The step with this index.
     pub fn of(plan: &Plan, index: u32) -> Self {
         let (share, bake) = (plan.share(index), plan.bake_step());

@@ -276,15 +276,20 @@ impl Admin {
         // In this order, so that a call that ends meanwhile is in flight or in the load.
         let callers = self.context.ack_collector.collect(&services).await;
         let load = self.load(&services, ASK_TIMEOUT).await;
-        guard.check(&callers, &load).map_err(|in_use| match in_use {
-            InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
-                let list = format!("`trimtab route {}` lists", teardown.service);
-                let message = format!("{reason}. Rules still send calls to it: {list} them");
-                unless_forced(Reason::NotReady, message)
-            }
-            InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
-            InUse::ByName(reason) => unless_forced(Reason::Refused, reason),
-        })
+        let mut warnings = guard
+            .check(&callers, &load)
+            .map_err(|in_use| match in_use {
+                InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
+                    let list = format!("`trimtab route {}` lists", teardown.service);
+                    let message = format!("{reason}. Rules still send calls to it: {list} them");
+                    unless_forced(Reason::NotReady, message)
+                }
+                InUse::ForNow(reason) => unless_forced(Reason::NotReady, reason),
+                InUse::ByName(reason) => unless_forced(Reason::Refused, reason),
+            })?;
+        let bypass = self.check_bypass(&view, &teardown.group).await;
+        warnings.extend(bypass.map_err(|reason| unless_forced(Reason::NotReady, reason))?);
+        Ok(warnings)
     }
 }
 

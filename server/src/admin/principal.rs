@@ -33,6 +33,13 @@ impl Principal {
         })
     }
 
+    /// Refuses a deployer of other services.
+    pub(super) fn require_deployer_of(&self, service: &ServiceName) -> Result<(), Status> {
+        self.deployer
+            .iter()
+            .try_for_each(|deployer| deployer.require_deployer_of(service, ""))
+    }
+
     /// What its certificate proved, for the history.
     pub(super) fn identity(&self) -> Identity {
         self.identity.clone()

@@ -31,6 +31,7 @@ use crate::convert;
 use crate::raft::transport::requests::Client;
 use crate::replica::context::Context;
 use crate::replica::errors::{from_invalid, from_rejection, unexpected_outcome};
+use crate::scrape::Endpoint;
 
 /// How long a description waits for other replicas.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -277,11 +278,18 @@ impl Admin {
         let Ok(callers) = timeout(ANSWER_TIMEOUT, collect).await else {
             return;
         };
+        let registry = self.context.handle.registry();
         for service in &services {
-            if callers.callers_of(service).any(|caller| caller.kind == DNS) {
+            let mut instances = registry
+                .service(service)
+                .into_iter()
+                .flat_map(|found| found.instances());
+            if callers.callers_of(service).any(|caller| caller.kind == DNS)
+                && !instances.any(|instance| Endpoint::of(instance).is_ok())
+            {
                 rollout.warnings.push(format!(
                     "{service} has callers that use DNS. They report nothing, so their calls are \
-                     not judged"
+                     not judged. Instances with --metrics count them"
                 ));
             }
         }

@@ -35,6 +35,7 @@ pub(crate) struct StoredState {
     pub(crate) rollout: Option<Rollout>,
     /// The alarms of the live rollout. `None` without one.
     pub(crate) rollout_alarms: Option<Vec<Alarm>>,
+    pub(crate) bypass_alarm: Option<Alarm>,
 }
 
 impl StoredState {
@@ -59,6 +60,7 @@ impl StoredState {
             rollout_alarms: rollouts
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
+            bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
             is_route_guessed: service.is_route_guessed(),
             has_recovered_split: service.has_recovered_split(),
             too_small: service.too_small_groups(),

@@ -6,7 +6,7 @@ use trimtab_registry::limits::INSTANCES_MAX;
 
 // === Connections of a replica ===
 
-/// File descriptors for the replica itself: data files, other replicas and DNS.
+/// File descriptors for the replica itself: data files, other replicas, DNS and scrapes.
 const OWN_FILES: u64 = 224;
 
 /// Length of the accept queue. All callers of a lost replica connect at once.

@@ -37,7 +37,7 @@ pub(super) enum Kind {
     LongRead,
     /// A unary request that goes through Raft.
     Change,
-    /// A small request that asks other replicas again and again until it ends.
+    /// A small request that waits for others: for the acks of all replicas, or for a scrape.
     Follow,
     /// The stream on which a caller follows routes. Refused under memory pressure.
     Subscription(Protocol),
@@ -81,6 +81,7 @@ static GRPC: &[Method] = &[
 
     row("/trimtab.v1.Rollouts/GetRollout", Read, LongRead, READS),
     row("/trimtab.v1.Rollouts/ListRollouts", Read, LongRead, READS),
+    row("/trimtab.v1.Rollouts/InspectMetrics", Deploy, Follow, "trimtab rollout metrics"),
     row("/trimtab.v1.Rollouts/StartRollout", Deploy, Change, "trimtab rollout start"),
     row("/trimtab.v1.Rollouts/SteerRollout", Deploy, Change,
         "trimtab rollout pause, resume, promote or abort"),

@@ -1,19 +1,22 @@
-//! Runs the rollout controller while this replica leads: polls all replicas, and proposes the
-//! moves. The decisions are in the crate `trimtab-rollout`.
+//! Runs the rollout controller while this replica leads: polls all replicas, scrapes instances, and
+//! proposes the moves. The decisions are in the crate `trimtab-rollout`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use rand::seq::SliceRandom as _;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{MissedTickBehavior, interval};
 use tonic::Status;
 use tracing::{debug, info};
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
-use trimtab_rollout::{Controller, Decision, TICK};
+use trimtab_rollout::{Controller, Decision, ScrapeTarget, TICK};
 
 use crate::admin::Admin;
 use crate::admin::principal::Principal;
@@ -23,16 +26,19 @@ use crate::replica::context::Context;
 /// length.
 const POLL_TIMEOUT: Duration = Duration::from_millis(800);
 
+/// The scrapes in progress. Each ends with its time and its result.
+type Scrapes = JoinSet<(ScrapeTarget, Duration, Result<Scrape, ScrapeError>)>;
+
 /// Runs until it is cancelled.
 pub(crate) async fn run(context: Context, admin: Admin) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
-    let mut tasks = JoinSet::new();
+    let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
     loop {
         ticks.tick().await;
         while tasks.try_join_next().is_some() {}
-        for decision in tick(&context, &admin).await {
+        for decision in tick(&context, &admin, &mut scrapes).await {
             let context = context.clone();
             match decision {
                 Decision::Move(command) => tasks.spawn(propose(context, command)),
@@ -49,7 +55,7 @@ pub(crate) async fn run(context: Context, admin: Admin) {
     }
 }
 
-async fn tick(context: &Context, admin: &Admin) -> Vec<Decision> {
+async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<Decision> {
     let term = {
         let status = context.handle.status();
         let status = status.borrow();
@@ -58,7 +64,12 @@ async fn tick(context: &Context, admin: &Admin) -> Vec<Decision> {
     let registry = context.handle.registry();
     let services = {
         let mut controller = context.rollouts.lock();
-        controller.take_if(|controller| Some(controller.term()) != term);
+        if controller
+            .take_if(|controller| Some(controller.term()) != term)
+            .is_some()
+        {
+            *scrapes = Scrapes::new();
+        }
         let Some(term) = term else {
             return Vec::new();
         };
@@ -72,12 +83,33 @@ async fn tick(context: &Context, admin: &Admin) -> Vec<Decision> {
         .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT)
         .await;
     let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
-    let judge = move || Some(controller.lock().as_mut()?.judge(&registry, &poll, now_ms));
-    spawn_blocking(judge)
+    let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).flatten());
+    let judge = move || {
+        let mut controller = controller.lock();
+        let controller = controller.as_mut()?;
+        for (target, at, result) in scraped {
+            controller.add_scrape(&target, at, result);
+        }
+        Some((
+            controller.scrape_targets(&registry),
+            controller.judge(&registry, &poll, now_ms),
+        ))
+    };
+    let (mut targets, decisions) = spawn_blocking(judge)
         .await
         .ok()
         .flatten()
-        .unwrap_or_default()
+        .unwrap_or_default();
+    // If scrapes must be skipped, they are not always those of the same instances.
+    targets.shuffle(&mut rand::rng());
+    for mut target in targets {
+        let (scraper, started) = (Arc::clone(&context.scraper), context.started);
+        scrapes.spawn(async move {
+            let result = scraper.for_rollout(&mut target).await;
+            (target, started.elapsed(), result)
+        });
+    }
+    decisions
 }
 
 async fn propose(context: Context, command: MoveRollout) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_load::scrape::series::Selector;
 use trimtab_proto::CHECK_OUTPUT_BYTES_MAX;
 use trimtab_proto::v1;
 use trimtab_registry::command::{NewCanary, StartRollout, SteerRollout};
@@ -86,6 +87,8 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         if_held,
         if_no_data,
         report_only: wire.report_only,
+        counters: Selector::parse_all(&wire.counters).map(|_| wire.counters)?,
+        allow_bypass: wire.allow_bypass,
         ignore: check_list(&wire.ignore)?,
         check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
@@ -158,6 +161,8 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
+        counters: plan.counters.clone(),
+        allow_bypass: plan.allow_bypass,
         ignore: plan.ignore.clone(),
         check_timeout: Some(time(plan.check_timeout_seconds)),
         teardown_after: plan.teardown_after_seconds.map(time),

@@ -36,6 +36,7 @@ use crate::replica::server_state::ServerState;
 use crate::replica::size_quota::{Quota, SnapshotSize};
 use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
+use crate::scrape::Scraper;
 use crate::views::store::Views;
 use crate::wall_clock;
 
@@ -76,6 +77,7 @@ pub struct Context {
     pub lessor: Arc<LessorTask>,
     /// The analysis of the rollouts, while this replica leads.
     pub rollouts: Arc<Mutex<Option<Controller>>>,
+    pub scraper: Arc<Scraper>,
     /// Notices when callers lose their replica.
     pub poller: Arc<Poller>,
     /// Collects acks from all replicas.

@@ -107,6 +107,16 @@ struct PlanArgs {
     #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
     ignore: Vec<String>,
 
+    /// A counter in the instances' metrics that must not rise, such as
+    /// 'orders_total{result="declined"}'. Can be given several times
+    #[arg(long = "counter", value_name = "SELECTOR")]
+    counters: Vec<String>,
+
+    /// The service also gets calls that ignore the weights. They raise no alarm, and refuse no
+    /// teardown
+    #[arg(long)]
+    allow_bypass: bool,
+
     /// Time limit of --check for one step. After it, the rollout is paused [default: 5m]
     #[arg(long, value_name = "DURATION", value_parser = positive_duration, requires = "check")]
     check_timeout: Option<Duration>,
@@ -200,6 +210,8 @@ impl PlanArgs {
                 IfNoData::Continue => wire::IfNoData::Continue,
             },
             report_only: self.report_only,
+            counters: self.counters.clone(),
+            allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
             check_timeout: self.check_timeout,
             teardown_after: self.teardown_after,

@@ -52,6 +52,14 @@ enum Protocol {
 }
 
 impl Check {
+    /// The path of an HTTP check, without its query.
+    pub(crate) fn path(&self) -> Option<&str> {
+        match &self.protocol {
+            Protocol::Http { path } => path.split('?').next(),
+            _ => None,
+        }
+    }
+
     /// Reads `text`. If it has no address, the check uses `registered`, the address that callers
     /// connect to. `own` is the certificate of an instance that serves TLS.
     ///

@@ -88,7 +88,7 @@ function checkRows({ name, answer, message, figures }, shown) {
 /** @param {CheckFigure} figure */
 function figureRow({ name, unit, canary, control, limit }) {
   const isOver = canary !== null && limit !== null && canary > limit;
-  const [own, ...others] = [canary, control, limit].map((value) => (value === null ? NOTHING : (UNITS[unit] ?? String)(value)));
+  const [own, ...others] = [canary, control, limit].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(3)));
   return h('tr', { key: name },
     h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' over limit')),
     h('td', { class: isOver && 'over' }, own),

@@ -112,10 +112,15 @@ impl Metadata {
         removed.next().is_none().then_some(rest)
     }
 
+    /// The value of a key.
+    pub fn get(&self, key: &str) -> Option<&str> {
+        self.iter()
+            .find_map(|(other, value)| (other == key).then_some(value))
+    }
+
     /// The value of the key `trimtab.protocol`.
     pub fn protocol(&self) -> Option<Protocol> {
-        let (_, name) = self.iter().find(|(key, _)| *key == PROTOCOL_KEY)?;
-        Protocol::parse(name)
+        Protocol::parse(self.get(PROTOCOL_KEY)?)
     }
 
     /// The length of all keys and values together.

@@ -4,7 +4,6 @@ use trimtab_load::rate::misses_share;
 use trimtab_load::window::Window;
 use trimtab_proto::v1::FigureUnit;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
-use trimtab_registry::route::WHOLE;
 
 use crate::check::{Answer, Assessment, Check, Context, Start, figure, ready};
 use crate::sample::Interval;
@@ -70,7 +69,7 @@ impl Calls {
             .saturating_sub(*self.open.iter().next()?);
         let calls = self.last_minute.iter().map(|(calls, _)| calls).sum::<u64>() + piled_up;
         let all = self.last_minute.iter().map(|(_, all)| all).sum::<u64>() + piled_up;
-        let share = f64::from(context.step.share) / f64::from(WHOLE);
+        let share = context.step.part();
         misses_share(calls, all, share).then(|| {
             let message = format!(
                 "{} got {calls} of the last {all} calls, where its share is {:.0}: callers do not \
@@ -120,8 +119,9 @@ fn silence(context: &Context<'_>) -> Option<(Answer, String)> {
         return Some((Answer::NotJudged, message));
     }
     let message = format!(
-        "{message}. Send calls through the client crate, gRPC or Envoy. For a service without such \
-         callers, start the rollout again with --replace --if-no-data continue"
+        "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
+         either, start the rollout again with --replace --if-no-data continue",
+        context.metrics[1].advice_for_calls()
     );
     let is_lasting = clock.silent > context.step.quiet_intervals;
     Some((
@@ -144,8 +144,13 @@ fn too_few(context: &Context<'_>) -> Option<(Answer, String)> {
     };
     (calls < needed).then(|| {
         let message = format!(
-            "{} had {calls} calls in this step, and needs {needed}",
-            context.name()
+            "{} had {calls} calls in this step, and needs {needed}{}",
+            context.name(),
+            context.metrics[0]
+                .problem
+                .as_ref()
+                .map(|problem| format!(". The metrics of {problem}"))
+                .unwrap_or_default()
         );
         (Answer::NeedsCalls, message)
     })

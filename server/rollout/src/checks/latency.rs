@@ -8,14 +8,14 @@ use std::time::Duration;
 use prost::Message;
 use trimtab_load::load::Load;
 use trimtab_load::rate::clearly_exceeds;
-use trimtab_load::table::{Method, Row, Sums};
+use trimtab_load::table::Method;
 use trimtab_load::window::Window;
 use trimtab_proto::calls::{Outcome, method};
 use trimtab_proto::v1::FigureUnit;
 
 use crate::check::{Answer, Assessment, Check, Context, Start, figure};
 use crate::figures::{Compared, Standing, Waited, not_judged};
-use crate::sample::Interval;
+use crate::sample::{Interval, Source};
 use crate::statistics::method_means::{MethodMeans, sums};
 use crate::statistics::sign_test;
 use crate::step::{LONG_WINDOW, Step, interval_seconds};
@@ -58,7 +58,10 @@ pub(super) fn start(start: &Start<'_>) -> Box<dyn Check> {
     Box::new(Latency {
         window: Window::new(LONG_WINDOW),
         joined: Pair::default(),
-        means: MethodMeans::new(Row::is_success, |sums| sums.micros as f64 / 1e3),
+        means: MethodMeans::new(
+            |row| row.is_success() && row.sums.micros > 0,
+            |sums| sums.micros as f64 / 1e3,
+        ),
         open: Window::new(sign_test::INTERVALS_MIN as u32),
         waited: start.decode(),
     })
@@ -94,7 +97,7 @@ impl Check for Latency {
             self.mean("mean", &methods, factor),
             self.percentile(&sum, "p95", 0.95, wider),
             self.percentile(&sum, "p99", 0.99, wider),
-            estimated_mean(&sum, factor),
+            estimated_mean(&sum, factor).filter(|_| context.source != Source::Instances),
             self.open_calls(&sum, factor),
         ];
         // The mix within "other" can differ between the releases.
@@ -120,7 +123,7 @@ impl Check for Latency {
                 return (Answer::Passed, not_judged(rare.map(AsRef::as_ref)));
             } else if sum[0].successes() > 0 && methods.is_empty() {
                 "these callers report no latencies. An estimate from the calls in flight misses \
-                 small slowdowns, and open streams can hide any"
+                 small slowdowns, and open streams can hide any. Instances with --metrics can report them"
             } else {
                 "a comparison needs 10 intervals in which both releases had a successful call"
             };
@@ -184,9 +187,7 @@ impl Latency {
     /// as can have taken `at_least` so many milliseconds.
     fn extra_part(&self, side: usize, at_least: f64) -> f64 {
         let tables = &self.means.sum;
-        let all = tables
-            .each_ref()
-            .map(|table| table.rows().sum::<Sums>().calls.max(1) as f64);
+        let all = tables.each_ref().map(|table| table.calls().max(1) as f64);
         let bounded = |calls: f64, micros: f64| calls.min(micros / 1e3 / at_least);
         let of_methods = tables[side].methods().filter_map(|(method, _)| {
             let pair = sums(tables, method, None);

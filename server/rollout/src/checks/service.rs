@@ -99,12 +99,14 @@ impl Check for Service {
             .push([canary, control, Summary::new(lost, None)]);
         // From the bake on, harm that the canary does to the control would count as usual.
         let is_early = context.step.index < context.plan.bake_step().max(1);
-        if self.state.usual.is_none() && is_early {
+        if self.state.usual.is_none_or(|usual| !usual.has_latency()) && is_early {
             // Nothing is excused here, as in the minutes before the rollout.
             let load = &interval.control.load;
-            let all = Summary::new(Fault::Failure.rate(load), load.mean_latency());
+            let all = Summary::new(Fault::Failure.rate(load), interval.control.mean_latency());
             self.first_calls = self.first_calls.merge(all);
-            self.state.usual = Usual::of(&[self.first_calls]);
+            if let Some(first) = Usual::of(&[self.first_calls]) {
+                self.state.usual.get_or_insert(first).take_latency(first);
+            }
         }
         if let Some(usual) = &mut self.state.usual {
             if !context.has_shipped {

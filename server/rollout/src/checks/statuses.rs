@@ -37,6 +37,7 @@ impl Check for Statuses {
     }
 
     fn add(&mut self, context: &Context<'_>, interval: &Interval<'_>) {
+        let interval = interval.served.as_deref().unwrap_or(interval);
         self.0
             .iter_mut()
             .for_each(|class| class.add(context, interval));

@@ -30,7 +30,7 @@ impl InstanceFaults {
         let rates = sample
             .instances
             .iter()
-            .map(|(id, load)| ((*id).clone(), fault.rate(load)));
+            .map(|(id, load)| (id.clone(), fault.rate(load)));
         self.rates.push(rates.collect());
         self.calls.push(sample.load.calls);
         self.suspected = suspected(self.rates.sums(), self.calls.iter().sum(), instances);

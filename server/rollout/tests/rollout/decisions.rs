@@ -20,7 +20,7 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    world.assert_says("all checks passed");
+    world.assert_says("NOT judged: cost, growth. No check failed");
     assert_eq!(world.check("calls").figures[0].canary, Some(30_000.0));
 }
 
@@ -159,7 +159,7 @@ fn slower_release_can_be_rolled_back_or_shipped_instead() {
         },
     );
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged: latency.");
+    world.assert_says("NOT judged: latency, cost, growth.");
     assert!(world.check("latency").figures[0].canary() > 29.0);
 }
 

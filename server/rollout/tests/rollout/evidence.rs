@@ -199,7 +199,7 @@ fn latency_that_open_streams_hide_is_not_judged() {
         ..with(taking(200.0))
     };
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged: latency, responses.");
+    world.assert_says("NOT judged: latency, responses, cost, growth.");
     assert!(world.check("latency").message.contains("open streams"));
 }
 

@@ -10,6 +10,7 @@ mod decisions;
 mod evidence;
 mod leader;
 mod noisy_service;
+mod recordings;
 mod registry;
 mod releases;
 mod restarts;

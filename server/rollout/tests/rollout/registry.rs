@@ -6,7 +6,7 @@ use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, ServiceShift,
     Shift, StartRollout, SteerRollout, Target,
 };
-use trimtab_registry::instance::{DeclaredStatus, InstanceSpec};
+use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata};
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
@@ -19,6 +19,9 @@ pub(crate) struct Log {
     /// The number of instances of each group. Instance "v2-0" is in zone "z0".
     pub(crate) instances: usize,
     pub(crate) now_ms: u64,
+    /// Of the instances that register next.
+    pub(crate) capacity: Capacity,
+    pub(crate) metadata: Metadata,
 }
 
 impl Log {
@@ -29,6 +32,8 @@ impl Log {
             term: 1,
             instances,
             now_ms: 0,
+            capacity: Capacity::default(),
+            metadata: Metadata::default(),
         };
         for service in services {
             log.grow(service, "v1");
@@ -74,8 +79,8 @@ impl Log {
                 .parse()
                 .unwrap(),
             zone: format!("z{}", number % 3).parse().unwrap(),
-            capacity: Default::default(),
-            metadata: Default::default(),
+            capacity: self.capacity,
+            metadata: self.metadata.clone(),
             status: DeclaredStatus::Ready,
             process_id: (self.registry.applied().index as u32 + 1).try_into().ok(),
             first_lease: None,

@@ -4,6 +4,7 @@ use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
+use trimtab_rollout::stored_checkpoint;
 
 use super::{alarm, command};
 use crate::convert;
@@ -57,6 +58,23 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64
         });
     }
     alarms
+}
+
+/// The alarm about calls that go around the weights, while the leader scrapes.
+pub(in crate::admin) fn bypass(rollout: &Rollout, service: &Service) -> Option<Alarm> {
+    let index = rollout
+        .canaries
+        .iter()
+        .position(|canary| canary.service == *service.name())
+        .filter(|_| rollout.is_judged())?;
+    let stored = stored_checkpoint(rollout).services.into_iter().nth(index)?;
+    (!stored.bypass.is_empty()).then(|| Alarm {
+        group: stored.bypassed_group,
+        advice: "Some callers ignore the weights, so a rollback does not reach them. If that is \
+            intended, start rollouts with --allow-bypass"
+            .to_owned(),
+        ..alarm(AlarmKind::WeightsBypassed, stored.bypass)
+    })
 }
 
 /// Whether a live rollout says the same by its own rule. `release_fails` and `release_slow` stay,

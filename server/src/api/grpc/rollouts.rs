@@ -3,8 +3,9 @@
 use tonic::{Request, Response, Status};
 use trimtab_proto::v1::rollouts_server::Rollouts;
 use trimtab_proto::v1::{
-    GetRolloutRequest, GetRolloutResponse, ListRolloutsRequest, ListRolloutsResponse,
-    StartRolloutRequest, StartRolloutResponse, SteerRolloutRequest, SteerRolloutResponse,
+    GetRolloutRequest, GetRolloutResponse, InspectMetricsRequest, InspectMetricsResponse,
+    ListRolloutsRequest, ListRolloutsResponse, StartRolloutRequest, StartRolloutResponse,
+    SteerRolloutRequest, SteerRolloutResponse,
 };
 
 use crate::admin::Admin;
@@ -38,6 +39,15 @@ impl Rollouts for RolloutsService {
     ) -> Result<Response<SteerRolloutResponse>, Status> {
         let client = Principal::of(request.extensions())?;
         let response = self.admin.steer_rollout(client, request.into_inner());
+        Ok(Response::new(response.await?))
+    }
+
+    async fn inspect_metrics(
+        &self,
+        request: Request<InspectMetricsRequest>,
+    ) -> Result<Response<InspectMetricsResponse>, Status> {
+        let client = Principal::of(request.extensions())?;
+        let response = self.admin.inspect_metrics(client, request.into_inner());
         Ok(Response::new(response.await?))
     }
 

@@ -31,7 +31,7 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
     };
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
     let mut table = Table::new(&["CHECK", "ANSWER", &step, &canary, &control, ">LIMIT"]);
-    let mut reasons = String::new();
+    let mut reasons: Vec<(String, Style, &str)> = Vec::new();
     for check in &analysis.checks {
         let (answer, style) = answer(check);
         let mut figures = check.figures.iter().map(cells);
@@ -47,10 +47,20 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
         }
         // The headline has the reason that decides.
         if !rollout.message.contains(&check.message) {
-            reasons += &wrapped(&format!("{}:", check.name), style, &check.message);
+            match reasons
+                .iter_mut()
+                .find(|(.., message)| *message == check.message)
+            {
+                Some((names, ..)) => names.extend([", ", &check.name]),
+                None => reasons.push((check.name.clone(), style, &check.message)),
+            }
         }
     }
-    text + &table.render() + &reasons
+    table.fit(2, 16);
+    let reasons = reasons
+        .iter()
+        .map(|(names, style, message)| wrapped(&format!("{names}:"), *style, message));
+    text + &table.render() + &String::from_iter(reasons)
 }
 
 fn answer(check: &CheckResult) -> (&'static str, Style) {
@@ -71,8 +81,9 @@ fn cells(figure: &CheckFigure) -> [Cell; 4] {
         (Some(millis), FigureUnit::Milliseconds) => {
             format_duration(Duration::from_micros((millis * 1e3) as u64))
         }
+        (Some(bytes @ 1e6..), FigureUnit::Bytes) => format!("{:.0} MB", bytes / 1e6),
         (Some(bytes), FigureUnit::Bytes) => format!("{} B", format_count(bytes as u64)),
-        (Some(value), FigureUnit::Unspecified) => format!("{value:.2}"),
+        (Some(value), FigureUnit::Unspecified) => format!("{value:.3}"),
     };
     let is_over = figure.limit.is_some() && figure.canary > figure.limit;
     [

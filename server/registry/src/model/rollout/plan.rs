@@ -36,6 +36,10 @@ pub struct Plan {
     pub report_only: bool,
     /// The names of the checks that do not count.
     pub ignore: Vec<String>,
+    /// Selectors of the instances' counters that must not rise.
+    pub counters: Vec<String>,
+    /// Whether the service may get calls that ignore the weights.
+    pub allow_bypass: bool,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
     pub teardown_after_seconds: Option<u32>,
 }
@@ -74,6 +78,8 @@ impl Default for Plan {
             if_no_data: IfNoData::Hold,
             report_only: false,
             ignore: Vec::new(),
+            counters: Vec::new(),
+            allow_bypass: false,
             teardown_after_seconds: None,
         }
     }

@@ -238,7 +238,7 @@ fn faults(
     let by_instance = sample.instances.iter().filter_map(|(id, load)| {
         let rate = fault.rate(load);
         let excused = excused(id, rate);
-        (rate.faults > 0).then(|| ((*id).clone(), rate.faults, excused))
+        (rate.faults > 0).then(|| (id.clone(), rate.faults, excused))
     });
     Faults {
         rate,

@@ -51,6 +51,15 @@ impl Usual {
         Some(usual)
     }
 
+    pub(super) fn has_latency(self) -> bool {
+        self.latency.is_some()
+    }
+
+    /// The history has no latencies that only the instances count.
+    pub(super) fn take_latency(&mut self, first_calls: Usual) {
+        self.latency = first_calls.latency;
+    }
+
     /// The history has no client errors, so they are counted during the rollout.
     pub(super) fn count_client_errors(&mut self, interval: Summary) {
         self.calls += interval.failures.calls as f64;

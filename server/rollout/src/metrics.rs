@@ -1,0 +1,269 @@
+//! What the instances of one service count themselves, during a rollout.
+
+mod bypass;
+mod instance;
+pub(crate) mod release;
+
+use std::collections::BTreeMap;
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+
+use trimtab_load::methods::Methods;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_load::scrape::series::Selector;
+use trimtab_load::scrape::{INSTANCES_MAX, Scrape, probes};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::Table;
+use trimtab_load::window::Window;
+use trimtab_proto::metrics_endpoint;
+use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::{Canary, Rollout};
+use trimtab_registry::service::Service;
+
+use self::instance::Scraped;
+use self::release::Release;
+use crate::sample::{Interval, Sample, Source};
+use crate::step::{MINUTE, Step};
+
+/// The reports of callers count if they have this part of the calls that the instances serve.
+const REPORTED_PART_MIN: f64 = 0.25;
+
+/// Instances that have left keep their figures, up to this number of instances in all.
+const REMEMBERED_MAX: usize = 4 * INSTANCES_MAX;
+
+/// An instance to scrape now. It is not named again until its result is added.
+#[derive(Clone, Debug)]
+pub struct ScrapeTarget {
+    pub(crate) rollout: Revision,
+    /// The index of its service in the rollout.
+    pub(crate) service: usize,
+    /// The instance.
+    pub instance: Arc<Instance>,
+    /// The counters of the plan.
+    pub counters: Vec<Selector>,
+    /// Whether its last scrape was slow or large. It must not delay the others.
+    pub is_costly: bool,
+}
+
+/// Each pair has the canary first.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    instances: BTreeMap<InstanceId, Scraped>,
+    ready: [usize; 2],
+    methods: Methods,
+    last_minute: Window<[Traffic; 2]>,
+    /// The intervals of this step.
+    intervals: u32,
+}
+
+/// The calls to one release in some intervals.
+#[derive(Debug, Default)]
+struct Traffic {
+    /// By the scraped instances, in so many seconds of all of them.
+    served: Table,
+    seconds: f64,
+    /// By callers: all attempts, and those with a method.
+    reported: f64,
+    with_methods: f64,
+    /// The highest weight, from 0 to 1.
+    share: f64,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        Self {
+            instances: BTreeMap::new(),
+            ready: [0; 2],
+            methods: Methods::default(),
+            last_minute: Window::new(MINUTE),
+            intervals: 0,
+        }
+    }
+}
+
+impl Metrics {
+    pub(crate) fn begin_step(&mut self) {
+        self.intervals = 0;
+    }
+
+    /// Chooses the instances, and keeps the earlier choice as far as possible.
+    pub(crate) fn targets(
+        &mut self,
+        service: &Service,
+        rollout: &Rollout,
+        index: usize,
+    ) -> Vec<ScrapeTarget> {
+        let (mut chosen, mut targets) = (Vec::new(), Vec::new());
+        for (side, groups) in groups(&rollout.canaries[index]).into_iter().enumerate() {
+            let is_ready = |instance: &&Arc<Instance>| {
+                instance.status() == Status::Ready && groups.contains(instance.group())
+            };
+            let mut ready = Vec::from_iter(service.instances().filter(is_ready));
+            self.ready[side] = ready.len();
+            ready.retain(|instance| instance.metadata().get(metrics_endpoint::KEY).is_some());
+            ready.sort_by_key(|instance| {
+                !self
+                    .instances
+                    .get(instance.id())
+                    .is_some_and(|known| known.is_chosen)
+            });
+            chosen.extend(
+                ready
+                    .into_iter()
+                    .take(INSTANCES_MAX)
+                    .map(|instance| (side, instance)),
+            );
+        }
+        let has_room = self.instances.len() < REMEMBERED_MAX;
+        self.instances.retain(|id, known| {
+            let found = chosen.iter().find(|(_, instance)| instance.id() == id);
+            known.is_chosen = found.is_some();
+            found.map_or(has_room && known.has_figures(), |(side, _)| {
+                *side == known.side
+            })
+        });
+        let counters = Selector::parse_all(&rollout.plan.counters).unwrap_or_default();
+        for (side, instance) in chosen {
+            let known = self
+                .instances
+                .entry(instance.id().clone())
+                .or_insert_with(|| Scraped::new(side));
+            if !std::mem::replace(&mut known.is_pending, true) {
+                targets.push(ScrapeTarget {
+                    rollout: rollout.id,
+                    service: index,
+                    instance: Arc::clone(instance),
+                    counters: counters.clone(),
+                    is_costly: known.is_costly,
+                });
+            }
+        }
+        targets
+    }
+
+    pub(crate) fn add_scrape(
+        &mut self,
+        target: &ScrapeTarget,
+        at: Duration,
+        result: Result<Scrape, ScrapeError>,
+    ) {
+        if let Some(known) = self.instances.get_mut(target.instance.id()) {
+            (known.is_pending, known.is_costly) = (false, target.is_costly);
+            known.add(at, result, &mut self.methods);
+        }
+    }
+
+    /// Ends an interval. Puts the calls of the instances where callers report none. The two are
+    /// never added.
+    pub(crate) fn fill(
+        &mut self,
+        interval: &mut Interval<'_>,
+        load: &ServiceLoad,
+        canary: &Canary,
+        step: &Step,
+    ) {
+        self.intervals = self.intervals.saturating_add(1);
+        if self.instances.is_empty() {
+            return self.last_minute.clear();
+        }
+        let mut traffic = [0, 1].map(|side| {
+            Traffic::reported(
+                load,
+                groups(canary)[side],
+                [step.part(), 1.0 - step.part()][side],
+            )
+        });
+        let mut served = [Sample::default(), Sample::default()];
+        for (id, known) in &mut self.instances {
+            let of_release = &mut traffic[known.side];
+            let (calls, seconds) =
+                known.end_interval(of_release.reported / self.ready[known.side].max(1) as f64);
+            of_release.served.merge(&calls);
+            of_release.seconds += seconds;
+            served[known.side].add_served(id, &calls);
+        }
+        self.last_minute.push(traffic);
+        let (minute, mut all) = (self.traffic(0), 0.0);
+        for (side, traffic) in minute.iter().enumerate() {
+            if probes::may_be_most(&traffic.served, traffic.seconds) {
+                served[side] = Sample::default();
+            } else {
+                all += traffic.served.calls() as f64 * self.scale(side);
+            }
+        }
+        let lacks =
+            |of: fn(&Traffic) -> f64| minute.iter().map(of).sum::<f64>() < REPORTED_PART_MIN * all;
+        if lacks(|traffic| traffic.reported) {
+            interval.use_served(Source::Instances, served);
+        } else if lacks(|traffic| traffic.with_methods) {
+            interval.use_served(Source::Both, served);
+        }
+    }
+
+    /// The figures of both releases in the last minutes of this step.
+    pub(crate) fn releases(&self) -> [Release; 2] {
+        [0, 1].map(|side| {
+            Release::of(
+                self.instances
+                    .iter()
+                    .filter(|(_, known)| known.side == side),
+                self.intervals,
+            )
+        })
+    }
+
+    /// The last minute, without the calls of its first intervals.
+    fn traffic(&self, skipped: usize) -> [Traffic; 2] {
+        [0, 1].map(|side| {
+            let mut sum = Traffic::default();
+            for (index, traffic) in self.last_minute.iter().map(|pair| &pair[side]).enumerate() {
+                sum.share = sum.share.max(traffic.share);
+                if index >= skipped {
+                    sum.served.merge(&traffic.served);
+                    sum.seconds += traffic.seconds;
+                    sum.reported += traffic.reported;
+                    sum.with_methods += traffic.with_methods;
+                }
+            }
+            sum
+        })
+    }
+
+    /// How many ready instances each scraped one stands for.
+    fn scale(&self, side: usize) -> f64 {
+        let scraped = self
+            .instances
+            .values()
+            .filter(|known| known.side == side && known.is_chosen);
+        self.ready[side] as f64 / scraped.count().max(1) as f64
+    }
+}
+
+impl Traffic {
+    fn reported(load: &ServiceLoad, groups: &[GroupName], share: f64) -> Traffic {
+        let mut traffic = Traffic {
+            share,
+            ..Traffic::default()
+        };
+        for called in groups.iter().cloned().map(Some) {
+            let [by_weight, by_name] = [&load.groups, &load.by_name]
+                .map(|loads| loads.get(&called).copied().unwrap_or_default());
+            let all = by_weight.merge(by_name);
+            // Calls by rule are served too. They must not make the reports look incomplete.
+            traffic.with_methods += load
+                .tables
+                .get(&called)
+                .map_or(0.0, |table| table.calls() as f64)
+                + by_name.latencies.calls() as f64;
+            traffic.reported += (all.calls + all.fallback_calls + all.cancelled) as f64;
+        }
+        traffic
+    }
+}
+
+fn groups(canary: &Canary) -> [&[GroupName]; 2] {
+    [slice::from_ref(&canary.group), &canary.controls]
+}

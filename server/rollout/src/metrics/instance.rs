@@ -1,0 +1,156 @@
+//! The scrapes of one instance in the last minutes.
+
+use std::collections::BTreeMap;
+use std::mem;
+use std::time::Duration;
+
+use trimtab_load::methods::Methods;
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_load::scrape::names::Figure;
+use trimtab_load::table::Table;
+use trimtab_load::window::Window;
+
+use crate::step::{LONG_WINDOW, MINUTE};
+
+/// After so many lower scrapes in a row, the process is taken to have restarted. Before that, they
+/// may be from another worker, and a difference to them would be false.
+const LOWER_SCRAPES_MAX: u32 = 2;
+
+/// An instance with more lower scrapes in the window has several workers on one port.
+const DROPPED_MAX: u32 = 10;
+
+/// No instance serves more calls between two scrapes. So sums over hours do not overflow.
+const CALLS_MAX: u64 = 1 << 28;
+
+#[derive(Debug)]
+pub(super) struct Scraped {
+    /// 0 for the canary, 1 for the control.
+    pub(super) side: usize,
+    pub(super) is_chosen: bool,
+    pub(super) is_pending: bool,
+    pub(super) is_costly: bool,
+    /// Of the last scrape that failed.
+    pub(super) error: Option<ScrapeError>,
+    /// The levels need one minute more than the sums.
+    pub(super) window: Window<Entry>,
+    last: Option<(Duration, Scrape)>,
+    lower_scrapes: u32,
+    current: Entry,
+    calls: Table,
+    /// Its part of the calls that callers have reported since the last scrape that counted.
+    reported: f64,
+}
+
+/// The scrapes of one interval.
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    pub(super) answered: u32,
+    pub(super) failed: u32,
+    dropped: u32,
+    /// The time in which `calls` and the counters have grown.
+    pub(super) seconds: f64,
+    pub(super) calls: f64,
+    /// The growth of the counters, and the values of the gauges.
+    pub(super) figures: BTreeMap<Figure, f64>,
+}
+
+impl Scraped {
+    pub(super) fn new(side: usize) -> Self {
+        Self {
+            side,
+            is_chosen: true,
+            is_pending: false,
+            is_costly: false,
+            error: None,
+            window: Window::new(LONG_WINDOW + MINUTE),
+            last: None,
+            lower_scrapes: 0,
+            current: Entry::default(),
+            calls: Table::default(),
+            reported: 0.0,
+        }
+    }
+
+    pub(super) fn add(
+        &mut self,
+        at: Duration,
+        result: Result<Scrape, ScrapeError>,
+        methods: &mut Methods,
+    ) {
+        let scrape = match result {
+            Ok(scrape) => scrape,
+            Err(ScrapeError::Skipped) => {
+                self.error.get_or_insert(ScrapeError::Skipped);
+                return;
+            }
+            Err(error) => {
+                self.current.failed += 1;
+                self.error = Some(error);
+                return;
+            }
+        };
+        let entry = &mut self.current;
+        entry.answered += 1;
+        entry.figures.extend(
+            scrape
+                .figures
+                .iter()
+                .filter(|(figure, _)| !figure.is_counter()),
+        );
+        if let Some((then, earlier)) = &self.last {
+            let growth = scrape
+                .since(earlier)
+                .filter(|growth| growth.calls.rows().all(|row| row.sums.calls < CALLS_MAX));
+            if let Some(growth) = growth {
+                entry.seconds += at.saturating_sub(*then).as_secs_f64();
+                entry.calls += growth
+                    .served
+                    .map_or(self.reported, |_| growth.calls.calls() as f64);
+                for (figure, value) in growth.figures {
+                    *entry.figures.entry(figure).or_default() += value;
+                }
+                methods.count(at, &growth.calls);
+                self.calls
+                    .merge(&growth.calls.renamed(|route| methods.name(route)));
+            } else {
+                entry.dropped += 1;
+                self.lower_scrapes += 1;
+                if self.lower_scrapes <= LOWER_SCRAPES_MAX && !scrape.has_restarted(earlier) {
+                    return;
+                }
+            }
+        }
+        (self.last, self.lower_scrapes, self.reported) = (Some((at, scrape)), 0, 0.0);
+    }
+
+    /// Returns the served calls since the last interval, and the seconds that they cover.
+    pub(super) fn end_interval(&mut self, reported: f64) -> (Table, f64) {
+        self.reported += reported;
+        let served = (mem::take(&mut self.calls), self.current.seconds);
+        self.window.push(mem::take(&mut self.current));
+        if self.counts_calls() && !self.has_several_workers() {
+            served
+        } else {
+            Default::default()
+        }
+    }
+
+    pub(super) fn counts_calls(&self) -> bool {
+        self.last
+            .as_ref()
+            .is_some_and(|(_, scrape)| scrape.served.is_some())
+    }
+
+    pub(super) fn has_several_workers(&self) -> bool {
+        self.window.iter().map(|entry| entry.dropped).sum::<u32>() > DROPPED_MAX
+    }
+
+    pub(super) fn has_figures(&self) -> bool {
+        self.is_pending
+            || self
+                .window
+                .iter()
+                .any(|entry| entry.answered + entry.failed > 0)
+    }
+}

@@ -1,0 +1,177 @@
+//! Verdicts from the recorded metrics of real Spring Boot, Go, Python and Node.js services.
+//!
+//! Each file in `tests/recordings/` has one instance: a column for each series, and a row for each
+//! scrape. An empty row is a failed scrape. The name has the exporter, the rate and the fault.
+//! `cases.tsv` names canary and control, and the rule that must stop the canary. The rules cannot
+//! see the faults of the cases with `either`. The JVMs were slow because their machine was busy.
+
+use std::fs::{self, File};
+use std::io;
+use std::time::Duration;
+
+use flate2::read::GzDecoder;
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_load::history::History;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_load::scrape::parser::Parser;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::v1::{CheckAnswer, CheckResult};
+use trimtab_registry::instance::{Capacity, Metadata};
+use trimtab_registry::rollout::{IfNoData, Plan};
+use trimtab_rollout::Judge;
+
+use crate::registry::Log;
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/recordings");
+
+/// The scrapes before the bake.
+const EARLIER_STEPS: usize = 36;
+
+#[test]
+fn each_recorded_release_gets_its_verdict() {
+    let cases = fs::read_to_string(format!("{FOLDER}/cases.tsv")).unwrap();
+    let cases = Vec::from_iter(cases.lines().skip(1));
+    let wrong: Vec<String> = cases
+        .into_par_iter()
+        .filter_map(|line| {
+            let [case, required, rule, ignored, canary, control] =
+                Vec::from_iter(line.split('\t')).try_into().unwrap();
+            let mut stopping = bake([canary, control]);
+            stopping.retain(|check| {
+                matches!(check.answer(), CheckAnswer::Waits | CheckAnswer::Rejects)
+                    && check.name != ignored
+            });
+            let is_right = match required {
+                "shipped" => stopping.is_empty(),
+                "stopped" => stopping.iter().any(|check| is_of_rule(check, rule)),
+                _ => true,
+            };
+            (!is_right).then(|| {
+                format!(
+                    "{case}: {:?}",
+                    Vec::from_iter(stopping.iter().map(|check| &check.message))
+                )
+            })
+        })
+        .collect();
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn verdict_says_why_the_cpu_is_not_judged() {
+    for (recordings, reason) in [
+        (
+            ["j-spring-H-cpu-1", "j-spring-H-control-0"],
+            "the JVM still compiles",
+        ),
+        (
+            ["d-prom-M-cpu-3", "d-prom-H-control-0"],
+            "0.3 times the calls",
+        ),
+        (
+            ["f-pyworkers-M-none-20", "f-py-M-control-0"],
+            "several workers on one port",
+        ),
+    ] {
+        let cost = bake(recordings)
+            .into_iter()
+            .find(|check| check.name == "cost")
+            .unwrap();
+        assert!(
+            cost.answer() == CheckAnswer::NotJudged && cost.message.contains(reason),
+            "{cost:?}"
+        );
+    }
+}
+
+fn is_of_rule(check: &CheckResult, rule: &str) -> bool {
+    let is_over = |name: &str| {
+        check
+            .figures
+            .iter()
+            .any(|figure| figure.name.contains(name) && figure.canary > figure.limit)
+    };
+    match rule {
+        "failures" | "latency" => check.name == rule,
+        "cpu" => is_over("CPU"),
+        "outgoing failed" => is_over("failed outgoing"),
+        "counter" => is_over("orders_total"),
+        "scrape" => check.message.contains("cannot be read"),
+        name => is_over(name),
+    }
+}
+
+/// The verdict at the end of the recordings. No caller reports a call.
+fn bake(names: [&str; 2]) -> Vec<CheckResult> {
+    let recordings = names.map(|names| Vec::from_iter(names.split(' ').map(scrapes)));
+    let mut log = Log::new(&[], 0);
+    log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
+    for (group, count) in [("v1", recordings[1].len()), ("v2", recordings[0].len())] {
+        (log.instances, log.capacity) = (count, Capacity::new(300 / count as u32).unwrap());
+        log.grow("s", group);
+    }
+    let end = recordings.iter().flatten().map(Vec::len).min().unwrap();
+    log.start(Plan {
+        steps: vec![5_000],
+        bake_seconds: 5 * (end - EARLIER_STEPS) as u32,
+        // At 1 call/s, the bake would need more calls than some recordings have.
+        if_no_data: IfNoData::Continue,
+        counters: vec![r#"orders_total{result="declined"}"#.to_owned()],
+        ..Plan::default()
+    });
+    let rollout = log.rollout();
+    let mut judge = Judge::new(&rollout, &History::default());
+    for row in EARLIER_STEPS..end {
+        let at = Duration::from_secs(5 * row as u64);
+        for target in judge.scrape_targets(&log.registry, &rollout) {
+            let (group, number) = target.instance.id().as_str().split_once('-').unwrap();
+            let text = recordings[usize::from(group == "v1")][number.parse::<usize>().unwrap()]
+                .get(row)
+                .unwrap();
+            let mut parser = Parser::new(Vec::new(), target.counters.clone());
+            parser.feed(text.as_bytes()).unwrap();
+            judge.add_scrape(
+                &target,
+                at,
+                parser.finish().map_err(|_| ScrapeError::Timeout),
+            );
+        }
+        judge.add(
+            &log.registry,
+            &rollout,
+            &[ServiceLoad::default()],
+            at.as_millis() as u64,
+        );
+        let checkpoint = judge.checkpoint();
+        if checkpoint.rejection.is_some() {
+            break;
+        }
+    }
+    judge
+        .checkpoint()
+        .services
+        .remove(0)
+        .analysis
+        .unwrap()
+        .checks
+}
+
+fn scrapes(name: &str) -> Vec<String> {
+    let text = io::read_to_string(GzDecoder::new(
+        File::open(format!("{FOLDER}/{name}.tsv.gz")).unwrap(),
+    ))
+    .unwrap();
+    let mut rows = text
+        .lines()
+        .map(|line| Vec::from_iter(line.split('\t').skip(1)));
+    let series = rows.next().unwrap();
+    rows.map(|row| {
+        series
+            .iter()
+            .zip(row)
+            .filter(|(_, value)| !value.is_empty())
+            .flat_map(|(series, value)| [series, " ", value, "\n"])
+            .collect()
+    })
+    .collect()
+}

@@ -1,0 +1,160 @@
+//! Scrapes the metrics of instances, within limits on connections and bytes.
+//!
+//! There are three pools, so that endpoints that hang or are large delay only each other.
+
+mod request;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::yield_now;
+use tokio::time::{Instant, sleep_until, timeout};
+use trimtab_load::scrape::Scrape;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_load::scrape::parser::Parser;
+use trimtab_load::scrape::series::Selector;
+use trimtab_registry::instance::Instance;
+use trimtab_rollout::ScrapeTarget;
+use trimtab_tls::Credentials;
+
+pub(crate) use self::request::Endpoint;
+use self::request::{Connector, failed};
+
+/// The time limit of a scrape. It can wait as long for its turn.
+pub(crate) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A slower or larger scrape moves its instance to the pool of costly ones.
+const SLOW: Duration = Duration::from_millis(500);
+const LARGE_BYTES: usize = 1 << 20;
+
+/// Large scrapes of one pool at once. Further ones are skipped.
+const LARGE_MAX: usize = 2;
+
+/// Of each pool. It may read the bytes of one second at once.
+const BYTES_PER_SECOND: f64 = (16 << 20) as f64;
+const BURST: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct Scraper {
+    connector: Connector,
+    usual: Pool,
+    costly: Pool,
+    /// For the requests of operators.
+    requested: Pool,
+}
+
+#[derive(Debug)]
+struct Pool {
+    connections: Semaphore,
+    large: Semaphore,
+    /// When the bytes so far would be read at the highest rate.
+    due: Mutex<Instant>,
+}
+
+impl Scraper {
+    /// `allows_loopback`: the replica listens only there, so each client is on its machine.
+    pub(crate) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Arc<Scraper> {
+        // Each connection takes one of the files that the replica keeps for itself.
+        let [usual, costly, requested] = [48, 24, 20].map(Pool::new);
+        Arc::new(Scraper {
+            connector: Connector::new(credentials, allows_loopback),
+            usual,
+            costly,
+            requested,
+        })
+    }
+
+    /// Scrapes for a rollout, and updates `is_costly` of the target.
+    pub(crate) async fn for_rollout(
+        &self,
+        target: &mut ScrapeTarget,
+    ) -> Result<Scrape, ScrapeError> {
+        let pool = if target.is_costly {
+            &self.costly
+        } else {
+            &self.usual
+        };
+        let _permit = pool.turn(SCRAPE_TIMEOUT).await?;
+        let (started, mut bytes) = (Instant::now(), 0);
+        let result = timeout(
+            SCRAPE_TIMEOUT,
+            self.read(pool, &target.instance, &target.counters, &mut bytes),
+        )
+        .await;
+        target.is_costly = started.elapsed() > SLOW || bytes > LARGE_BYTES;
+        result.unwrap_or(Err(ScrapeError::Timeout))
+    }
+
+    /// Scrapes for an operator, `within` this time.
+    pub(crate) async fn on_request(
+        &self,
+        instance: &Instance,
+        counters: &[Selector],
+        within: Duration,
+    ) -> Result<Scrape, ScrapeError> {
+        let _permit = self.requested.turn(within).await?;
+        timeout(
+            within,
+            self.read(&self.requested, instance, counters, &mut 0),
+        )
+        .await
+        .unwrap_or(Err(ScrapeError::Timeout))
+    }
+
+    async fn read(
+        &self,
+        pool: &Pool,
+        instance: &Instance,
+        counters: &[Selector],
+        bytes: &mut usize,
+    ) -> Result<Scrape, ScrapeError> {
+        let endpoint = Endpoint::of(instance)?;
+        let (mut body, _connection) = self.connector.get(&endpoint).await?;
+        let (mut parser, mut large) = (Parser::new(endpoint.probes, counters.to_vec()), None);
+        while let Some(frame) = body.frame().await {
+            let data = frame.map_err(failed)?.into_data().unwrap_or_default();
+            *bytes += data.len();
+            pool.charge(data.len());
+            if *bytes > LARGE_BYTES && large.is_none() {
+                large = Some(pool.large.try_acquire().map_err(|_| ScrapeError::Skipped)?);
+            }
+            parser.feed(&data)?;
+            yield_now().await;
+        }
+        parser.finish()
+    }
+}
+
+impl Pool {
+    fn new(connections: usize) -> Pool {
+        Pool {
+            connections: Semaphore::new(connections),
+            large: Semaphore::new(LARGE_MAX),
+            due: Mutex::new(Instant::now()),
+        }
+    }
+
+    async fn turn(&self, within: Duration) -> Result<SemaphorePermit<'_>, ScrapeError> {
+        let turn = async {
+            let permit = self.connections.acquire().await.ok();
+            let due = *self.due.lock();
+            if due > Instant::now() + BURST {
+                sleep_until(due - BURST).await;
+            }
+            permit
+        };
+        timeout(within, turn)
+            .await
+            .ok()
+            .flatten()
+            .ok_or(ScrapeError::Skipped)
+    }
+
+    fn charge(&self, bytes: usize) {
+        let mut due = self.due.lock();
+        *due = Instant::now().max(*due) + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND);
+    }
+}

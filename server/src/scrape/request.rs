@@ -1,0 +1,250 @@
+//! Sends the request of one scrape.
+//!
+//! An instance can register any address. So the request is a GET without a query, no redirect is
+//! followed, and addresses that only the replica's machine reaches are refused.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+
+use http::header::{ACCEPT, CONNECTION, HOST, USER_AGENT};
+use http::{Request, StatusCode};
+use hyper::body::Incoming;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio_util::either::Either;
+use trimtab_load::scrape::error::ScrapeError;
+use trimtab_proto::metrics_endpoint;
+use trimtab_registry::instance::{Instance, Protocol};
+use trimtab_tls::connect::{ClientStream, handshake};
+use trimtab_tls::{Credentials, Expected, Identity};
+
+/// A lookup keeps its thread after the time limit of its scrape.
+const LOOKUPS_MAX: usize = 16;
+
+/// Bounds the headers, and the work between two yields.
+const BUFFER_BYTES: u32 = 64 << 10;
+
+/// The metadata service of AWS. Its IPv4 address is link-local.
+const CLOUD_METADATA: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
+
+/// Where an instance has its metrics.
+#[derive(Debug)]
+pub(crate) struct Endpoint {
+    host: String,
+    port: String,
+    path: String,
+    /// These two apply only on the registered port.
+    identity: Option<Identity>,
+    is_http2: bool,
+    /// The paths whose calls are not judged.
+    pub(super) probes: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Connector {
+    credentials: Option<Credentials>,
+    allows_loopback: bool,
+    lookups: Arc<Semaphore>,
+}
+
+impl Endpoint {
+    pub(crate) fn of(instance: &Instance) -> Result<Endpoint, ScrapeError> {
+        let metadata = instance.metadata();
+        let named = metadata
+            .get(metrics_endpoint::KEY)
+            .ok_or(ScrapeError::NoEndpoint)?;
+        let parsed =
+            metrics_endpoint::parse(named).zip(instance.address().as_str().rsplit_once(':'));
+        let ((port, path), (host, own_port)) = parsed.ok_or(ScrapeError::InvalidEndpoint)?;
+        let port = port.map_or(own_port.to_owned(), |port| port.to_string());
+        let probes = metadata
+            .get(metrics_endpoint::PROBES_KEY)
+            .into_iter()
+            .flat_map(|paths| paths.split(','));
+        Ok(Endpoint {
+            identity: instance
+                .tls_identity()
+                .filter(|_| port == own_port)
+                .map(|identity| identity.as_str().into()),
+            is_http2: port == own_port && metadata.protocol() == Some(Protocol::Http2),
+            probes: probes.chain([path]).map(str::to_owned).collect(),
+            host: host.to_owned(),
+            port,
+            path: path.to_owned(),
+        })
+    }
+
+    fn authority(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.identity.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        write!(f, "{scheme}://{}{}", self.authority(), self.path)
+    }
+}
+
+impl Connector {
+    pub(super) fn new(credentials: Option<Credentials>, allows_loopback: bool) -> Connector {
+        Connector {
+            credentials,
+            allows_loopback,
+            lookups: Arc::new(Semaphore::new(LOOKUPS_MAX)),
+        }
+    }
+
+    /// Returns the body, and the task of its connection.
+    pub(super) async fn get(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<(Incoming, JoinSet<hyper::Result<()>>), ScrapeError> {
+        let (stream, is_http2) = self.connect(endpoint).await?;
+        let (stream, mut task) = (TokioIo::new(stream), JoinSet::new());
+        let request = Request::builder()
+            .header(ACCEPT, "text/plain;version=0.0.4")
+            .header(USER_AGENT, "trimtab");
+        let response = if is_http2 {
+            let mut builder = http2::Builder::new(TokioExecutor::new());
+            let (mut sender, connection) = builder
+                .initial_stream_window_size(BUFFER_BYTES)
+                .handshake(stream)
+                .await
+                .map_err(failed)?;
+            task.spawn(connection);
+            sender
+                .send_request(
+                    request
+                        .uri(endpoint.to_string())
+                        .body(String::new())
+                        .map_err(failed)?,
+                )
+                .await
+        } else {
+            let mut builder = http1::Builder::new();
+            let (mut sender, connection) = builder
+                .max_buf_size(BUFFER_BYTES as usize)
+                .handshake(stream)
+                .await
+                .map_err(failed)?;
+            task.spawn(connection);
+            let request = request
+                .uri(&endpoint.path)
+                .header(HOST, endpoint.authority())
+                .header(CONNECTION, "close");
+            sender
+                .send_request(request.body(String::new()).map_err(failed)?)
+                .await
+        };
+        let response = response.map_err(failed)?;
+        match response.status() {
+            StatusCode::OK => Ok((response.into_body(), task)),
+            status => Err(ScrapeError::Status(status.as_u16())),
+        }
+    }
+
+    /// Also returns whether the connection is for HTTP/2.
+    async fn connect(&self, endpoint: &Endpoint) -> Result<(ClientStream, bool), ScrapeError> {
+        let addresses = self.resolve(endpoint.authority()).await?;
+        if let Some(local) = addresses
+            .iter()
+            .find(|address| !is_allowed(address.ip(), self.allows_loopback))
+        {
+            return Err(ScrapeError::LocalAddress(local.ip()));
+        }
+        let stream = TcpStream::connect(&addresses[..]).await.map_err(failed)?;
+        stream.set_nodelay(true).map_err(failed)?;
+        let Some((credentials, identity)) =
+            self.credentials.as_ref().zip(endpoint.identity.clone())
+        else {
+            return Ok((Either::Right(stream), endpoint.is_http2));
+        };
+        let mut config = credentials
+            .current()
+            .client_config(Expected::Identity(identity))
+            .map_err(failed)?;
+        config.alpn_protocols.push(b"http/1.1".to_vec());
+        let stream = handshake(stream, &endpoint.host, config)
+            .await
+            .map_err(failed)?;
+        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+        Ok((Either::Left(stream), is_http2))
+    }
+
+    async fn resolve(&self, authority: String) -> Result<Vec<SocketAddr>, ScrapeError> {
+        if let Ok(address) = authority.parse() {
+            return Ok(vec![address]);
+        }
+        let permit = Arc::clone(&self.lookups).acquire_owned().await;
+        let lookup = spawn_blocking(move || {
+            let _until_it_ends = permit;
+            authority.to_socket_addrs().map(Vec::from_iter)
+        });
+        lookup.await.map_err(failed)?.map_err(failed)
+    }
+}
+
+/// Leaves out the causes of the error, which can have bytes of the response.
+pub(super) fn failed(error: impl fmt::Display) -> ScrapeError {
+    ScrapeError::Request(error.to_string())
+}
+
+fn is_allowed(address: IpAddr, allows_loopback: bool) -> bool {
+    match address.to_canonical() {
+        address if address.is_loopback() || address.is_unspecified() => allows_loopback,
+        IpAddr::V4(address) => !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_unicast_link_local() && address != CLOUD_METADATA,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn local_addresses_are_refused() {
+        for (addresses, expected) in [
+            ("10.0.0.7 fd00::7", [true, true]),
+            ("127.0.0.9 ::1 0.0.0.0 :: ::ffff:127.0.0.1", [false, true]),
+            (
+                "169.254.169.254 ::ffff:169.254.169.254 fe80::1 fd00:ec2::254",
+                [false, false],
+            ),
+        ] {
+            for address in addresses.split(' ') {
+                assert_eq!(
+                    [false, true].map(|local| is_allowed(address.parse().unwrap(), local)),
+                    expected,
+                    "{address}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn name_is_checked_by_its_addresses() {
+        let [host, port, path] = ["localhost", "1", "/"].map(str::to_owned);
+        let endpoint = Endpoint {
+            host,
+            port,
+            path,
+            identity: None,
+            is_http2: false,
+            probes: Vec::new(),
+        };
+        let refused = Connector::new(None, false).get(&endpoint).await;
+        assert!(
+            matches!(refused, Err(ScrapeError::LocalAddress(_))),
+            "{refused:?}"
+        );
+    }
+}

@@ -1,0 +1,314 @@
+//! The registry scrapes instances: bad endpoints, TLS, and calls that go around the weights.
+
+use std::io;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tonic::Code;
+use tonic::service::Routes;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use trimtab_admin::AdminClient;
+use trimtab_admin::change::{ChangeOptions, Teardown};
+use trimtab_admin::rollout::{Plan, Start};
+use trimtab_client::{Client, Registration};
+use trimtab_proto::v1::rollouts_client::RolloutsClient;
+use trimtab_proto::v1::{
+    AlarmKind, DescribeResponse, GroupRef, InspectMetricsRequest, RolloutState,
+};
+use trimtab_tests::address::unused_address;
+use trimtab_tests::cluster::Cluster;
+use trimtab_tests::eventually::{PATIENCE, eventually};
+
+/// Registers an instance. Its endpoint behaves as the `path` says.
+async fn instance(client: &Client, service: &str, group: &str, path: &'static str) -> Registration {
+    let listener = TcpListener::bind(unused_address()).await.expect("bound");
+    let (address, started) = (
+        listener.local_addr().expect("an address").to_string(),
+        Instant::now(),
+    );
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(answer(stream, path, started));
+        }
+    });
+    client
+        .register(service, group, address)
+        .id(group)
+        .metrics(path)
+        .start()
+        .await
+        .expect("registered")
+}
+
+async fn answer(mut stream: TcpStream, path: &str, started: Instant) -> io::Result<()> {
+    let _request = stream.read(&mut [0; 1_024]).await?;
+    let status = if path == "/redirects" {
+        "302 secret\r\nlocation: /busy"
+    } else {
+        "200 OK"
+    };
+    stream
+        .write_all(format!("HTTP/1.1 {status}\r\n\r\n").as_bytes())
+        .await?;
+    // 200 calls in a second.
+    let calls = |route| {
+        format!(
+            "http_requests_total{{handler=\"{route}\",code=\"200\"}} {}\n",
+            started.elapsed().as_millis() / 5
+        )
+    };
+    let (body, times) = match path {
+        "/hangs" => return stream.read(&mut [0]).await.map(drop),
+        "/gigabyte" => ("# secret".repeat(1_000) + "\n", 125_000),
+        "/long-line" => ("secret".repeat(10_000), 1),
+        "/nan" => ("process_cpu_seconds_total NaN\n".to_owned(), 1),
+        "/busy" => (calls("/cart"), 1),
+        "/probed" => (calls("/healthz"), 1),
+        _ => ("<html>secret</html>".to_owned(), 1),
+    };
+    for _ in 0..times {
+        stream.write_all(body.as_bytes()).await?;
+    }
+    Ok(())
+}
+
+fn inspect(service: &str) -> InspectMetricsRequest {
+    InspectMetricsRequest {
+        service: service.to_owned(),
+        ..InspectMetricsRequest::default()
+    }
+}
+
+fn clients(cluster: &Cluster) -> (Client, AdminClient) {
+    (
+        Client::new(&cluster.endpoints()).expect("a client"),
+        cluster.operator().with_deadline(PATIENCE),
+    )
+}
+
+/// Starts a rollout of v2 with one step.
+async fn start(operator: &AdminClient, service: &str, basis_points: u32, allow_bypass: bool) {
+    let plan = Plan {
+        steps_basis_points: vec![basis_points],
+        step_time: Some(Duration::from_secs(1)),
+        bake: Some(Duration::from_secs(6)),
+        allow_bypass,
+        ..Plan::default()
+    };
+    let canaries = vec![GroupRef {
+        service: service.to_owned(),
+        group: "v2".to_owned(),
+    }];
+    operator
+        .start_rollout(
+            &Start {
+                canaries,
+                plan,
+                replace: false,
+            },
+            &ChangeOptions::default(),
+        )
+        .await
+        .expect("started");
+}
+
+async fn until(
+    operator: &AdminClient,
+    service: &str,
+    is_reached: impl Fn(&DescribeResponse) -> bool,
+) -> DescribeResponse {
+    eventually(
+        service,
+        async || operator.describe(service).await.expect("described"),
+        is_reached,
+    )
+    .await
+}
+
+fn is_in(state: RolloutState) -> impl Fn(&DescribeResponse) -> bool {
+    move |status| {
+        status
+            .rollout
+            .as_ref()
+            .is_some_and(|rollout| rollout.state() == state)
+    }
+}
+
+/// The warnings or the refusal of a dry run.
+async fn tear_down(
+    operator: &AdminClient,
+    service: &str,
+    group: &str,
+    force: bool,
+) -> Result<String, String> {
+    let teardown = Teardown {
+        service: service.to_owned(),
+        group: group.to_owned(),
+        quiet: None,
+        end_streams_after: None,
+        expected_route_revision: None,
+    };
+    let options = ChangeOptions {
+        dry_run: true,
+        force,
+        ..ChangeOptions::default()
+    };
+    let answer = operator.teardown(&teardown, &options).await;
+    answer
+        .map(|done| done.warnings.join("\n"))
+        .map_err(|error| error.to_string())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_endpoint_is_named_without_its_body() {
+    let cluster = Cluster::start(1).await;
+    let (client, operator) = clients(&cluster);
+    let check = async |(path, reasons): (&'static str, &[&str])| {
+        let _instance = instance(&client, &path[1..], "v1", path).await;
+        let error = operator
+            .inspect_metrics(&inspect(&path[1..]))
+            .await
+            .expect_err(path)
+            .to_string();
+        assert!(
+            reasons.iter().any(|reason| error.contains(reason)) && !error.contains("secret"),
+            "{error}"
+        );
+    };
+    let cases: [(_, &[_]); 6] = [
+        ("/hangs", &["did not end in time"]),
+        // The speed of the machine decides which limit comes first.
+        ("/gigabyte", &["more than 16 MiB", "did not end in time"]),
+        ("/long-line", &["more than 16 KiB"]),
+        ("/redirects", &["status 302"]),
+        ("/nan", &["process_cpu_seconds_total is NaN"]),
+        ("/page", &["no known metric"]),
+    ];
+    join_all(cases.map(check)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
+    let mut cluster = Cluster::start(3).await;
+    let (client, operator) = clients(&cluster);
+    let mut instances = Vec::new();
+    for (service, path) in [("stuck", "/hangs"), ("sound", "/busy")] {
+        instances.push(instance(&client, service, "v1", "/busy").await);
+        instances.push(instance(&client, service, "v2", path).await);
+        start(&operator, service, 5_000, false).await;
+    }
+    cluster.stop(cluster.leader().await).await;
+    until(&operator, "sound", is_in(RolloutState::Done)).await;
+    let held = until(&operator, "stuck", is_in(RolloutState::Held))
+        .await
+        .rollout
+        .expect("a rollout");
+    assert!(
+        held.message
+            .contains("instance v2 cannot be read: its response did not end"),
+        "{held:?}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
+    let cluster = Cluster::start(1).await;
+    let (client, operator) = clients(&cluster);
+    let mut instances = Vec::new();
+    for (service, allow_bypass) in [("allowed", true), ("catalog", false)] {
+        for (group, path) in [
+            ("v1", "/busy"),
+            ("v2", "/busy"),
+            ("idle", "/probed"),
+            ("unknown", "/page"),
+        ] {
+            instances.push(instance(&client, service, group, path).await);
+        }
+        start(&operator, service, 5_000, allow_bypass).await;
+    }
+    let alarm = |status: &DescribeResponse| {
+        status
+            .alarms
+            .iter()
+            .find(|alarm| alarm.kind() == AlarmKind::WeightsBypassed)
+            .cloned()
+    };
+    let raised = alarm(&until(&operator, "catalog", |status| alarm(status).is_some()).await)
+        .expect("an alarm");
+    assert!(
+        raised.group == "v1" && raised.message.contains("/cart"),
+        "{raised:?}"
+    );
+    assert_eq!(
+        alarm(&until(&operator, "allowed", is_in(RolloutState::Done)).await),
+        None
+    );
+
+    let refusal = tear_down(&operator, "catalog", "v1", false)
+        .await
+        .expect_err("in use");
+    assert!(refusal.contains("by its own metrics: /cart"), "{refusal}");
+    for (service, group, force) in [
+        ("catalog", "v1", true),
+        ("allowed", "v1", false),
+        ("catalog", "idle", false),
+        ("catalog", "unknown", false),
+    ] {
+        let warnings = tear_down(&operator, service, group, force)
+            .await
+            .expect(group);
+        assert_eq!(
+            warnings.contains("no known metric"),
+            group == "unknown",
+            "{warnings}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_with_tls_is_scraped_only_for_its_deployer() {
+    let cluster = Cluster::start_secure(1).await;
+    let client = Client::builder()
+        .tls_dir(cluster.certificates().of("service/catalog"))
+        .build(&cluster.endpoints())
+        .expect("a client");
+    let listener = TcpListener::bind(unused_address()).await.expect("bound");
+    let address = listener.local_addr().expect("an address").to_string();
+    let metrics = Routes::default()
+        .into_axum_router()
+        .fallback(async || "process_open_fds 17\n");
+    tokio::spawn(Server::builder().serve_with_incoming(
+        Routes::from(metrics),
+        client.incoming(TcpIncoming::from(listener)),
+    ));
+    let _instance = client
+        .register("catalog", "v1", address)
+        .tls(true)
+        .metrics("/metrics")
+        .start()
+        .await
+        .expect("registered");
+
+    let ask = async |role| {
+        RolloutsClient::new(cluster.channel_as(1, role))
+            .inspect_metrics(inspect("catalog"))
+            .await
+    };
+    assert_eq!(
+        ask("deployer/cart").await.expect_err("refused").code(),
+        Code::PermissionDenied
+    );
+    let found = ask("deployer/catalog").await.expect("scraped").into_inner();
+    let figures = found
+        .figures
+        .iter()
+        .filter(|figure| figure.advice.is_empty());
+    assert_eq!(
+        Vec::from_iter(figures.map(|figure| (&*figure.name, &*figure.found))),
+        [("open files", "17")]
+    );
+    assert!(found.endpoint.starts_with("https://"));
+}
