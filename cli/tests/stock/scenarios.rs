@@ -1,5 +1,6 @@
 //! The list of all scenarios.
 
+mod by_metrics;
 mod by_name;
 mod conformance;
 mod edge_hosts;
@@ -53,6 +54,10 @@ pub(crate) const ALONE: &[Scenario] = &[
     Scenario {
         name: "verdicts_with_the_crate",
         play: verdicts::with_the_crate,
+    },
+    Scenario {
+        name: "verdicts_by_metrics",
+        play: by_metrics::play,
     },
 ];
 

@@ -87,6 +87,18 @@ pub(crate) fn impatient(ground: &Ground<'_>, target: &str, given_up: &Calls) -> 
     start(ground, "impatient", python, given_up)
 }
 
+/// Starts a Python caller of the services of `shop.go`.
+pub(crate) fn shopper(ground: &Ground<'_>, services: &[&str]) -> Process {
+    let mut python = command(&ground.installs.python);
+    python
+        .arg(concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/tests/stock/callers/shopper.py"
+        ))
+        .args(services);
+    start(ground, "shopper", python, &Calls::default())
+}
+
 fn start(ground: &Ground<'_>, name: &str, mut program: Command, calls: &Calls) -> Process {
     program.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &[]));
     let calls = calls.clone();
