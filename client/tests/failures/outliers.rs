@@ -159,9 +159,20 @@ async fn recovered_instance_gets_calls_again() {
     };
     set(&cluster, brief).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
-    let catalog = plain(&client).await;
+    let balancer = client.service("catalog").await.unwrap();
+    let catalog = CatalogClient::new(balancer.clone());
     instances[0].fail(Fault::Errs(Code::Unavailable));
-    until_left_out(&catalog, &instances[0]).await;
+    // The ejection is too short to be seen in the calls of a slow machine.
+    let ejection = async {
+        while !balancer.explain().groups[0]
+            .instances
+            .iter()
+            .any(|instance| instance.ejected)
+        {
+            let _ = get(&catalog, 1).await;
+        }
+    };
+    timeout(PATIENCE, ejection).await.expect("an ejection");
     instances[0].heal();
     let (before, begun) = (instances[0].calls(), Instant::now());
     while instances[0].calls() == before {
