@@ -25,7 +25,7 @@ const ROUNDING: f64 = 1e-9;
 /// The sums of one scrape, or their growth since an earlier one.
 #[derive(Clone, Debug, Default)]
 pub struct Scrape {
-    /// The series of `calls`. `None`: the instance has no known one.
+    /// The series of most `calls`. `None`: the instance has no known one.
     pub served: Option<&'static Served>,
     /// The calls that it has served, by route, without probes.
     pub calls: Table,
@@ -33,6 +33,8 @@ pub struct Scrape {
     pub figures: BTreeMap<Figure, f64>,
     /// Whether some routes count as "other", because there were too many.
     has_overflow: bool,
+    /// Whether some latencies are sums over all statuses.
+    has_mixed_latency: bool,
 }
 
 impl Scrape {
@@ -77,10 +79,7 @@ impl Scrape {
             return None;
         }
         calls.subtract(&old);
-        if self
-            .served
-            .is_some_and(|served| !served.has_latency_by_status())
-        {
+        if self.has_mixed_latency {
             calls = with_mean_of_all(&calls);
         }
         Some(Scrape {
@@ -88,6 +87,17 @@ impl Scrape {
             figures,
             ..*self
         })
+    }
+
+    /// Joins the calls of two protocols.
+    fn join(mut self, other: Scrape) -> Scrape {
+        if other.calls.calls() > self.calls.calls() {
+            self.served = other.served;
+        }
+        self.calls.merge(&other.calls);
+        self.has_overflow |= other.has_overflow;
+        self.has_mixed_latency |= other.has_mixed_latency;
+        self
     }
 
     /// Counts a route as "other" if the other scrape may have done so.

@@ -143,3 +143,15 @@ fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
         );
     }
 }
+
+#[test]
+fn calls_of_both_protocols_count_also_with_unusual_statuses() {
+    let text = r#"
+        http_requests_total{handler="/health/records",code="200"} 1
+        http_requests_total{handler="/health/records",code="error"} 2
+        grpc_server_handled_total{grpc_service="a.B",grpc_method="C",grpc_code="0"} 4
+        grpc_server_handled_total{grpc_service="a.B",grpc_method="C",grpc_code="13"} 8"#;
+    let statuses = parse(text).unwrap().calls.statuses(|_| true);
+    let found = Vec::from_iter(statuses.iter().map(|entry| (entry.calls, entry.is_failure)));
+    assert_eq!(found, [(8, true), (2, true), (4, false), (1, false)]);
+}

@@ -219,7 +219,7 @@ impl Analysis {
         Context {
             plan,
             source: calls.source,
-            metrics: self.metrics.releases(),
+            metrics: self.metrics.releases(&moment.step),
             left_out: self.sticky_users[0].leave_out(&mut calls.canary),
             step: moment.step,
             canary,

@@ -54,8 +54,11 @@ impl Standing {
 }
 
 impl Waited {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// A subject that has made the step wait, and is not among these figures.
+    pub(crate) fn missing(&self, figures: &[Compared]) -> Option<&String> {
+        self.0
+            .iter()
+            .find(|subject| figures.iter().all(|compared| compared.subject != **subject))
     }
 
     /// Judges the figures `in_all` and `by_method`. Returns the answer, unless all are within their

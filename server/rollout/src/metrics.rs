@@ -28,8 +28,10 @@ use self::release::Release;
 use crate::sample::{Interval, Sample, Source};
 use crate::step::{MINUTE, Step};
 
-/// The reports of callers count if they have this part of the calls that the instances serve.
+/// Callers see more than servers. So their reports count if they have this part of the served
+/// calls, or so many calls in an interval. That is enough for the proof of a default bake.
 const REPORTED_PART_MIN: f64 = 0.25;
+const REPORTED_CALLS_MIN: f64 = 10.0;
 
 /// Instances that have left keep their figures, up to this number of instances in all.
 const REMEMBERED_MAX: usize = 4 * INSTANCES_MAX;
@@ -186,6 +188,15 @@ impl Metrics {
             served[known.side].add_served(id, &calls);
         }
         self.last_minute.push(traffic);
+        // A new canary may have no series of calls before its first call.
+        let has = |side, is_usable: fn(&Scraped) -> bool| {
+            self.instances
+                .values()
+                .any(|known| known.side == side && is_usable(known))
+        };
+        if !has(0, Scraped::has_answered) || !has(1, Scraped::counts_calls) {
+            return;
+        }
         let (minute, mut all) = (self.traffic(0), 0.0);
         for (side, traffic) in minute.iter().enumerate() {
             if probes::may_be_most(&traffic.served, traffic.seconds) {
@@ -194,8 +205,9 @@ impl Metrics {
                 all += traffic.served.calls() as f64 * self.scale(side);
             }
         }
-        let lacks =
-            |of: fn(&Traffic) -> f64| minute.iter().map(of).sum::<f64>() < REPORTED_PART_MIN * all;
+        let enough = (REPORTED_PART_MIN * all)
+            .min(REPORTED_CALLS_MIN * self.last_minute.iter().len() as f64);
+        let lacks = |of: fn(&Traffic) -> f64| minute.iter().map(of).sum::<f64>() < enough;
         if lacks(|traffic| traffic.reported) {
             interval.use_served(Source::Instances, served);
         } else if lacks(|traffic| traffic.with_methods) {
@@ -204,13 +216,13 @@ impl Metrics {
     }
 
     /// The figures of both releases in the last minutes of this step.
-    pub(crate) fn releases(&self) -> [Release; 2] {
+    pub(crate) fn releases(&self, step: &Step) -> [Release; 2] {
         [0, 1].map(|side| {
             Release::of(
                 self.instances
                     .iter()
                     .filter(|(_, known)| known.side == side),
-                self.intervals,
+                self.intervals.min(step.intervals),
             )
         })
     }

@@ -11,11 +11,13 @@ use http::header::{ACCEPT, CONNECTION, HOST, USER_AGENT};
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::rt::Executor;
+use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio_util::either::Either;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_proto::metrics_endpoint;
 use trimtab_registry::instance::{Instance, Protocol};
@@ -49,6 +51,17 @@ pub(super) struct Connector {
     credentials: Option<Credentials>,
     allows_loopback: bool,
     lookups: Arc<Semaphore>,
+}
+
+/// The tasks of one connection. That of HTTP/2 would otherwise wait for an endpoint that never
+/// reads.
+#[derive(Clone, Debug, Default)]
+struct Tasks(CancellationToken);
+
+impl<F: Future<Output: Send> + Send + 'static> Executor<F> for Tasks {
+    fn execute(&self, task: F) {
+        tokio::spawn(self.0.clone().run_until_cancelled_owned(task));
+    }
 }
 
 impl Endpoint {
@@ -103,24 +116,25 @@ impl Connector {
         }
     }
 
-    /// Returns the body, and the task of its connection.
+    /// Returns the body, and a guard that closes its connection.
     pub(super) async fn get(
         &self,
         endpoint: &Endpoint,
-    ) -> Result<(Incoming, JoinSet<hyper::Result<()>>), ScrapeError> {
+    ) -> Result<(Incoming, DropGuard), ScrapeError> {
         let (stream, is_http2) = self.connect(endpoint).await?;
-        let (stream, mut task) = (TokioIo::new(stream), JoinSet::new());
+        let (stream, tasks) = (TokioIo::new(stream), Tasks::default());
+        let guard = tasks.0.clone().drop_guard();
         let request = Request::builder()
             .header(ACCEPT, "text/plain;version=0.0.4")
             .header(USER_AGENT, "trimtab");
         let response = if is_http2 {
-            let mut builder = http2::Builder::new(TokioExecutor::new());
+            let mut builder = http2::Builder::new(tasks.clone());
             let (mut sender, connection) = builder
                 .initial_stream_window_size(BUFFER_BYTES)
                 .handshake(stream)
                 .await
                 .map_err(failed)?;
-            task.spawn(connection);
+            tasks.execute(connection);
             sender
                 .send_request(
                     request
@@ -136,7 +150,7 @@ impl Connector {
                 .handshake(stream)
                 .await
                 .map_err(failed)?;
-            task.spawn(connection);
+            tasks.execute(connection);
             let request = request
                 .uri(&endpoint.path)
                 .header(HOST, endpoint.authority())
@@ -147,7 +161,7 @@ impl Connector {
         };
         let response = response.map_err(failed)?;
         match response.status() {
-            StatusCode::OK => Ok((response.into_body(), task)),
+            StatusCode::OK => Ok((response.into_body(), guard)),
             status => Err(ScrapeError::Status(status.as_u16())),
         }
     }

@@ -25,7 +25,7 @@ fn run(input: &[u8]) -> Option<()> {
         (&whole.calls, &whole.figures),
         (&parts.calls, &parts.figures)
     );
-    assert!(whole.calls.methods().len() <= ROUTES_MAX + 1);
+    assert!(whole.calls.methods().len() <= 2 * ROUTES_MAX + 1);
     assert!(whole.figures.values().all(|value| value.is_finite()));
     assert_eq!(
         whole.since(&parts).expect("no counter falls").calls.calls(),

@@ -46,7 +46,8 @@ pub enum Peer {
     Sql,
 }
 
-/// Only the first row with calls counts, because an instance can count a call in several.
+/// Of each protocol, only the first row with calls counts, because an instance can count a call in
+/// several.
 #[rustfmt::skip]
 pub(super) static SERVED: [Served; 8] = [
     // Spring Boot
@@ -114,6 +115,10 @@ const fn served(count: &'static str, seconds: &'static str) -> Served {
 }
 
 impl Served {
+    pub(super) fn is_grpc(&self) -> bool {
+        self.count.contains("rpc_")
+    }
+
     /// Whether both series belong to one histogram, and so have the same labels.
     pub(super) fn has_latency_by_status(&self) -> bool {
         self.count.ends_with("_count")

@@ -8,7 +8,9 @@ use std::mem;
 use trimtab_proto::calls::{Outcome, Status, method};
 
 use super::error::ScrapeError;
-use super::names::{FIGURES, Figure, GRPC_METHOD, HTTP_METHOD, Peer, ROUTE, SERVED, STATUS};
+use super::names::{
+    FIGURES, Figure, GRPC_METHOD, HTTP_METHOD, Peer, ROUTE, SERVED, STATUS, Served,
+};
 use super::series::{Labels, Selector, split_name};
 use super::{Scrape, probes};
 use crate::table::{Row, Sums};
@@ -16,7 +18,8 @@ use crate::table::{Row, Sums};
 const BYTES_MAX: usize = 16 << 20;
 const LINE_BYTES_MAX: usize = 16 << 10;
 
-/// Routes that begin with a 404 get only half of these, because scanners make them.
+/// Of each protocol. Routes that begin with a 404 get only half of these, because scanners make
+/// them.
 pub const ROUTES_MAX: usize = 100;
 
 /// No real counter is larger, and no sum of such values is infinite.
@@ -77,7 +80,11 @@ impl Parser {
         let line = mem::take(&mut self.line);
         self.read_line(&line)?;
         let rows = self.served.into_values().filter(|row| row.served.is_some());
-        let served = rows.min_by_key(|row| row.calls.calls() == 0);
+        let (grpc, http): (Vec<_>, _) =
+            rows.partition(|row| row.served.is_some_and(Served::is_grpc));
+        let first =
+            [http, grpc].map(|rows| rows.into_iter().min_by_key(|row| row.calls.calls() == 0));
+        let served = first.into_iter().flatten().reduce(Scrape::join);
         if served.is_none() && self.figures.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
@@ -152,14 +159,25 @@ impl Parser {
 
     fn add_served(&mut self, index: usize, is_count: bool, labels: &Labels<'_>, value: f64) {
         let (series, scrape) = (&SERVED[index], self.served.entry(index).or_default());
-        let status = match status(labels) {
+        let known = status(labels);
+        let status = match known {
             Some(status) => status,
-            None if labels.first(&["error_type"]).is_some() => Status::ERROR,
+            None if labels
+                .first(STATUS)
+                .or(labels.first(&["error_type"]))
+                .is_some() =>
+            {
+                Status::ERROR
+            }
             // Without statuses, each call would look like a success.
             None if is_count || series.has_latency_by_status() => return,
             None => Status::OK,
         };
-        scrape.served = scrape.served.or(is_count.then_some(series));
+        // A series without any known status may use the label for something else.
+        scrape.served = scrape
+            .served
+            .or(known.filter(|_| is_count).and(Some(series)));
+        scrape.has_mixed_latency = !series.has_latency_by_status();
         let Some(mut route) = (value > 0.0).then(|| route(labels, &self.probes)).flatten() else {
             return;
         };
@@ -194,7 +212,11 @@ impl Parser {
 }
 
 fn status(labels: &Labels<'_>) -> Option<Status> {
-    Status::from_label(labels.first(STATUS)?)
+    let label = labels.first(STATUS)?;
+    let number = labels.first(GRPC_METHOD).and(label.parse().ok());
+    number
+        .map(Status::grpc)
+        .or_else(|| Status::from_label(label))
 }
 
 /// The name of the method. `None` for a probe.

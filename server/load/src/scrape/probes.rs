@@ -7,18 +7,19 @@ use trimtab_proto::calls::method::OTHER;
 use crate::rate::clearly_exceeds;
 use crate::table::{Sums, Table};
 
-const PATHS: [&str; 9] = [
+const PATHS: [&str; 10] = [
     "/metrics",
     "/health",
     "/healthz",
     "/ready",
     "/readyz",
-    "/live",
+    "/health/live",
+    "/health/ready",
     "/livez",
     "/ping",
     "/actuator",
 ];
-const PREFIXES: [&str; 3] = ["/actuator/", "/health/", "/grpc.health."];
+const PREFIXES: [&str; 2] = ["/actuator/", "/grpc.health."];
 
 /// The probes that one instance gets in a second: on routes that may hide them, and on the others.
 const UNNAMED_PER_SECOND: f64 = 2.0;

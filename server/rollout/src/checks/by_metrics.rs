@@ -41,16 +41,32 @@ impl Check for ByMetrics {
         let is_due = step.needs_proof
             && context.clock.counted >= step.intervals
             && context.metrics[0].intervals >= step.intervals.min(LONG_WINDOW);
-        if let Some((answer, message)) = obstacle(context, is_due) {
-            // A canary must not pass because its figures have vanished.
-            let answer = if is_due && !self.waited.is_empty() {
-                Answer::Waits
-            } else {
-                answer
-            };
-            return Assessment::new((answer, message), Vec::new());
+        let [canary, control] = &context.metrics;
+        if let Some(message) = canary.silence(control).filter(|_| is_due) {
+            return Assessment::new((Answer::Waits, message), Vec::new());
         }
-        let (compared, otherwise) = (self.compare)(context);
+        let (compared, mut otherwise) = match obstacle(context, is_due) {
+            Some(message) => (Vec::new(), (Answer::NotJudged, message)),
+            None => (self.compare)(context),
+        };
+        if let Some(subject) = self.waited.missing(&compared).filter(|_| is_due) {
+            let message = format!(
+                "the {subject} of {} was beyond its limit, and cannot be compared now ({})",
+                context.name(),
+                otherwise.1
+            );
+            otherwise = (Answer::Waits, message);
+        } else if let (Answer::Passed, Some(problem)) = (
+            otherwise.0,
+            canary.problem.as_ref().or(control.problem.as_ref()),
+        ) {
+            let start = if otherwise.1.is_empty() {
+                "the"
+            } else {
+                ". The"
+            };
+            otherwise.1 += &format!("{start} metrics of {problem}");
+        }
         let (answer, figures) = self.waited.judge(context, compared, Vec::new());
         Assessment::new(
             answer
@@ -65,37 +81,26 @@ impl Check for ByMetrics {
     }
 }
 
-fn obstacle(context: &Context<'_>, is_due: bool) -> Option<(Answer, String)> {
+fn obstacle(context: &Context<'_>, is_due: bool) -> Option<String> {
     let [canary, control] = &context.metrics;
-    let message = match (
-        canary.instances,
-        control.instances,
-        canary.problem.as_ref().or(control.problem.as_ref()),
-    ) {
+    let problem = context
+        .metrics
+        .iter()
+        .find_map(|release| release.problem.as_ref().filter(|_| release.is_unusable));
+    Some(match (canary.instances, control.instances, problem) {
         (0, 0, _) => "give the instances --metrics".to_owned(),
         (0, ..) => format!("give the instances of {} --metrics", context.canary.group),
-        (_, 0, None) => format!(
+        (.., Some(problem)) => format!("the metrics of {problem}"),
+        (_, 0, _) => format!(
             "the instances of {} have no --metrics",
             context.canary.control_names()
         ),
-        (.., Some(problem)) => {
-            let waits = is_due && canary.is_silent && control.instances > 0 && !control.is_silent;
-            return Some((
-                if waits {
-                    Answer::Waits
-                } else {
-                    Answer::NotJudged
-                },
-                format!("the metrics of {problem}"),
-            ));
-        }
         _ if !is_due => "it decides at the end of the bake".to_owned(),
         _ if canary.calls.min(control.calls) < CALLS_MIN => {
             format!("each release needs {CALLS_MIN} calls between its scrapes")
         }
         _ => return None,
-    };
-    Some((Answer::NotJudged, message))
+    })
 }
 
 /// Compares how much each release `counts` for each of its `calls`.

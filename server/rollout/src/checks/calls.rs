@@ -6,7 +6,7 @@ use trimtab_proto::v1::FigureUnit;
 use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
 
 use crate::check::{Answer, Assessment, Check, Context, Start, figure, ready};
-use crate::sample::Interval;
+use crate::sample::{Interval, Source};
 use crate::step::{MINUTE, Step, interval_seconds, intervals_of};
 
 /// A step needs so many calls to the canary, or more time.
@@ -51,6 +51,7 @@ impl Check for Calls {
     fn assess(&mut self, context: &Context<'_>) -> Assessment {
         let answer = not_ready(context)
             .or_else(|| self.missed_share(context))
+            .or_else(|| unreadable(context))
             .or_else(|| silence(context))
             .or_else(|| too_few(context));
         let [canary, control] = context.calls.map(|calls| Some(calls as f64));
@@ -100,6 +101,17 @@ fn not_ready(context: &Context<'_>) -> Option<(Answer, String)> {
     })
 }
 
+/// Without reports of callers, only its scrapes show that an instance hangs.
+fn unreadable(context: &Context<'_>) -> Option<(Answer, String)> {
+    let [canary, control] = &context.metrics;
+    Some((
+        Answer::Waits,
+        canary
+            .silence(control)
+            .filter(|_| context.source == Source::Instances)?,
+    ))
+}
+
 fn silence(context: &Context<'_>) -> Option<(Answer, String)> {
     let (clock, service) = (&context.clock, &context.canary.service);
     if clock.silent == 0 {
@@ -121,7 +133,7 @@ fn silence(context: &Context<'_>) -> Option<(Answer, String)> {
     let message = format!(
         "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
          either, start the rollout again with --replace --if-no-data continue",
-        context.metrics[1].advice_for_calls()
+        context.metrics[0].advice_for_calls(&context.metrics[1])
     );
     let is_lasting = clock.silent > context.step.quiet_intervals;
     Some((

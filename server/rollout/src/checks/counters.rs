@@ -22,6 +22,12 @@ fn compare(context: &Context<'_>) -> (Vec<Compared>, (Answer, String)) {
                     format!("neither release has the counter {name}"),
                 )
             }
+            [None, Some(1.0..)] => {
+                answer = (
+                    Answer::NotJudged,
+                    format!("only the control has the counter {name}"),
+                )
+            }
             // Many exporters create a series when it first counts.
             counts => {
                 let counts = counts.map(Option::unwrap_or_default);

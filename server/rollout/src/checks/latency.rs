@@ -8,6 +8,7 @@ use std::time::Duration;
 use prost::Message;
 use trimtab_load::load::Load;
 use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::scrape::names::Figure;
 use trimtab_load::table::Method;
 use trimtab_load::window::Window;
 use trimtab_proto::calls::{Outcome, method};
@@ -51,6 +52,8 @@ struct Latency {
     means: MethodMeans,
     /// The mean number of calls in flight in each interval.
     open: Window<[f64; 2]>,
+    /// It is added to each limit, in milliseconds.
+    cold_ms: f64,
     waited: Waited,
 }
 
@@ -63,6 +66,7 @@ pub(super) fn start(start: &Start<'_>) -> Box<dyn Check> {
             |sums| sums.micros as f64 / 1e3,
         ),
         open: Window::new(sign_test::INTERVALS_MIN as u32),
+        cold_ms: 0.0,
         waited: start.decode(),
     })
 }
@@ -89,6 +93,7 @@ impl Check for Latency {
     }
 
     fn assess(&mut self, context: &Context<'_>) -> Assessment {
+        self.cold_ms = cold_ms(context).unwrap_or(0.0);
         let factor = context.step.latency_limit;
         let wider = factor.map(|factor| factor * TAIL_FACTOR);
         let sum: Pair = [0, 1].map(|side| self.window.iter().map(|pair| &pair[side]).sum());
@@ -116,14 +121,24 @@ impl Check for Latency {
             self.waited
                 .judge(context, in_all.into_iter().flatten().collect(), by_method);
         let answer = answer.unwrap_or_else(|| {
+            let is_untimed = sum[0].successes() > 0 && methods.is_empty();
             let reason = if factor.is_none() {
                 "this step has no limit"
+            } else if self.cold_ms > 0.0
+                && figures
+                    .iter()
+                    .any(|figure| figure.canary() > figure.limit() - self.cold_ms)
+            {
+                "the canary is slower, but its JVM still compiles. Its extra CPU time explains that"
             } else if self.means.has_enough(&methods) {
                 let rare = named.filter(|name| !self.means.has_enough(&[name]));
                 return (Answer::Passed, not_judged(rare.map(AsRef::as_ref)));
-            } else if sum[0].successes() > 0 && methods.is_empty() {
+            } else if is_untimed && context.source != Source::Callers {
+                "no latency was found: see `trimtab rollout metrics`"
+            } else if is_untimed {
                 "these callers report no latencies. An estimate from the calls in flight misses \
-                 small slowdowns, and open streams can hide any. Instances with --metrics can report them"
+                 small slowdowns, and open streams can hide any. Instances with --metrics can \
+                 report them"
             } else {
                 "a comparison needs 10 intervals in which both releases had a successful call"
             };
@@ -138,12 +153,22 @@ impl Check for Latency {
 }
 
 impl Latency {
+    fn limit(&self, control: f64, factor: Option<f64>) -> Option<f64> {
+        Some((control * factor?).max(control + MARGIN_MS) + self.cold_ms)
+    }
+
     fn mean(&self, name: &str, methods: &[&Method], factor: Option<f64>) -> Option<Compared> {
         let is_beyond = |[canary, control]: [f64; 2]| {
-            limit(control, factor).is_some_and(|limit| canary > limit)
+            self.limit(control, factor)
+                .is_some_and(|limit| canary > limit)
         };
         let (means, standing) = self.means.compare(methods, is_beyond)?;
-        Some(in_millis(name, means, limit(means[1], factor), standing))
+        Some(in_millis(
+            name,
+            means,
+            self.limit(means[1], factor),
+            standing,
+        ))
     }
 
     /// Histograms have neither methods nor sets. So the extra calls of the control are taken for
@@ -161,7 +186,7 @@ impl Latency {
                 .latencies
                 .quantile(fastest + share * (1.0 - fastest))?,
         );
-        let limit = limit(usual, factor);
+        let limit = self.limit(usual, factor);
         let slowest = limit.map_or(0.0, |limit| self.extra_part(0, limit));
         let own = millis(canary.latencies.quantile(share * (1.0 - slowest))?);
         let standing = limit
@@ -255,8 +280,14 @@ fn estimated_mean([canary, control]: &Pair, factor: Option<f64>) -> Option<Compa
     Some(in_millis("estimated mean", means, limit, standing))
 }
 
-fn limit(control: f64, factor: Option<f64>) -> Option<f64> {
-    Some((control * factor?).max(control + MARGIN_MS))
+/// The extra CPU time for each call of a JVM that still compiles. It cannot explain a longer delay.
+fn cold_ms(context: &Context<'_>) -> Option<f64> {
+    let [canary, control] = context.metrics.each_ref().map(|release| {
+        Some(1e3 * release.counters.get(&Figure::Cpu)? / release.calls).filter(|ms| ms.is_finite())
+    });
+    context.metrics[0]
+        .is_compiling()
+        .then_some((canary? - control?).max(0.0))
 }
 
 fn millis(time: Duration) -> f64 {

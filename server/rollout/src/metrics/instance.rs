@@ -20,6 +20,9 @@ const LOWER_SCRAPES_MAX: u32 = 2;
 /// An instance with more lower scrapes in the window has several workers on one port.
 const DROPPED_MAX: u32 = 10;
 
+/// An instance is unreadable after so many failed scrapes in a row.
+const FAILED_MIN: u32 = 3;
+
 /// No instance serves more calls between two scrapes. So sums over hours do not overflow.
 const CALLS_MAX: u64 = 1 << 28;
 
@@ -36,6 +39,7 @@ pub(super) struct Scraped {
     pub(super) window: Window<Entry>,
     last: Option<(Duration, Scrape)>,
     lower_scrapes: u32,
+    failed_in_a_row: u32,
     current: Entry,
     calls: Table,
     /// Its part of the calls that callers have reported since the last scrape that counted.
@@ -66,6 +70,7 @@ impl Scraped {
             window: Window::new(LONG_WINDOW + MINUTE),
             last: None,
             lower_scrapes: 0,
+            failed_in_a_row: 0,
             current: Entry::default(),
             calls: Table::default(),
             reported: 0.0,
@@ -86,10 +91,12 @@ impl Scraped {
             }
             Err(error) => {
                 self.current.failed += 1;
+                self.failed_in_a_row = self.failed_in_a_row.saturating_add(1);
                 self.error = Some(error);
                 return;
             }
         };
+        self.failed_in_a_row = 0;
         let entry = &mut self.current;
         entry.answered += 1;
         entry.figures.extend(
@@ -134,6 +141,14 @@ impl Scraped {
         } else {
             Default::default()
         }
+    }
+
+    pub(super) fn has_answered(&self) -> bool {
+        self.last.is_some()
+    }
+
+    pub(super) fn is_unreadable(&self) -> bool {
+        self.is_chosen && self.failed_in_a_row >= FAILED_MIN
     }
 
     pub(super) fn counts_calls(&self) -> bool {

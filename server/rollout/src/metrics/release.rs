@@ -18,10 +18,12 @@ pub(crate) struct Release {
     pub(crate) intervals: u32,
     /// The instances that were scraped.
     pub(crate) instances: usize,
-    /// Whether more than half of the scrapes have failed.
-    pub(crate) is_silent: bool,
-    /// Why the figures cannot be used, such as "instance a cannot be read: ...".
+    /// Whether most scrapes have failed, or the last ones of an instance.
+    is_silent: bool,
+    /// What is wrong with one instance, such as "instance a cannot be read: ...".
     pub(crate) problem: Option<String>,
+    /// Whether the problems concern most instances, so that the figures cannot be used.
+    pub(crate) is_unusable: bool,
     /// Sums over the instances.
     pub(crate) calls: f64,
     pub(crate) seconds: f64,
@@ -41,15 +43,17 @@ impl Release {
             intervals: intervals.min(LONG_WINDOW),
             ..Release::default()
         };
-        let (mut answered, mut failed, mut error) = (0, 0, None);
+        let (mut answered, mut failed, mut with_workers) = (0, 0, 0);
         for (id, instance) in instances.clone() {
             release.instances += 1;
             release.counts_calls |= instance.counts_calls();
-            error = error.or(instance.error.as_ref().map(|error| (id, error)));
+            release.is_silent |= instance.is_unreadable();
             if instance.has_several_workers() {
+                with_workers += 1;
                 release.problem = Some(format!(
                     "instance {id} fall again and again. It may have several workers on one port"
                 ));
+                continue;
             }
             for entry in instance
                 .window
@@ -61,8 +65,15 @@ impl Release {
                 release.add(entry);
             }
         }
-        release.is_silent = failed > answered;
-        if let Some((id, error)) = error.filter(|_| release.is_silent || answered == 0) {
+        release.is_silent |= failed > answered;
+        release.is_unusable =
+            failed > answered || answered == 0 || 2 * with_workers > release.instances;
+        let errors = instances.clone().filter_map(|(id, instance)| {
+            Some((instance.is_unreadable(), id, instance.error.as_ref()?))
+        });
+        if let Some((_, id, error)) = errors.max_by_key(|(is_unreadable, ..)| *is_unreadable)
+            && (release.is_silent || answered == 0 && with_workers == 0)
+        {
             release.problem = Some(format!("instance {id} cannot be read: {error}"));
         }
         for figure in Figure::LEVELS {
@@ -89,13 +100,22 @@ impl Release {
         both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_PART_MAX * cpu)
     }
 
+    /// The reason to wait, if this canary does not answer its scrapes and its control does.
+    pub(crate) fn silence(&self, control: &Release) -> Option<String> {
+        let problem = self
+            .problem
+            .as_ref()
+            .filter(|_| self.is_silent && control.instances > 0 && !control.is_silent)?;
+        Some(format!("the metrics of {problem}"))
+    }
+
     /// Ends a sentence about a service without reported calls.
-    pub(crate) fn advice_for_calls(&self) -> String {
-        match &self.problem {
+    pub(crate) fn advice_for_calls(&self, control: &Release) -> String {
+        match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => format!(". The metrics of {problem}"),
-            None if self.instances == 0 => ", or give the instances --metrics".to_owned(),
-            None if self.counts_calls => ". The metrics of its instances show no more calls than probes explain".to_owned(),
-            None => ". The metrics of its instances have no known series of calls: see `trimtab rollout metrics`".to_owned(),
+            None if self.instances.min(control.instances) == 0 => ", or give the instances of both releases --metrics".to_owned(),
+            None if control.counts_calls => ". The metrics of its instances show no more calls than probes explain".to_owned(),
+            None => ". The metrics of the control have no known series of calls: see `trimtab rollout metrics`".to_owned(),
         }
     }
 

@@ -9,6 +9,7 @@
 mod decisions;
 mod evidence;
 mod leader;
+mod metrics;
 mod noisy_service;
 mod recordings;
 mod registry;
