@@ -24,7 +24,7 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// No request is repeated with less time than this. Its outcome could be unknown at the time limit.
-const REQUEST_TIME: Duration = Duration::from_secs(1);
+const REQUEST_TIME: Duration = Duration::from_millis(2_500);
 
 /// The default of `--quiet` in the registry.
 const QUIET_DEFAULT: Duration = Duration::from_secs(30);

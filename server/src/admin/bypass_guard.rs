@@ -14,11 +14,11 @@ use trimtab_registry::view::ServiceView;
 use crate::admin::Admin;
 use crate::scrape::Endpoint;
 
-/// The time between the two scrapes, and the limit of each. A client waits for them.
-const OBSERVED_FOR: Duration = Duration::from_secs(2);
+/// The time between the two scrapes, and the limit of each. A client gives an attempt only 2.5 s.
+const OBSERVED_FOR: Duration = Duration::from_secs(1);
 
 impl Admin {
-    /// Returns a warning if an endpoint cannot be read.
+    /// Returns a warning if an endpoint cannot be read, or has served a few calls.
     ///
     /// # Errors
     /// The reason for the refusal, with the routes.
@@ -65,7 +65,14 @@ impl Admin {
                 probes::busiest(&calls),
             ));
         }
-        Ok(warning)
+        Ok(warning.or_else(|| {
+            (calls.calls() > 0).then(|| {
+                format!(
+                    "group {group} has still served calls, which may be probes: {}",
+                    probes::busiest(&calls)
+                )
+            })
+        }))
     }
 
     async fn served_now(&self, instance: &Instance) -> Result<Table, String> {

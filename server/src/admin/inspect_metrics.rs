@@ -147,12 +147,16 @@ fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedFigure> {
     rows.extend(Figure::LEVELS.map(|figure| known(figure, "growth")));
     let named = counters.iter().enumerate();
     rows.extend(named.map(|(index, name)| {
-        row(
+        let mut row = row(
             name,
             "counters",
             value(Figure::Named(index)),
             "no series has this name",
-        )
+        );
+        if row.found == "0" {
+            row.advice = "nothing is counted yet, or no series has these labels".to_owned();
+        }
+        row
     }));
     rows
 }
