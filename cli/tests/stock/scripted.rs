@@ -106,6 +106,11 @@ async fn serve(stream: TcpStream, group: &str) -> io::Result<()> {
                 .unwrap_or([200, 0, 0, usize::MAX]);
             let has = |wanted: Fault| fault == wanted as usize;
             if has(Fault::Hangs) {
+                if status == 103 {
+                    writer
+                        .write_all(b"HTTP/1.1 103 Early Hints\r\n\r\n")
+                        .await?;
+                }
                 continue;
             }
             tokio::time::sleep(Duration::from_micros(micros as u64)).await;

@@ -155,6 +155,17 @@ impl Table {
         sets
     }
 
+    /// Whether one set of sticky users has over nine tenths of the calls with an outcome.
+    pub fn is_of_one_set(&self, outcome: Outcome) -> bool {
+        let all: Sums = self
+            .rows()
+            .filter(|row| row.status.outcome() == outcome)
+            .sum();
+        self.by_set(outcome)
+            .iter()
+            .any(|set| set.calls as f64 > 0.9 * all.calls as f64)
+    }
+
     /// The calls with some outcomes by method and status: failures first, then the most frequent.
     pub fn statuses(&self, is_wanted: impl Fn(Outcome) -> bool) -> Vec<MethodStatus> {
         let mut all = Vec::new();

@@ -53,6 +53,13 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     };
     let (hidden, shown): (Vec<_>, Vec<_>) = status.groups.iter().partition(is_hidden);
     text.push_str(&group_table(&shown, status.settles_within()));
+    if status.no_instance_calls > 0 {
+        let note = format!(
+            "calls that failed because no instance accepted them, not in the table: {}",
+            format_count(status.no_instance_calls)
+        );
+        text.push_str(&wrapped("note:", NOTICE, &note));
+    }
     text.push_str(&call_notes(&shown));
     for group in shown {
         if let Some(within) = group.streams_end_within() {
@@ -358,10 +365,12 @@ v43    dark      4/4        0%         -      0       -      -      -
         }
         status.groups[0].client_errors = 990;
         status.groups[1].unreachable = 1_200;
+        status.no_instance_calls = 5;
         status.groups[1].latency_estimate = Duration::from_millis(800).try_into().ok();
         let shown = plain(&status, false);
         assert!(shown.contains("50.00%  ~800ms"), "{shown}");
         let notes = "\
+note: calls that failed because no instance accepted them, not in the table: 5
 note: client errors, such as 4xx or NOT_FOUND: v41 10.00%
 note: calls that found the group unreachable: v42 1,200
 note: ~ is a mean, estimated from the calls in flight: v42

@@ -55,7 +55,7 @@ const CALLS: [(&str, u16, Option<Fault>, &str); 8] = [
     ),
     (
         "a call that hangs",
-        200,
+        103,
         Some(Fault::Hangs),
         "timeout, failed",
     ),
@@ -82,6 +82,41 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             );
         }
     };
+    // A scanner comes first. The real method must still get a name.
+    let envoy = &callers[1];
+    let visit = |path: &str, status, content_type| {
+        let answer = Answer {
+            status,
+            latency: Duration::ZERO,
+            ..USUAL
+        };
+        let request = envoy
+            .request(service(Kind::Envoy), path, [answer; 2])
+            .header("content-type", content_type);
+        runtime.block_on(envoy.clone().send(request, LONG));
+    };
+    for index in 0..400 {
+        visit(
+            &format!("/a{}/b{}", index / 40, index / 2 % 20),
+            404,
+            "text/plain",
+        );
+    }
+    visit("/", 200, "application/grpc");
+    let group = until(&stage, Kind::Envoy, |status| {
+        status
+            .group("v1")
+            .filter(|group| group.statuses.iter().any(|entry| entry.status != "404"))
+            .cloned()
+    });
+    assert_eq!(group.errors, 0, "a gRPC request for a page is no failure");
+    until(&stage, Kind::Envoy, |status| {
+        status
+            .group("v1")
+            .filter(|group| group.calls == 0)
+            .map(drop)
+    });
+
     table::row("report of a success", &KINDS, |&kind| {
         send(kind, PATH, USUAL, LONG, 20);
         let group = until(&stage, kind, |status| {

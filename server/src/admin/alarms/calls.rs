@@ -8,6 +8,7 @@ use trimtab_load::rate::{
     FAILED_MIN, Fault, Rate, may_be_chance, misses_share, much_faster, slow_estimate,
 };
 use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::Table;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::group::GroupState;
@@ -35,6 +36,7 @@ pub(super) struct Calls<'a> {
     view: &'a ServiceView,
     groups: Vec<(&'a GroupName, &'a Load)>,
     by_name: &'a BTreeMap<Called, Load>,
+    tables: &'a BTreeMap<Called, Table>,
     no_instance: u64,
 }
 
@@ -51,6 +53,7 @@ impl<'a> Calls<'a> {
             view,
             groups: groups.collect(),
             by_name: &service.by_name,
+            tables: &service.tables,
             no_instance: loads.get(&None).map_or(0, |load| load.calls),
         }
     }
@@ -102,6 +105,14 @@ impl<'a> Calls<'a> {
                         return None;
                     }
                     message += &format!("; {} found it unreachable", load.unreachable);
+                }
+                let table = self.tables.get(&Some(group.clone()));
+                if table.is_some_and(|table| table.is_of_one_set(diagnosis.fault.outcome())) {
+                    // Any visitor can ask for a missing page. Failures are always shown.
+                    if diagnosis.fault != Fault::Failure {
+                        return None;
+                    }
+                    message += ". One sticky user can be the cause";
                 }
                 Some(self.with_rollback(group, alarm(AlarmKind::ReleaseFails, message)))
             });

@@ -145,8 +145,13 @@ impl ByMethod {
             self.beyond_limit(subject, excused, set)
                 .is_some_and(fisher_test::is_worse)
         };
+        // Without any set there are fewer calls. That alone must not excuse the release.
+        let is_cause = |set| {
+            let rest = self.beyond_limit(subject, excused, set);
+            rest.is_none_or(|[canary, _]| canary.faults * 2 < rates[0].faults) && !is_worse(set)
+        };
         let standing = match Standing::of(true, || is_worse(None)) {
-            Standing::Worse if !(0..BUCKET_SETS).map(Some).all(is_worse) => Standing::OneSet,
+            Standing::Worse if (0..BUCKET_SETS).map(Some).any(is_cause) => Standing::OneSet,
             standing => standing,
         };
         let ((method, status), [canary, control]) = (subject, rates.map(Rate::part));

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_load::table::{Row, Sums};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::InstanceId;
 
@@ -301,5 +302,22 @@ fn only_the_newest_release_is_slow_by_its_calls_in_flight() {
                 .len(),
             alarms
         );
+    }
+}
+
+#[test]
+fn client_errors_of_one_sticky_user_raise_no_alarm() {
+    let status = trimtab_proto::calls::Status::http(404);
+    let canary = load(300, 0).merge(Load::of_status(status, 300));
+    let (view, loads) = half_and_half([("v41", load(600, 0)), ("v44", canary)]);
+    for (set, alarms) in [(None, 1), (Some(0), 0)] {
+        let mut load = observed(&[("", &loads)]);
+        let sums = Sums {
+            calls: 300,
+            ..Sums::default()
+        };
+        let table = load.tables.entry(GroupName::parse("v44").ok()).or_default();
+        table.add("GET /", Row { status, set, sums });
+        assert_eq!(Calls::failures(&view, &load).len(), alarms);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Each series has one tag, because that is cheaper than several. It has these fields:
 //! `METHOD|SET|INSTANCE|WAIT|CODE|FLAGS|GRPC|GROUP|CLUSTER`. Those that it does not need are empty.
+//! `GRPC` starts with `=` if the response is gRPC or gRPC-web.
 
 use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
@@ -18,7 +19,7 @@ const METHOD_AND_SET: &str =
     "%DYNAMIC_METADATA(trimtab:method)%|%CEL(int(request.headers['trimtab-bucket']) % 10)%";
 const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
 const STATUS: &str =
-    "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%GRPC_STATUS_NUMBER%%DYNAMIC_METADATA(trimtab:grpc)%";
+    "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%%GRPC_STATUS_NUMBER%";
 const TARGET: &str = "%CEL(upstream.locality.region)%|%UPSTREAM_CLUSTER_RAW%";
 
 /// "0" if the instance has the whole request, otherwise empty. A slow upload is no hang.
@@ -79,9 +80,9 @@ pub(in crate::api::xds) fn filter(has_methods: bool) -> Value {
     let methods = if has_methods {
         include_str!("method.lua")
     } else {
-        ""
+        "local function on_not_found() end\n"
     };
-    let script = [methods, include_str!("grpc_web.lua")].concat();
+    let script = [methods, include_str!("response.lua")].concat();
     let config = json!({ "default_source_code": { "inline_string": script } });
     extension("trimtab.calls", "filters.http.lua.v3.Lua", config)
 }
@@ -90,8 +91,15 @@ pub(in crate::api::xds) fn filter(has_methods: bool) -> Value {
 pub(in crate::api::xds) fn loggers() -> Vec<Value> {
     let [ended, open] = ["DownstreamEnd", "DownstreamPeriodic"]
         .map(|kind| json!({ "log_type_filter": { "types": [kind] } }));
-    let [answered, unanswered] =
-        [("GE", 1), ("EQ", 0)].map(|(op, code)| compare("status_code_filter", op, code));
+    let any_code = |codes: &[(&str, u64)]| {
+        let filters = codes
+            .iter()
+            .map(|(op, code)| compare("status_code_filter", op, *code));
+        json!({ "or_filter": { "filters": Vec::from_iter(filters) } })
+    };
+    // An interim response, such as 103 Early Hints, is no answer.
+    let answered = any_code(&[("GE", 200), ("EQ", 101)]);
+    let unanswered = any_code(&[("LE", 100), ("EQ", 102), ("EQ", 103), ("EQ", 104)]);
     let by_method = format!("{METHOD_AND_SET}|||{STATUS}|{TARGET}");
     let by_wait = |name, wait: &str| {
         let key = format!("{METHOD_AND_SET}|{INSTANCE}|{IS_SENT}+{wait}||||{TARGET}");
@@ -126,11 +134,11 @@ pub(in crate::api::xds) fn loggers() -> Vec<Value> {
     loggers
 }
 
-/// The microseconds from the end of the request to the response headers. An instance can answer
-/// before that end. If Envoy answers itself, any number serves.
+/// The microseconds from the end of the request to the final response headers. An instance can
+/// answer before that end. If Envoy answers itself, any number serves.
 fn latency() -> String {
     let since =
-        |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:US_RX_BEG:us") });
+        |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:DS_TX_BEG:us") });
     let operators = json!({ "operators": [since("US_TX_END"), since("US_TX_BEG"), "DURATION"] });
     format!("%COALESCE({operators})%")
 }

@@ -51,7 +51,15 @@ function envoy_on_request(request)
   local headers, stream = request:headers(), request:streamInfo()
   local name, route = name_of(headers), stream:routeName()
   services[route] = services[route] or { calls = {}, names = 0, seen = {}, candidates = 0, full_until = 0 }
-  if name and #name <= NAME_BYTES_MAX and admits(services[route], name) then
-    stream:dynamicMetadata():set("trimtab", "method", name)
+  if name and #name <= NAME_BYTES_MAX then
+    stream:dynamicMetadata():set("trimtab", admits(services[route], name) and "method" or "candidate", name)
+  end
+end
+
+-- A scanner repeats paths that do not exist. They must not take the places of real methods.
+local function on_not_found(stream)
+  local name, service = (stream:dynamicMetadata():get("trimtab") or {}).candidate, services[stream:routeName()]
+  if name and service and service.seen[name] then
+    service.seen[name], service.candidates = nil, service.candidates - 1
   end
 end

@@ -192,7 +192,7 @@ impl Key<'_> {
                 status: classify(
                     fields.next()?.parse().unwrap_or(0),
                     fields.next()?,
-                    fields.next()?.parse().ok(),
+                    fields.next()?,
                 ),
                 group: fields.next()?,
                 cluster: fields.next()?,
@@ -202,8 +202,9 @@ impl Key<'_> {
 }
 
 /// `flags` are Envoy's response flags, separated by commas.
-fn classify(code: u16, flags: &str, grpc: Option<u16>) -> Status {
+fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
+    let grpc = grpc_field.trim_start_matches('=').parse().ok();
     let status = grpc
         .filter(|_| code == 200)
         .map_or(Status::http(code), Status::grpc);
@@ -217,6 +218,8 @@ fn classify(code: u16, flags: &str, grpc: Option<u16>) -> Status {
         _ if is_unfinished && has(&["UC", "UR", "UPE"]) => Status::BROKEN,
         Outcome::Failure if has(&["UC", "UR", "UPE"]) => Status::RESET,
         _ if is_unfinished && has(&["DC", "DR", "DPE", "SI"]) => Status::STREAM_CLOSED,
+        // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
+        _ if code == 200 && grpc_field == "2" => Status::CLIENT_ERROR,
         _ => status,
     }
 }

@@ -1,4 +1,4 @@
--- Finds the status of a gRPC-web response, for the statistics of calls. It can be in the last frame
+-- Marks gRPC responses, for the statistics of calls. The status of gRPC-web can be in the last frame
 -- of the body. The body is not buffered.
 
 -- A multiple of 4, so that it starts with a group of Base64.
@@ -17,9 +17,11 @@ end
 function envoy_on_response(response)
   local headers = response:headers()
   local kind = headers:get("content-type") or ""
-  if not kind:find("^application/grpc%-web") then return end
-  local status = (headers:get("grpc-status") or ""):match("^%d%d?$")
-  if not status then
+  if headers:get(":status") == "404" then on_not_found(response:streamInfo()) end
+  if not kind:find("^application/grpc") then return end
+  local is_web = kind:find("^application/grpc%-web")
+  local status = is_web and (headers:get("grpc-status") or ""):match("^%d%d?$")
+  if is_web and not status then
     local tail = ""
     for chunk in response:bodyChunks() do
       local length = math.min(chunk:length(), TAIL_BYTES)
@@ -28,5 +30,5 @@ function envoy_on_response(response)
     if kind:find("^application/grpc%-web%-text") then tail = tail:gsub("....", decode) end
     status = (tail:match("^.*\128%z%z..(.*)") or ""):lower():match("grpc%-status: ?(%d%d?)")
   end
-  if status then response:streamInfo():dynamicMetadata():set("trimtab", "grpc", status) end
+  response:streamInfo():dynamicMetadata():set("trimtab", "grpc", "=" .. (status or ""))
 end
