@@ -415,7 +415,8 @@ fn a_bootstrap_names_where_replicas_answer_xds() {
     assert!(!warns(&[&named[..], &edge].concat()));
     assert!(!warns(&["xds", "bootstrap", "--servers", "registry:7080"]));
     let envoy = of(&edge);
-    let wanted = json!({"services": ["catalog"], "listen": "127.0.0.1:8080"});
+    let wanted =
+        json!({"services": ["catalog"], "listen": "127.0.0.1:8080", "exports_calls": true});
     assert_eq!(envoy["node"]["metadata"]["trimtab"], wanted);
     let registry_cluster = &envoy["static_resources"]["clusters"][0];
     let replicas = &registry_cluster["load_assignment"]["endpoints"][0]["lb_endpoints"];

@@ -113,8 +113,12 @@ impl Release {
     pub(crate) fn advice_for_calls(&self, control: &Release) -> String {
         match self.problem.as_ref().or(control.problem.as_ref()) {
             Some(problem) => format!(". The metrics of {problem}"),
-            None if self.instances.min(control.instances) == 0 => ", or give the instances of both releases --metrics".to_owned(),
-            None if control.counts_calls => ". The metrics of its instances show no more calls than probes explain".to_owned(),
+            None if self.instances.min(control.instances) == 0 => {
+                ", or give the instances of both releases --metrics".to_owned()
+            }
+            None if control.counts_calls => {
+                ". The metrics of its instances show no more calls than probes explain".to_owned()
+            }
             None => ". The metrics of the control have no known series of calls: see `trimtab rollout metrics`".to_owned(),
         }
     }

@@ -10,6 +10,7 @@ use prost_types::{Struct, Value};
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, DiscoveryResponse, Node, Status};
 use trimtab_proto::xds::v1::{
     Cluster, ClusterLoadAssignment, HttpConnectionManager, Listener, RouteConfiguration,
+    TypedStruct,
 };
 
 use super::super::{Action, Stream};
@@ -246,20 +247,22 @@ impl Caller {
     }
 
     fn take_listeners(&mut self, response: &DiscoveryResponse) {
-        let managers = response.resources.iter().filter_map(|any| {
-            let last_sent = Listener::decode(any.value.clone()).expect("a listener");
-            let of_grpc = last_sent
-                .api_listener
-                .and_then(|listener| listener.api_listener);
-            let chains = last_sent
-                .filter_chains
-                .into_iter()
-                .flat_map(|chain| chain.filters);
-            let manager =
-                of_grpc.or_else(|| chains.filter_map(|filter| filter.typed_config).next())?;
-            HttpConnectionManager::decode(manager.value.as_slice()).ok()
+        let routes = response.resources.iter().filter_map(|any| {
+            let listener = Listener::decode(any.value.clone()).expect("a listener");
+            if let Some(of_grpc) = listener.api_listener {
+                let manager =
+                    HttpConnectionManager::decode(&of_grpc.api_listener?.value[..]).ok()?;
+                return Some(manager.rds?.route_config_name);
+            }
+            let config = listener.filter_chains[0].filters[0].typed_config.as_ref()?;
+            let manager = TypedStruct::decode(&config.value[..]).ok()?.value?;
+            if let Some(Kind::StructValue(rds)) = &manager.fields["rds"].kind
+                && let Some(Kind::StringValue(name)) = &rds.fields["route_config_name"].kind
+            {
+                return Some(name.clone());
+            }
+            None
         });
-        let routes = managers.filter_map(|manager| Some(manager.rds?.route_config_name));
         let routes = routes.collect();
         self.ask_if_new(Type::Route, routes);
     }
