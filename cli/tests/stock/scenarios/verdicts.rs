@@ -24,6 +24,12 @@ const PLAN: [&str; 6] = ["--steps", "50%", "--step-time", "1s", "--bake", "60s"]
 /// On a slow machine the rate falls, so that Envoy is not overloaded.
 const IN_FLIGHT_MAX: usize = 30;
 
+/// A busy machine adds some 50 ms to the calls of both releases. That must not hide their ratio.
+const LATENCY_SCALE: u32 = 5;
+
+/// A longer call could count as one that hangs.
+const LATENCY_MAX: Duration = Duration::from_secs(3);
+
 /// A step that still waits by then would be held 80 s later. The simulated test waits for that.
 const OVERDUE: Duration = Duration::from_secs(70);
 
@@ -96,7 +102,12 @@ async fn call(case: &Case, caller: Caller) {
     loop {
         ticks.tick().await;
         while calls.try_join_next().is_some() {}
-        let call = case.call(&mut random);
+        let mut call = case.call(&mut random);
+        if matches!(case.verdict, Verdict::Stopped("latency")) {
+            for answer in &mut call.answers {
+                answer.latency = (answer.latency * LATENCY_SCALE).min(LATENCY_MAX);
+            }
+        }
         let mut request = caller.request(case.name, &format!("/m{}", call.method), call.answers);
         if let Some(bucket) = call.bucket {
             request = request.header("trimtab-bucket", bucket);
