@@ -161,7 +161,7 @@ fn failures_that_only_a_few_callers_see_still_roll_back() {
 fn calls_of_only_one_release_are_not_compared() {
     Bake::start()
         .run(25, [Some(USUAL), Some(USUAL), None, None])
-        .assert("failures", NotJudged, "no call")
+        .assert("failures", Waits, "v2 had 0 calls")
         .assert("calls", Waits, "v1-1 cannot be read");
 }
 
