@@ -21,9 +21,9 @@ const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py
 const CALLS: usize = 20;
 const WITH_TLS: &str = "with-tls";
 
-/// The time until a certificate expires. The instance and its first callers must start in this
+/// The time until a certificate expires. Running callers must connect to the instance in this
 /// time, also on a busy machine. A wait may take at most 60 seconds.
-const VALID_FOR: Duration = Duration::from_secs(55);
+const VALID_FOR: Duration = Duration::from_secs(40);
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let registry = Registry::start_secure(directory);
@@ -93,9 +93,8 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     };
     let catalog = registry.certificate("service/catalog");
     let _valid = start_instance(&ground, SERVICE, &catalog);
-    let cart = registry.old_certificate("service/cart", VALID_FOR);
-    let expired = now() + VALID_FOR.as_secs_f64() + 2.0;
-    let _expiring = start_instance(&ground, "cart", &cart);
+    // The callers start first, because that can take longer than the certificate is valid.
+    let first = start_instance(&ground, "cart", &registry.certificate("service/cart"));
     let setup = Setup {
         target: "cart",
         ..Setup::default()
@@ -103,6 +102,16 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     let connected = Probe::start_each(&Kind::CLIENTS, &ground, &setup);
     for probe in &connected {
         assert_eq!(probe.call(&Request::default()).error, None);
+    }
+    drop(first);
+    let cart = registry.old_certificate("service/cart", VALID_FOR);
+    let expired = now() + VALID_FOR.as_secs_f64() + 2.0;
+    let _expiring = start_instance(&ground, "cart", &cart);
+    for probe in &connected {
+        wait_until(&format!("{} to connect again", probe.kind), || {
+            let call = probe.call(&Request::default());
+            call.error.is_none().then_some(())
+        });
     }
     wait_until("the end of the certificate", || {
         (now() > expired).then_some(())
