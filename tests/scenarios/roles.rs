@@ -183,7 +183,7 @@ async fn each_role_may_send_its_requests_and_no_others() {
     }
     let mut wrong = Vec::new();
     for role in &all {
-        let channel = cluster.channel_as(1, role);
+        let mut channel = cluster.channel_as(1, role);
         for request in requests() {
             let Some(roles) = allowed.get(&*request) else {
                 panic!("{request} is not in the table: which roles may send it?");
@@ -191,6 +191,11 @@ async fn each_role_may_send_its_requests_and_no_others() {
             let is_allowed = roles.contains(role);
             if is_refused(&channel, &request, is_allowed).await == is_allowed {
                 wrong.push(format!("{role}: {request}"));
+            }
+            // After some refusals the replica ends the connection, so that a renewed certificate is
+            // used.
+            if !is_allowed {
+                channel = cluster.channel_as(1, role);
             }
         }
     }
