@@ -93,7 +93,8 @@ pub(crate) fn kind_of_group(state: GroupState) -> v1::GroupState {
 
 pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
     let kind = match change.kind {
-        ChangeKind::Created => v1::ChangeKind::Created,
+        // A guess is from no cluster.
+        ChangeKind::Created | ChangeKind::Recovered { cluster: 0, .. } => v1::ChangeKind::Created,
         ChangeKind::Canary => v1::ChangeKind::Canary,
         ChangeKind::Shift => v1::ChangeKind::Shift,
         ChangeKind::Switch => v1::ChangeKind::Switch,

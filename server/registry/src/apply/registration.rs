@@ -61,7 +61,9 @@ impl Registry {
             let added = insert_instance(service, addresses, instance, asked.at_ms, &mut events);
             instances.push(added);
         }
-        match &asked.known_route {
+        let known = asked.known_route.as_deref();
+        let older = known.and_then(|known| service.older_guess(known));
+        match older.as_ref().or(known) {
             Some(known) if takes_effect(service, asked.at_ms, known) => {
                 recover(service, at.revision(), asked.at_ms, known);
             }

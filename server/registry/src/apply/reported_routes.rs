@@ -22,6 +22,7 @@ use crate::model::group::Group;
 use crate::model::history::ChangeKind;
 use crate::model::limits::GROUPS_MAX;
 use crate::model::name::GroupName;
+use crate::model::policy::RoutePolicy;
 use crate::model::revision::Revision;
 use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
@@ -54,7 +55,9 @@ pub(crate) fn takes_effect(service: &Service, at_ms: u64, known: &KnownRoute) ->
             },
             _,
         )) => match (first_registration_at_ms, known.first_registration_at_ms) {
-            (Some(current), Some(reported)) => reported < current,
+            (Some(current), Some(reported)) => {
+                reported < current || (reported == current && known.is_guess())
+            }
             (Some(_), None) => true,
             (None, Some(_)) => false,
             (None, None) => cluster == known.cluster && revision < known.revision,
@@ -138,15 +141,69 @@ pub(crate) fn was_recovered_from(service: &Service, at_ms: u64, known: &KnownRou
     })
 }
 
+impl KnownRoute {
+    /// The route for an instance that cannot report one: its own group gets all calls. Of several
+    /// guesses, that of the oldest process wins. `since_ms` is its start.
+    pub fn guess(group: GroupName, since_ms: u64) -> KnownRoute {
+        let route = Route::whole(group, RoutePolicy::default());
+        KnownRoute {
+            cluster: 0,
+            revision: Revision(0),
+            told_at_ms: since_ms,
+            weights: route.weights,
+            policy: route.policy,
+            first_registration_at_ms: Some(since_ms),
+            rules: route.rules,
+            bucket_order: Vec::new(),
+            rolled_back: Vec::new(),
+            release_order: Vec::new(),
+            baseline: None,
+        }
+    }
+
+    fn is_guess(&self) -> bool {
+        self.cluster == 0 && self.first_registration_at_ms.is_some()
+    }
+}
+
 impl Service {
-    /// Whether the route is a guess: a source sent several groups at once, without a known route.
+    /// The current guess, if it wins against the guess `known` of another group. It is then stored
+    /// again, so that [`Service::is_route_guessed`] sees that group.
+    pub(crate) fn older_guess(&self, known: &KnownRoute) -> Option<KnownRoute> {
+        let (since_ms, weights) = (self.guessed_since_ms()?, &self.route()?.weights);
+        let wins = known.is_guess()
+            && *weights != known.weights
+            && Some(since_ms) <= known.first_registration_at_ms;
+        weights
+            .only()
+            .filter(|_| wins)
+            .map(|group| KnownRoute::guess(group.clone(), since_ms))
+    }
+
+    fn guessed_since_ms(&self) -> Option<u64> {
+        match self.history.back()?.kind {
+            ChangeKind::Recovered {
+                cluster: 0,
+                first_registration_at_ms,
+                ..
+            } => first_registration_at_ms,
+            _ => None,
+        }
+    }
+
+    /// Whether the route is a guess: several groups appeared at once, without a known route.
     /// False after an operator has changed or confirmed it.
     pub fn is_route_guessed(&self) -> bool {
         let first = self.history.back().filter(|_| !self.is_confirmed);
-        let first = first.filter(|change| change.kind == ChangeKind::Created);
         first.is_some_and(|first| {
             let mut others = self.groups().filter(|group| !group.had_weight);
-            others.any(|group| group.created == first.revision && !group.retiring)
+            others.any(|group| {
+                !group.retiring
+                    && match first.kind {
+                        ChangeKind::Created => group.created == first.revision,
+                        _ => self.guessed_since_ms().is_some() && group.created <= first.revision,
+                    }
+            })
         })
     }
 
