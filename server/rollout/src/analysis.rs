@@ -119,7 +119,13 @@ impl Analysis {
     /// Passes an interval to the checks, and collects their answers.
     pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
         let mut interval = Interval::of(load, canary);
-        self.metrics.fill(&mut interval, load, canary, &moment.step);
+        self.metrics.fill(
+            &mut interval,
+            load,
+            canary,
+            &moment.step,
+            moment.elapsed > 0,
+        );
         let bypass = self
             .metrics
             .bypass(canary)

@@ -92,6 +92,20 @@ impl Controller {
         services
     }
 
+    /// Sets the services whose Eureka callers still use an older route. A step begins when they
+    /// follow.
+    pub fn await_callers(&mut self, registry: &Registry, services: &[ServiceName]) {
+        for (id, tracked) in &mut self.rollouts {
+            let mut canaries = registry
+                .rollouts()
+                .get(*id)
+                .into_iter()
+                .flat_map(|rollout| &rollout.canaries);
+            tracked.judge.awaits_callers =
+                canaries.any(|canary| services.contains(&canary.service));
+        }
+    }
+
     /// The instances to scrape in this tick. Call it before [`Self::judge`].
     pub fn scrape_targets(&mut self, registry: &Registry) -> Vec<ScrapeTarget> {
         let due = self

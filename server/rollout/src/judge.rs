@@ -34,6 +34,9 @@ pub struct Judge {
     /// Without `services` and `intervals`. Its rejection stays until the step ends, also if the
     /// evidence falls again.
     state: RolloutCheckpoint,
+    /// Whether Eureka callers still use an older route. Calls are judged meanwhile, but the time of
+    /// a step does not begin.
+    pub(crate) awaits_callers: bool,
 }
 
 /// What the rollout should do.
@@ -62,6 +65,7 @@ impl Judge {
         let mut judge = Self {
             services: services.collect(),
             state,
+            awaits_callers: false,
         };
         judge.follow(rollout);
         judge
@@ -97,7 +101,10 @@ impl Judge {
         loads: &[ServiceLoad],
         now_ms: u64,
     ) {
-        self.state.elapsed_intervals = self.state.elapsed_intervals.saturating_add(1);
+        self.state.elapsed_intervals = self
+            .state
+            .elapsed_intervals
+            .saturating_add(self.has_begun().into());
         let moment = self.step(rollout).map(|step| Moment {
             registry,
             rollout,
@@ -213,6 +220,10 @@ impl Judge {
             && self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, seconds)
     }
 
+    fn has_begun(&self) -> bool {
+        self.state.elapsed_intervals > 0 || !self.awaits_callers
+    }
+
     fn step(&self, rollout: &Rollout) -> Option<Step> {
         self.state.step.map(|index| Step::of(&rollout.plan, index))
     }
@@ -304,6 +315,10 @@ impl Judge {
             (Answer::Observes, finding) if !is_silent => return Progress::Waits(finding),
             (Answer::Waits | Answer::Observes, finding) => Progress::Waits(finding),
             (Answer::NeedsCalls, finding) if is_late => Progress::Waits(finding),
+            _ if !self.has_begun() => Progress::Waits(Finding::new(
+                Cause::Analysis,
+                "Eureka callers do not use the new weights yet",
+            )),
             _ if self.intervals() < needed || !self.has_full_windows(rollout) => Progress::Running,
             _ => registry
                 .check_next_step(rollout)

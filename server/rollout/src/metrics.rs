@@ -166,6 +166,7 @@ impl Metrics {
         load: &ServiceLoad,
         canary: &Canary,
         step: &Step,
+        has_begun: bool,
     ) {
         self.intervals = self.intervals.saturating_add(1);
         if self.instances.is_empty() {
@@ -178,6 +179,12 @@ impl Metrics {
                 [step.part(), 1.0 - step.part()][side],
             )
         });
+        if !has_begun && let Some(before) = self.last_minute.iter().last() {
+            // Some callers still use the earlier weights.
+            for (traffic, before) in traffic.iter_mut().zip(before) {
+                traffic.share = traffic.share.max(before.share);
+            }
+        }
         let mut served = [Sample::default(), Sample::default()];
         for (id, known) in &mut self.instances {
             let of_release = &mut traffic[known.side];

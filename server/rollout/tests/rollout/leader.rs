@@ -127,3 +127,16 @@ fn control_is_torn_down_when_its_time_is_over_whichever_replica_leads() {
     world.run(5);
     assert!(!world.log.rollout().is_open());
 }
+
+#[test]
+fn step_begins_when_eureka_callers_follow() {
+    let mut world = in_the_bake();
+    let service = world.log.rollout().canaries[0].service.clone();
+    world
+        .controller
+        .await_callers(&world.log.registry, &[service]);
+    world.run(90);
+    world.assert_says("Eureka callers");
+    world.controller.await_callers(&world.log.registry, &[]);
+    assert!((595..=605).contains(&world.run_to_next_stage()));
+}
