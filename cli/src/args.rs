@@ -77,7 +77,7 @@ pub(crate) struct GlobalArgs {
     pub(crate) color: Color,
 
     /// How long to try, for example 10s. With --wait, this includes the wait for callers [default:
-    /// 5s, and 30s for changes]
+    /// 5s, 30s for changes, 130s with Eureka callers]
     #[arg(
         long,
         global = true,

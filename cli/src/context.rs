@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
+use trimtab_proto::eureka;
 
 use crate::args::{GlobalArgs, WAIT_DEFAULT};
 use crate::error::{CliError, no_quorum};
@@ -54,11 +55,14 @@ impl Context {
     /// Returns a context whose time limit begins now, for a change that the command has waited for.
     /// The limit is that of other changes, or `--timeout` if that is shorter.
     pub(crate) fn for_next_change(&self) -> Self {
-        let limit = self.timeout.unwrap_or(WAIT_DEFAULT).min(WAIT_DEFAULT);
+        let limit = self.timeout.filter(|limit| *limit < WAIT_DEFAULT);
         Self {
-            admin: self.admin.clone().with_total_deadline(limit),
+            admin: self
+                .admin
+                .clone()
+                .with_total_deadline(limit.unwrap_or(WAIT_DEFAULT + eureka::CONFIRMS_WITHIN)),
             started: Instant::now(),
-            timeout: Some(limit),
+            timeout: limit,
             ..*self
         }
     }

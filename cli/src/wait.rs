@@ -5,6 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use trimtab_admin::AdminClient;
+use trimtab_proto::eureka;
 use trimtab_proto::v1::{AcksResponse, Laggard};
 
 use crate::context::Context;
@@ -58,7 +59,7 @@ pub(crate) async fn for_acks(
         services,
         revision,
         sent,
-        Instant::now() + context.wait_left(),
+        |extra| Instant::now() + context.wait_left_beyond(extra),
         |report| output.progress(&report.sentence()),
     );
     let replaced = async {
@@ -83,7 +84,7 @@ pub(crate) async fn for_acks(
 }
 
 /// Requests the progress until all callers use the revision or the time is over. Calls `step` for
-/// each answer.
+/// each answer. `deadline` gets the extra time that the callers need.
 ///
 /// # Errors
 /// No replica has answered.
@@ -92,17 +93,20 @@ pub(crate) async fn collect(
     services: &[String],
     revision: u64,
     sent: Instant,
-    until: Instant,
+    deadline: impl Fn(Duration) -> Instant,
     mut step: impl FnMut(&AckReport),
 ) -> Result<AckReport, CliError> {
     let mut acks = admin.acks(services, revision);
     let mut last: Option<AckReport> = None;
-    let mut last_error = None;
+    let (mut last_error, mut until) = (None, deadline(Duration::ZERO));
     while let Ok(answer) = timeout_at(until, acks.next()).await {
         match answer {
             Ok(Some(progress)) => {
                 let report = AckReport::new(revision, progress, sent.elapsed(), last.as_ref());
                 step(&report);
+                if report.awaits_eureka() {
+                    until = deadline(eureka::CONFIRMS_WITHIN);
+                }
                 let is_over = report.progress.complete || Instant::now() >= until;
                 (last, last_error) = (Some(report), None);
                 if is_over {
@@ -227,6 +231,8 @@ impl AckReport {
         let waited = self.elapsed().saturating_sub(self.followed());
         if self.is_for_dns() {
             "; DNS clients may use older answers for some seconds".to_owned()
+        } else if self.awaits_eureka() {
+            "; Eureka callers poll, which can take a minute".to_owned()
         } else if self.progress.absent > 0 {
             let absent = format_count(self.progress.absent.into());
             format!("; waiting for {absent} that lost their replica and have not reconnected")
@@ -238,6 +244,19 @@ impl AckReport {
         } else {
             "; waiting for a replica that may have more callers".to_owned()
         }
+    }
+
+    /// Also for callers that have lost their replica. Only a warning names those.
+    fn awaits_eureka(&self) -> bool {
+        self.progress
+            .laggards
+            .iter()
+            .any(|laggard| laggard.kind == eureka::CALLER_KIND)
+            || self
+                .progress
+                .warnings
+                .iter()
+                .any(|warning| warning.contains(eureka::CALLER_KIND))
     }
 
     /// Whether the command waits only for DNS clients.

@@ -15,6 +15,7 @@ pub mod digest;
 pub mod duration;
 #[cfg(feature = "grpc")]
 pub mod error_details;
+pub mod eureka;
 pub mod json;
 pub mod latency;
 pub mod metrics_endpoint;

@@ -1,6 +1,7 @@
-//! The servers for clients: gRPC, xDS, DNS and HTTP.
+//! The servers for clients: gRPC, xDS, DNS, Eureka and HTTP.
 
 pub mod dns;
+pub mod eureka;
 pub mod grpc;
 pub mod http;
 pub mod xds;

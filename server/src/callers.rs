@@ -5,6 +5,7 @@ pub mod callers_file;
 pub mod cluster_acks;
 pub mod connected;
 pub mod counts;
+pub mod eureka;
 pub mod lost_callers;
 pub mod poller;
 pub mod program;

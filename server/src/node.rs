@@ -19,6 +19,7 @@ use crate::admin::Admin;
 use crate::admission::connection::Admission;
 use crate::admission::memory_overload;
 use crate::api::dns::server::DnsServer;
+use crate::api::eureka::server::EurekaServer;
 use crate::api::http::metrics::Metrics;
 use crate::api::http::routes;
 use crate::api::http::server::HttpServer;
@@ -218,17 +219,30 @@ impl Node {
             config.initial_cluster(),
         )
         .await?;
-        // Only a member of a cluster serves DNS. Until then, resolvers ask another replica.
+        // Only a member of a cluster serves DNS and Eureka. Until then, clients ask another
+        // replica.
         let dns = match listeners.dns {
             Some(address) => Some(open_dns(address).await?),
             None => None,
         };
         listeners.dns = dns.as_ref().map(DnsServer::address);
+        let eureka = listeners.eureka.map(|address| {
+            EurekaServer::bind(address, config.eureka.clone())
+                .map_err(|source| NodeError::Listen { address, source })
+        });
+        let eureka = eureka.transpose()?;
+        listeners.eureka = eureka.as_ref().map(|server| server.address);
         let accepts_plain_text = match &config.tls {
             Some(tls) => tls.allow_plain_text,
-            None => [Some(address), listeners.xds, listeners.dns, listeners.http]
-                .into_iter()
-                .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
+            None => [
+                Some(address),
+                listeners.xds,
+                listeners.dns,
+                listeners.eureka,
+                listeners.http,
+            ]
+            .into_iter()
+            .any(|listener| listener.is_some_and(|address| !address.ip().is_loopback())),
         };
         let own = own(&storage, &advertised, dialer);
         let raft_runtime = RaftRuntime::start().map_err(NodeError::RaftRuntime)?;
@@ -319,6 +333,7 @@ impl Node {
             server_state: Arc::default(),
             settles_at,
             listeners,
+            eureka_bridge: Arc::default(),
             dns_responses: ResponseCounts::default(),
             tls: config.tls.clone(),
             audit,
@@ -382,6 +397,9 @@ impl Node {
         if let Some(dns) = dns {
             tasks.spawn(dns.serve(context.clone(), acceptor.admission.refusals.clone()));
         }
+        if let Some(eureka) = eureka {
+            tasks.spawn(eureka.run(acceptor.clone(), context.clone()));
+        }
         let api = routes::api(context.clone(), admin.clone());
         if let Some(http) = http {
             let metrics = Metrics {
@@ -419,7 +437,7 @@ impl Node {
         self.address
     }
 
-    /// The addresses for xDS, DNS and HTTP, with the ports that the system chose.
+    /// The addresses of the other protocols, with the ports that the system chose.
     pub fn listeners(&self) -> Listeners {
         self.context.listeners
     }

@@ -2,6 +2,7 @@
 
 pub mod context;
 pub mod errors;
+pub mod eureka_bridge;
 pub mod event_dispatch;
 mod load_poll;
 pub mod pressure_level;

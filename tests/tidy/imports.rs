@@ -9,7 +9,7 @@ const SERVER: &[&[&str]] = &[
     &["node"],
     &["bootstrap"],
     &["controllers"],
-    &["api::http", "api::dns", "api::xds"],
+    &["api::http", "api::dns", "api::eureka", "api::xds"],
     &["api::grpc"],
     &["api"],
     &["net"],

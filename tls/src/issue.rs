@@ -106,7 +106,7 @@ impl Authority {
         create_private_directory(directory)?;
         write_new(
             &directory.join(CA_KEY_FILE),
-            &self.issuer.key().serialize_pem(),
+            self.issuer.key().serialize_pem(),
         )?;
         write_new(&directory.join(CA_FILE), &self.certificate)?;
         Ok(())
@@ -172,27 +172,36 @@ impl Issued {
     /// Like [`Issued::write`], for a directory that has a valid certificate of the same role. It
     /// can belong to another user, if that user has the key of this certificate.
     pub fn renew(&self, directory: &Path) -> io::Result<()> {
-        let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
-        for (name, contents) in [
-            (CA_FILE, trusted.as_ref().unwrap_or(&self.ca)),
-            (KEY_FILE, &self.key),
-            (CERTIFICATE_FILE, &self.certificate),
-        ] {
-            let new = directory.join(format!(".{name}.new"));
-            let _ = fs::remove_file(&new);
-            let _file = write_new(&new, contents)?;
-            let path = directory.join(name);
-            // Root may renew the files of a service. Its user can replace a path by a link, but not
-            // an open file. If this fails, the files stay those of this user.
-            #[cfg(unix)]
-            if let Ok(old) = fs::symlink_metadata(&path) {
-                use std::os::unix::fs::{MetadataExt as _, fchown};
-                let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
-            }
-            fs::rename(new, path)?;
-        }
-        Ok(())
+        replace_file(directory, CA_FILE, self.trusted_in(directory).as_bytes())?;
+        replace_file(directory, KEY_FILE, self.key.as_bytes())?;
+        replace_file(directory, CERTIFICATE_FILE, self.certificate.as_bytes())
     }
+
+    /// The CAs of a directory in PEM, if they include that of this certificate. Otherwise only that
+    /// one.
+    pub fn trusted_in(&self, directory: &Path) -> String {
+        let trusted = read_cas(directory).filter(|cas| cas.contains(self.ca.trim()));
+        trusted.unwrap_or_else(|| self.ca.clone())
+    }
+}
+
+/// Replaces a file at once, and keeps its owner. Only the owner can read it.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn replace_file(directory: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
+    let new = directory.join(format!(".{name}.new"));
+    let _ = fs::remove_file(&new);
+    let _file = write_new(&new, contents)?;
+    let path = directory.join(name);
+    // Root may renew the files of a service. Its user can replace a path by a link, but not
+    // an open file. If this fails, the files stay those of this user.
+    #[cfg(unix)]
+    if let Ok(old) = fs::symlink_metadata(&path) {
+        use std::os::unix::fs::{MetadataExt as _, fchown};
+        let _ = fchown(_file, Some(old.uid()), Some(old.gid()));
+    }
+    fs::rename(new, path)
 }
 
 /// The name has a part of the public key, so that CAs of different clusters have different names.
@@ -253,12 +262,12 @@ fn check_is_private(directory: &Path) -> io::Result<()> {
 }
 
 /// Writes a file that only this user can read. Fails if it exists.
-fn write_new(path: &Path, contents: &str) -> io::Result<fs::File> {
+fn write_new(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<fs::File> {
     let mut options = fs::OpenOptions::new();
     options.write(true).create_new(true);
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
     let mut file = options.open(path)?;
-    file.write_all(contents.as_bytes())?;
+    file.write_all(contents.as_ref())?;
     Ok(file)
 }

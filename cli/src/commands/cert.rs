@@ -17,6 +17,7 @@ use crate::output::format::format_time;
 use crate::registration_args::check_service;
 
 mod kubernetes;
+mod pkcs12;
 
 pub(crate) const EXAMPLES: &str = "\
 A certificate is a directory with three files: tls.crt, tls.key and ca.crt. Every command, replica,
@@ -96,6 +97,11 @@ struct IssueArgs {
     /// How long the certificate is valid [default: as long as the one that it replaces, or 90d]
     #[arg(long, value_parser = positive_duration, value_name = "DURATION")]
     lifetime: Option<Duration>,
+
+    /// Also write keystore.p12 and truststore.p12 for Java, with the password changeit. A renewal
+    /// always replaces them
+    #[arg(long)]
+    pkcs12: bool,
 }
 
 #[derive(Debug, Args)]
@@ -173,6 +179,9 @@ pub(crate) fn run(args: &CertArgs, global: &GlobalArgs, output: Output) -> Resul
                 None => issued.write(out),
             };
             written.map_err(not_written(&args.out))?;
+            if args.pkcs12 || out.join(pkcs12::KEY_STORE).exists() {
+                pkcs12::write(&issued, out).map_err(not_written(&args.out))?;
+            }
             show(&args.out, output)
         }
         Verb::Show(args) => match args.directory.as_deref().or(global.tls_dir()) {

@@ -17,7 +17,8 @@ Without a condition, the command lists the rules. The first rule that matches a 
 calls follow the weights. A service has at most 16 rules. A rollback or teardown of a group removes
 its rules.
 
-Anyone can send a header or a cookie: a rule is no access control. DNS clients cannot obey rules.
+Anyone can send a header or a cookie: a rule is no access control.
+DNS and Eureka callers cannot obey rules.
 
 Examples:
   trimtab route catalog

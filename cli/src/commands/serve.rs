@@ -27,6 +27,7 @@ Examples:
   trimtab serve --config /etc/trimtab.toml
   trimtab serve --id 1 --peers 1=127.0.0.1:7071,2=127.0.0.1:7072,3=127.0.0.1:7073
   trimtab serve --xds 127.0.0.1:7080 --dns 127.0.0.1:7053 --http 127.0.0.1:7090
+  trimtab serve --eureka 127.0.0.1:8761
   trimtab serve --id 4 --listen 127.0.0.1:7074 --join 127.0.0.1:7071,127.0.0.1:7072
   trimtab serve --listen 10.0.0.1:7070 --tls certs/replica-1    for other machines: trimtab cert";
 
@@ -64,6 +65,8 @@ struct Ready {
     xds: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     dns: Option<SocketAddr>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    eureka: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     http: Option<SocketAddr>,
 }
@@ -115,6 +118,7 @@ async fn run_replica(
         data_dir,
         xds: doors.xds,
         dns: doors.dns,
+        eureka: doors.eureka,
         http: doors.http,
     };
     let ended = tokio::select! {
@@ -131,7 +135,12 @@ async fn serve(node: &Node, ready: &Ready, output: Output) -> Result<(), CliErro
     let fatal = |reason: String| CliError::new(ExitCode::Failed, reason);
     node.ready().await.map_err(fatal)?;
     output.line(ready, |ready| {
-        let named = [("xDS", ready.xds), ("DNS", ready.dns), ("HTTP", ready.http)];
+        let named = [
+            ("xDS", ready.xds),
+            ("DNS", ready.dns),
+            ("Eureka", ready.eureka),
+            ("HTTP", ready.http),
+        ];
         let doors = named.map(|(name, address)| match address {
             Some(address) => format!(", {name} on {address}"),
             None => String::new(),

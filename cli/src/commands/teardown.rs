@@ -8,6 +8,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_client::Error;
+use trimtab_proto::eureka;
 use trimtab_proto::v1::{GroupState, InstanceDetail, TeardownResponse};
 
 use crate::args::{ChangeArgs, duration, positive_duration};
@@ -36,6 +37,7 @@ instances are gone. Without --timeout, it waits for the group 30s longer than --
 
 Trimtab does not stop Kubernetes Pods. They get no new calls, and the group stays RETIRING until you
 delete them. --wait returns when their calls have ended, and names the Deployment to delete.
+It cannot stop instances of Eureka's API either.
 
 Refused while the group has weight or calls in flight, while a caller has not confirmed the route,
 or if the group was called within --quiet. --force overrules these checks, except the one for
@@ -115,14 +117,14 @@ async fn send_when_unused(
     options: &ChangeOptions,
 ) -> Result<TeardownResponse, Error> {
     let waits = args.change.waits(context.output.is_attended());
-    let quiet = args.quiet.unwrap_or(QUIET_DEFAULT);
+    let mut extra = args.quiet.unwrap_or(QUIET_DEFAULT);
     let mut is_told = false;
     loop {
         let reason = match context.admin.teardown(request, options).await {
             Err(Error::NotReady(reason)) => reason,
             answer => return answer,
         };
-        if !waits || context.wait_left_beyond(quiet) < RETRY_INTERVAL + REQUEST_TIME {
+        if !waits || context.wait_left_beyond(extra) < RETRY_INTERVAL + REQUEST_TIME {
             // All checks of a teardown have the same exit code.
             return Err(Error::Refused(reason));
         }
@@ -130,14 +132,26 @@ async fn send_when_unused(
             // The advice after the first sentence is for a command that does not wait.
             let cause = reason.message.split(". ").next().unwrap_or_default();
             context.output.note(&format!("waiting: {cause}"));
+            let status = context
+                .admin
+                .describe(&args.service)
+                .await
+                .unwrap_or_default();
+            if status
+                .stock_callers
+                .iter()
+                .any(|caller| caller.kind == eureka::CALLER_KIND)
+            {
+                extra = extra.saturating_add(eureka::CONFIRMS_WITHIN);
+            }
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Waits until the registry has deleted the group, or only instances of sources without calls are
-/// left. Waits at most for the time limit of the command.
-/// `waited` is the time until the registry accepted the teardown.
+/// Waits until the registry has deleted the group, or only Pods and Eureka instances without calls
+/// are left. Waits at most for the time limit of the command. `waited` is the time until the
+/// registry accepted the teardown.
 async fn for_retirement(
     args: &TeardownArgs,
     context: &Context,
@@ -162,8 +176,10 @@ async fn for_retirement(
                 remaining.retain(|detail| detail.instance().group == args.group);
                 let is_over = |time| sent.elapsed() >= waited.saturating_add(time);
                 let is_unused = in_flight == 0 || args.end_streams_after.is_some_and(is_over);
-                let are_synced = remaining.iter().all(|detail| detail.origin.is_some());
-                complete = is_gone || (is_retiring && are_synced && is_unused);
+                let cannot_be_stopped = remaining
+                    .iter()
+                    .all(|detail| detail.origin.is_some() || is_of_eureka(detail));
+                complete = is_gone || (is_retiring && cannot_be_stopped && is_unused);
             }
             // The service was deleted with its only group.
             Err(Error::NotFound(_)) => {
@@ -200,6 +216,12 @@ impl Retirement {
         if self.complete {
             let text = if self.remaining.is_empty() {
                 format!("{} is gone after {elapsed}", args.group)
+            } else if self.remaining.iter().any(is_of_eureka) {
+                format!(
+                    "{} gets no new calls after {elapsed}. Its instances still run. Stop them yourself:\n{}",
+                    args.group,
+                    remaining_table(&self.remaining)
+                )
             } else {
                 format!(
                     "{} gets no new calls, and has {} in flight after {elapsed}. Its Pods still run. To delete them:{}",
@@ -225,6 +247,10 @@ impl Retirement {
         .hint("they continue to drain. Wait longer with --timeout")
         .report("retirement", self))
     }
+}
+
+fn is_of_eureka(detail: &InstanceDetail) -> bool {
+    detail.instance().metadata.contains_key(eureka::ID_KEY)
 }
 
 /// One line for each workload of these instances.

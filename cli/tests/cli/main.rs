@@ -34,6 +34,7 @@ mod drains;
 mod emergency;
 mod environment;
 mod errors;
+mod eureka;
 #[cfg(feature = "full")]
 mod failing_replica;
 #[cfg(feature = "full")]

@@ -310,6 +310,8 @@ pub struct CallerCount {
     pub lowest_behind: u64,
     #[prost(uint64, tag = "6")]
     pub lowest_behind_by_dns: u64,
+    #[prost(uint64, tag = "7")]
+    pub lowest_behind_by_eureka: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallsInFlight {

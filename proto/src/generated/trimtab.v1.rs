@@ -2106,6 +2106,7 @@ pub enum AlarmKind {
     DifferentCas = 46,
     PlainText = 47,
     DiskSlow = 48,
+    EurekaBridgeFails = 51,
 }
 impl AlarmKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2155,6 +2156,7 @@ impl AlarmKind {
             Self::DifferentCas => "ALARM_KIND_DIFFERENT_CAS",
             Self::PlainText => "ALARM_KIND_PLAIN_TEXT",
             Self::DiskSlow => "ALARM_KIND_DISK_SLOW",
+            Self::EurekaBridgeFails => "ALARM_KIND_EUREKA_BRIDGE_FAILS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2201,6 +2203,7 @@ impl AlarmKind {
             "ALARM_KIND_DIFFERENT_CAS" => Some(Self::DifferentCas),
             "ALARM_KIND_PLAIN_TEXT" => Some(Self::PlainText),
             "ALARM_KIND_DISK_SLOW" => Some(Self::DiskSlow),
+            "ALARM_KIND_EUREKA_BRIDGE_FAILS" => Some(Self::EurekaBridgeFails),
             _ => None,
         }
     }

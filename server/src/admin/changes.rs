@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tonic::Status;
 use trimtab_proto::error_details::Reason;
+use trimtab_proto::eureka;
 use trimtab_proto::v1::{
     AdjustInstanceRequest, AdjustInstanceResponse, ChangeOptions, ForgetRequest, ForgetResponse,
     RollbackRequest, RollbackResponse, RouteChange, ShiftRequest, ShiftResponse, TeardownRequest,
@@ -33,7 +34,13 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::shift(request, client.identity(), self.context.now_ms())
             .map_err(from_invalid)?;
-        let (failures, notes) = self.find_failures(&client, &command).await?;
+        let (failures, mut notes) = self.find_failures(&client, &command).await?;
+        notes.extend(
+            command
+                .shifts
+                .iter()
+                .filter_map(|shift| self.context.eureka_bridge.lock().unmoved(&shift.service)),
+        );
         if let (Some(failures), false) = (&failures, command.change.force) {
             return Err(unless_forced(Reason::Refused, failures.clone()));
         }
@@ -103,7 +110,19 @@ impl Admin {
         // The dry run comes first, because the reasons of `apply` are more precise.
         self.decide_for(&client, Command::Teardown(command.clone()), true)
             .await?;
-        let notes = self.check_unused(&mut command, quiet).await?;
+        let mut notes = self.check_unused(&mut command, quiet).await?;
+        let registry = self.context.handle.registry();
+        let all = registry
+            .service(&command.service)
+            .into_iter()
+            .flat_map(|service| service.instances());
+        let of_eureka = all
+            .filter(|instance| {
+                *instance.group() == command.group
+                    && instance.metadata().get(eureka::ID_KEY).is_some()
+            })
+            .count() as u32;
+        notes.extend((of_eureka > 0).then(|| format!("Eureka has no request that stops an instance, and {} has {of_eureka}. Stop them yourself", command.group)));
         match self
             .decide_for(&client, Command::Teardown(command), dry_run)
             .await?
@@ -114,7 +133,7 @@ impl Admin {
                 warnings,
             } => Ok(TeardownResponse {
                 revision: revision.0,
-                instances,
+                instances: instances.saturating_sub(of_eureka),
                 warnings: warnings.into_iter().chain(notes).collect(),
                 dry_run,
             }),

@@ -82,7 +82,10 @@ fn message(client: &ClientConnection) -> ConnectedClient {
         uses: client.uses(),
         certificate_ends: certificate.map_or(0, |certificate| certificate.not_after),
         connections: 1,
-        is_plain_text: client.subject == Subject::PlainText,
+        is_plain_text: matches!(
+            client.subject,
+            Subject::PlainText | Subject::EurekaPlainText
+        ),
         ..ConnectedClient::default()
     }
 }

@@ -48,6 +48,15 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::start_rollout(request, client.identity(), self.context.now_ms())
             .map_err(from_invalid)?;
+        let unmoved = command
+            .canaries
+            .iter()
+            .find_map(|canary| self.context.eureka_bridge.lock().unmoved(&canary.service));
+        if let Some(reason) = unmoved {
+            return Err(Status::failed_precondition(format!(
+                "{reason}, and a rollout cannot judge them. Move or stop them first"
+            )));
+        }
         let outcome = self
             .decide_for(&client, Command::StartRollout(command), dry_run)
             .await?;

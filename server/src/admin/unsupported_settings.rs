@@ -113,8 +113,11 @@ impl Setting {
         let program = Program::of(&caller.kind);
         let unless = |feature, reason| (!program.has(feature)).then_some(reason);
         match (self, program.family) {
-            (Setting::MaxEjected, Family::Dns | Family::GrpcJava) => None,
+            (Setting::MaxEjected, Family::Dns | Family::Eureka | Family::GrpcJava) => None,
             (_, Family::Dns) => Some("DNS answers follow only the weights and the fallback"),
+            (_, Family::Eureka) => {
+                Some("the Eureka list follows only the weights and the fallback")
+            }
             // The zone of a caller without an id is not known.
             (Setting::PreferZone, _) => (caller.zone.is_empty() && !caller.caller_id.is_empty())
                 .then_some("no zone is set, so calls go to all zones"),

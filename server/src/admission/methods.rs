@@ -26,6 +26,8 @@ pub(super) enum Api {
     /// HTTP GET or HEAD. It changes nothing.
     Get,
     Post,
+    Put,
+    Delete,
 }
 
 /// Decides the maximum size of a request, and what it takes of a quota.
@@ -41,7 +43,7 @@ pub(super) enum Kind {
     Follow,
     /// The stream on which a caller follows routes. Refused under memory pressure.
     Subscription(Protocol),
-    /// A stream that renews leases. Always admitted.
+    /// A stream or request that renews leases. Always admitted.
     Keepalive,
     /// Any other stream.
     Stream,
@@ -178,6 +180,18 @@ static HTTP: &[Method] = &[
         "trimtab instance capacity"),
 ];
 
+#[rustfmt::skip]
+static EUREKA: &[Method] = &[
+    get("/eureka/apps/delta", Read, Lookup),
+    get("/eureka/apps", Read, Lookup),
+    get("/eureka/apps/{app}/{id}", Read, Lookup),
+    of_instance(Api::Put, "/eureka/apps/{app}/{id}", Keepalive),
+    of_instance(Post, "/eureka/apps/{app}", Change),
+    of_instance(Api::Delete, "/eureka/apps/{app}/{id}", Change),
+    of_instance(Api::Put, "/eureka/apps/{app}/{id}/status", Change),
+    of_instance(Api::Delete, "/eureka/apps/{app}/{id}/status", Change),
+];
+
 const fn row(path: &'static str, access: Access, kind: Kind, action: &'static str) -> Method {
     Method {
         api: Grpc,
@@ -202,6 +216,25 @@ const fn post(path: &'static str, access: Access, action: &'static str) -> Metho
     }
 }
 
+const fn of_instance(api: Api, path: &'static str, kind: Kind) -> Method {
+    Method {
+        api,
+        ..row(path, Register, kind, REGISTERS)
+    }
+}
+
+impl Api {
+    fn of(verb: &http::Method) -> Option<Api> {
+        match *verb {
+            http::Method::GET | http::Method::HEAD => Some(Get),
+            http::Method::POST => Some(Post),
+            http::Method::PUT => Some(Api::Put),
+            http::Method::DELETE => Some(Api::Delete),
+            _ => None,
+        }
+    }
+}
+
 impl Method {
     pub(super) fn find_grpc(path: &str) -> Result<&'static Method, Refusal> {
         let found = GRPC.iter().find(|method| method.path == path);
@@ -209,11 +242,7 @@ impl Method {
     }
 
     pub(super) fn find_http(verb: &http::Method, path: &str) -> Result<&'static Method, Refusal> {
-        let api = match *verb {
-            http::Method::GET | http::Method::HEAD => Some(Get),
-            http::Method::POST => Some(Post),
-            _ => None,
-        };
+        let api = Api::of(verb);
         let routes = || HTTP.iter().filter(|method| matches(method.path, path));
         if let Some(method) = routes().find(|method| Some(method.api) == api) {
             return Ok(method);
@@ -227,11 +256,21 @@ impl Method {
         })
     }
 
+    pub(super) fn find_eureka(verb: &http::Method, path: &str) -> Result<&'static Method, Refusal> {
+        let path = path
+            .trim_end_matches('/')
+            .replacen("/eureka/uncached/apps", "/eureka/apps", 1);
+        let found = EUREKA
+            .iter()
+            .find(|method| Some(method.api) == Api::of(verb) && matches(method.path, &path));
+        found.ok_or(Refusal::UnknownMethod)
+    }
+
     /// The name of a gRPC method, or the path of an HTTP route.
     pub(super) fn name(&self) -> &'static str {
         match self.api {
             Grpc => self.path.rsplit('/').next().unwrap_or_default(),
-            Get | Post => self.path,
+            _ => self.path,
         }
     }
 

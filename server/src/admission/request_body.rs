@@ -70,7 +70,7 @@ where
     B: HttpBody<Data = Bytes, Error: Into<BoxError>> + Send + Unpin + 'static,
 {
     let received = match (method.api, method.kind) {
-        (Api::Get, _) => return Ok(Body::empty()),
+        (Api::Get | Api::Put | Api::Delete, _) => return Ok(Body::empty()),
         (Api::Post, _) => read_all(body, JSON_REQUEST_BYTES_MAX, 0, |_| Ok(())).await?,
         (Api::Grpc, Kind::Lookup | Kind::LongRead | Kind::Follow) => {
             read(body, READ_REQUEST_BYTES_MAX).await?

@@ -52,6 +52,8 @@ impl RequestMetrics {
             Api::Grpc => "",
             Api::Get => "GET ",
             Api::Post => "POST ",
+            Api::Put => "PUT ",
+            Api::Delete => "DELETE ",
         };
         let (method, code) = (MethodLabel(verb, method.path), CodeLabel(code));
         self.counts.get_or_create(&Outcome { method, code }).inc();

@@ -29,6 +29,7 @@ use crate::admission::response_body::ResponseBody;
 pub(crate) enum Protocols {
     Grpc,
     Http,
+    Eureka,
     /// The content type of a request decides.
     Both,
 }
@@ -75,11 +76,11 @@ where
         let client = &self.connection.client;
         let is_grpc = match self.protocols {
             Protocols::Grpc => true,
-            Protocols::Http => false,
+            Protocols::Http | Protocols::Eureka => false,
             Protocols::Both => (request.headers().get(CONTENT_TYPE))
                 .is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")),
         };
-        let method = classify(&request, is_grpc);
+        let method = classify(&request, is_grpc, self.protocols);
         // The fields are evaluated only if the span is enabled.
         let span = debug_span!(
             "request",
@@ -139,11 +140,17 @@ impl<F: Future<Output = Result<Response<Body>, Status>> + Unpin> Future for Resp
     }
 }
 
-fn classify<B>(request: &Request<B>, is_grpc: bool) -> Result<&'static Method, Refusal> {
+fn classify<B>(
+    request: &Request<B>,
+    is_grpc: bool,
+    protocols: Protocols,
+) -> Result<&'static Method, Refusal> {
     if request.headers().len() > HEADERS_MAX {
         Err(Refusal::TooManyHeaders)
     } else if is_grpc {
         Method::find_grpc(request.uri().path())
+    } else if matches!(protocols, Protocols::Eureka) {
+        Method::find_eureka(request.method(), request.uri().path())
     } else {
         Method::find_http(request.method(), request.uri().path())
     }
@@ -159,7 +166,12 @@ mod tests {
             let request = (0..headers).fold(Request::get(path), |request, number| {
                 request.header(format!("x-{number}"), "1")
             });
-            classify(&request.body(()).expect("a request"), false).err()
+            classify(
+                &request.body(()).expect("a request"),
+                false,
+                Protocols::Both,
+            )
+            .err()
         };
         assert_eq!(refusal("/metrics", HEADERS_MAX), None);
         let too_many = refusal("/metrics", HEADERS_MAX + 1);

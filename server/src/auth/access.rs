@@ -41,6 +41,8 @@ pub enum Subject {
     Unauthenticated,
     /// The connection has no TLS, and the settings of the replica allow that.
     PlainText,
+    /// No TLS, by `--eureka-plain-text`. That port limits it to the services of the flag.
+    EurekaPlainText,
 }
 
 /// The command that makes a certificate for a role.
@@ -70,6 +72,7 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
         Subject::Role(Role::Backup(_)) if is_expired => access == Access::Identify,
         Subject::Role(Role::Backup(_)) => matches!(access, Access::Identify | Access::Backup),
         Subject::Role(Role::Reader(_)) => reads,
+        Subject::EurekaPlainText => matches!(access, Access::Read | Access::Register),
         Subject::Anonymous => matches!(access, Access::Identify | Access::Read),
         Subject::Stranger | Subject::Unauthenticated => false,
     }

@@ -80,6 +80,14 @@ impl ClientConnection {
         }
     }
 
+    pub(crate) fn eureka_plain_text(address: SocketAddr, audit: Audit) -> ClientConnection {
+        ClientConnection {
+            subject: Subject::EurekaPlainText,
+            audit,
+            ..ClientConnection::plain_text(address)
+        }
+    }
+
     pub fn over_tls(
         address: SocketAddr,
         certificate: Option<Certificate>,
@@ -263,7 +271,7 @@ impl ClientConnection {
                 (Subject::Stranger, _) => format!(
                     "{request} ({action}) is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
                 ),
-                (Subject::Anonymous | Subject::Unauthenticated | Subject::PlainText, _) => format!(
+                _ => format!(
                     "{request} ({action}) is refused: it needs a client certificate. For a browser: trimtab console"
                 ),
             },
@@ -378,7 +386,8 @@ impl ClientConnection {
         }
     }
 
-    fn refusal(&self, request: &str, service: Option<&str>, message: String) -> Status {
+    /// PERMISSION_DENIED, with a line in the audit file.
+    pub(crate) fn refusal(&self, request: &str, service: Option<&str>, message: String) -> Status {
         self.write_request(request, service, true);
         Status::permission_denied(message)
     }

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::{AcksResponse, CallerAck, CallsInFlight};
 use trimtab_registry::name::{GroupName, ServiceName};
 
@@ -65,6 +66,7 @@ impl ClusterAcks {
             sum.rejecting += count.rejecting as usize;
             sum.add_behind("", count.lowest_behind);
             sum.add_behind(DNS, count.lowest_behind_by_dns);
+            sum.add_behind(CALLER_KIND, count.lowest_behind_by_eureka);
         }
         self.connected
             .add(&CallerCounts::from_messages(answer.connected));

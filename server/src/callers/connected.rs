@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
+use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_tls::Identity;
@@ -14,10 +15,12 @@ use trimtab_tls::Identity;
 use self::in_flight::CallsByGroup;
 use crate::callers::connected::acked_revisions::{AckedRevisions, CallerCount};
 use crate::callers::counts::{CallerCounts, Origin};
+use crate::callers::eureka::EurekaCallers;
 use crate::sparse_map;
 
 pub mod acked_revisions;
 pub mod in_flight;
+mod polling;
 
 /// A caller whose stream ended counts for this time. Its process may still run and use its last
 /// view. Clients are connected to another replica within 2 seconds.
@@ -46,6 +49,7 @@ pub struct CallerStats {
     pub xds: u64,
     /// 1 while DNS clients may use an answer.
     pub dns: u64,
+    pub eureka: u64,
     /// Callers that refused the last update.
     pub refusing: u64,
     /// Number of refused updates since the start.
@@ -75,6 +79,8 @@ struct Table {
     /// Increases with each change of `counts`.
     counts_version: u64,
     callers: HashMap<ConnectionId, Caller>,
+    /// The callers of the Eureka list of each audience.
+    eureka: [EurekaCallers; 2],
     /// xDS clients on their streams of load reports.
     reporters: HashMap<ConnectionId, Caller>,
     /// Callers whose streams broke.
@@ -257,6 +263,14 @@ impl Callers {
                 count.add_behind(&caller.kind, acked);
             }
         }
+        for (_, acked) in table.polling(service) {
+            count.callers += 1;
+            if acked >= revision {
+                count.confirmed += 1;
+            } else {
+                count.add_behind(CALLER_KIND, acked);
+            }
+        }
         let rejecting = table
             .have_rejected
             .iter()
@@ -426,7 +440,7 @@ impl Callers {
                 CallerAck { secret: key, ..ack }
             }
         });
-        acks.collect()
+        acks.chain(table.polling_acks(service)).collect()
     }
 
     /// Numbers of callers by kind.
@@ -434,6 +448,11 @@ impl Callers {
         let table = self.lock();
         let mut caller_stats = CallerStats {
             refusals: table.refusals,
+            eureka: table
+                .eureka
+                .iter()
+                .map(|callers| callers.count() as u64)
+                .sum(),
             ..CallerStats::default()
         };
         for caller in table.callers.values() {

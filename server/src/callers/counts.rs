@@ -10,7 +10,7 @@ use trimtab_registry::name::ServiceName;
 /// What stays the same when a caller reconnects.
 ///
 /// For xDS callers these are the node id, the program and the host. Several processes can share
-/// them. All other callers have the empty origin.
+/// them. Eureka callers have one origin for all. All other callers have the empty origin.
 pub type Origin = Arc<str>;
 
 /// Numbers of open streams. A clone shares its memory.

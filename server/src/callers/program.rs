@@ -4,6 +4,8 @@
 //! feature only from a version that is known to have it. The versions of gRPC are those of its
 //! table of xDS features and of its release notes.
 
+use trimtab_proto::eureka::CALLER_KIND;
+
 use crate::callers::connected::DNS;
 
 /// The largest part of a group that an xDS client ejects, in percent. With more, a client could
@@ -24,6 +26,7 @@ pub enum Family {
     /// The client crate.
     Crate,
     Dns,
+    Eureka,
     Envoy,
     /// gRPC for C++, Python, Ruby and PHP. The core has versions of its own: 29 is in gRPC 1.51.
     GrpcCore,
@@ -51,6 +54,7 @@ impl Program {
         let (family, version) = match kind {
             "" => (Family::Crate, None),
             DNS => (Family::Dns, None),
+            CALLER_KIND => (Family::Eureka, None),
             _ if kind.starts_with("envoy") => (Family::Envoy, kind.strip_prefix("envoy ")),
             _ if kind.starts_with("gRPC C-core") => {
                 (Family::GrpcCore, kind.rsplit("C-core ").next())

@@ -122,7 +122,9 @@ impl Loss {
         };
         let callers = match named(&absent) {
             Some(named) => format!("Not connected again: {named}. They"),
-            None if may_stand_in => "Its xDS callers cannot be told from new ones. They".to_owned(),
+            None if may_stand_in => {
+                "Its xDS or Eureka callers cannot be told from new ones. They".to_owned()
+            }
             None => "Its callers".to_owned(),
         };
         let seconds = left.as_secs_f64().ceil();

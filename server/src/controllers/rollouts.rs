@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use rand::seq::SliceRandom as _;
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, timeout};
 use tonic::Status;
 use tracing::{debug, info};
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
+use trimtab_proto::eureka;
 use trimtab_proto::internal::v1::TablePeriod;
 use trimtab_proto::v1::{ChangeOptions, DescribeRequest, Severity, TeardownRequest};
 use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
+use trimtab_registry::state::Registry;
 use trimtab_rollout::{Controller, Decision, ScrapeTarget, TICK};
 
 use crate::admin::Admin;
@@ -79,14 +82,16 @@ async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<De
     if registry.rollouts().open().len() == 0 {
         return Vec::new();
     }
-    let poll = context
-        .poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT)
-        .await;
+    let (poll, behind) = tokio::join!(
+        context.poll_load(Some(&services), TablePeriod::Total, POLL_TIMEOUT),
+        with_eureka_callers_behind(context, &registry, &services)
+    );
     let (controller, now_ms) = (Arc::clone(&context.rollouts), context.now_ms());
     let scraped = Vec::from_iter(std::iter::from_fn(|| scrapes.try_join_next()).flatten());
     let judge = move || {
         let mut controller = controller.lock();
         let controller = controller.as_mut()?;
+        controller.await_callers(&registry, &behind);
         for (target, at, result) in scraped {
             controller.add_scrape(&target, at, result);
         }
@@ -110,6 +115,33 @@ async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<De
         });
     }
     decisions
+}
+
+/// The services whose Eureka callers have not confirmed a recent change. A later caller raises an
+/// alarm.
+async fn with_eureka_callers_behind(
+    context: &Context,
+    registry: &Registry,
+    services: &[ServiceName],
+) -> Vec<ServiceName> {
+    let recent = services.iter().filter_map(|name| {
+        let newest = registry.service(name)?.history().next()?;
+        let age = Duration::from_millis(context.now_ms().abs_diff(newest.at_ms));
+        (age < eureka::CONFIRMS_WITHIN).then(|| (name.clone(), newest.revision.0))
+    });
+    let (mut recent, revisions): (Vec<_>, Vec<_>) = recent.unzip();
+    if recent.is_empty() || context.listeners.eureka.is_none() {
+        return Vec::new();
+    }
+    if let Ok(acks) = timeout(
+        POLL_TIMEOUT,
+        context.ack_collector.count(&recent, revisions),
+    )
+    .await
+    {
+        recent.retain(|service| acks.count(service).lowest_behind_by_eureka.is_some());
+    }
+    recent
 }
 
 async fn propose(context: Context, command: MoveRollout) {

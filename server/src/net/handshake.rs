@@ -25,14 +25,20 @@ pub(super) async fn handshake(
     let options = AcceptOptions {
         protocol: match port {
             Port::Main | Port::Xds => "h2",
-            Port::Http => "http/1.1",
+            Port::Http | Port::Eureka { .. } => "http/1.1",
         },
         allow_anonymous: match port {
-            Port::Main => false,
+            Port::Main | Port::Eureka { .. } => false,
             Port::Xds => tls.allow_anonymous,
             Port::Http => true,
         },
-        allow_plain_text: tls.allow_plain_text,
+        allow_plain_text: tls.allow_plain_text
+            || matches!(
+                port,
+                Port::Eureka {
+                    allows_plain_text: true
+                }
+            ),
     };
     let accepted = timeout(HANDSHAKE_TIMEOUT, accept(socket, &tls.credentials, options));
     match accepted.await.ok()? {
@@ -41,7 +47,13 @@ pub(super) async fn handshake(
             let client = ClientConnection::over_tls(from, certificate, chain, tls, audit.clone());
             Some((socket, client))
         }
-        Ok((socket, _)) => Some((socket, ClientConnection::plain_text(from))),
+        Ok((socket, _)) if tls.allow_plain_text => {
+            Some((socket, ClientConnection::plain_text(from)))
+        }
+        Ok((socket, _)) => Some((
+            socket,
+            ClientConnection::eureka_plain_text(from, audit.clone()),
+        )),
         Err(error) => {
             debug!(%from, %error, "TLS handshake failed");
             let refused = error.get_ref()?.downcast_ref::<RefusedClient>()?;

@@ -54,6 +54,7 @@ impl Http {
             Port::Main => (Protocols::Both, Some(STREAMS_MAX)),
             Port::Xds => (Protocols::Grpc, Some(XDS_STREAMS_MAX)),
             Port::Http => (Protocols::Http, None),
+            Port::Eureka { .. } => (Protocols::Eureka, None),
         };
         let stack = stack(Arc::clone(connection), protocols, routes);
         let service = service_fn(move |request| stack.clone().oneshot(request));
@@ -71,6 +72,8 @@ impl Http {
             None => Either::Right(
                 http1::Builder::new()
                     .timer(TokioTimer::new())
+                    // Eureka's client finds headers only in this case.
+                    .title_case_headers(matches!(self.port, Port::Eureka { .. }))
                     .header_read_timeout(IDLE_TIMEOUT)
                     .max_buf_size(HEAD_BYTES_MAX)
                     .serve_connection(socket, service),

@@ -31,6 +31,7 @@ use crate::raft::other_clusters::OtherClusters;
 use crate::raft::storage::disk_usage::DiskUsageMeter;
 use crate::raft::transport::Peers;
 use crate::replica::errors::from_rejection;
+use crate::replica::eureka_bridge::BridgeStatus;
 use crate::replica::pressure_level::MemoryPressure;
 use crate::replica::server_state::ServerState;
 use crate::replica::size_quota::{Quota, SnapshotSize};
@@ -90,6 +91,7 @@ pub struct Context {
     /// After a restore: the time from which views are served.
     pub settles_at: Option<Instant>,
     pub listeners: Listeners,
+    pub eureka_bridge: Arc<Mutex<BridgeStatus>>,
     /// DNS responses by outcome.
     pub dns_responses: ResponseCounts,
     /// `None`: connections have no TLS.

@@ -162,6 +162,9 @@ impl Connector {
         let response = response.map_err(failed)?;
         match response.status() {
             StatusCode::OK => Ok((response.into_body(), guard)),
+            StatusCode::NOT_FOUND if endpoint.path.ends_with("/prometheus") => {
+                Err(ScrapeError::NotExposed)
+            }
             status => Err(ScrapeError::Status(status.as_u16())),
         }
     }

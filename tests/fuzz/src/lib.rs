@@ -16,6 +16,7 @@ pub mod decoded_size;
 #[path = "../../../server/src/raft/storage/testing.rs"]
 mod disk;
 pub mod dns_query;
+pub mod eureka_registration;
 mod golden;
 pub mod log_segment;
 pub mod scrape;

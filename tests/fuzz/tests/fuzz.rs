@@ -14,6 +14,7 @@ const TARGETS: &[Target] = &[
     connection_opening::TARGET,
     decoded_size::TARGET,
     dns_query::TARGET,
+    eureka_registration::TARGET,
     log_segment::TARGET,
     scrape::TARGET,
     snapshot::TARGET,

@@ -187,7 +187,8 @@ impl<'a> Scenario<'a> {
         };
         let services = [SERVICE.to_owned()];
         let (revision, until) = (outcome.revision(), sent + STEP_TIMEOUT);
-        let acks = wait::collect(&self.admin()?, &services, revision, sent, until, |_| ()).await?;
+        let acks =
+            wait::collect(&self.admin()?, &services, revision, sent, |_| until, |_| ()).await?;
         let route = route_line(change.after());
         self.screen.say(&format!("{route}: {}", acks.sentence()));
         self.changes.push(ChangeRecord {

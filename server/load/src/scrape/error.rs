@@ -20,6 +20,11 @@ pub enum ScrapeError {
     Request(String),
     #[error("it answers with the status {0}. Only 200 counts, and no redirect is followed")]
     Status(u16),
+    #[error(
+        "it answers with the status 404. In Spring Boot, add the dependency micrometer-registry-prometheus, \
+         and add prometheus to management.endpoints.web.exposure.include"
+    )]
+    NotExposed,
     #[error("its response did not end in time")]
     Timeout,
     #[error("its response has more than 16 MiB")]

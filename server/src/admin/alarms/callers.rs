@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use trimtab_proto::eureka;
 use trimtab_proto::internal::v1::CallerAck;
 use trimtab_proto::v1::{Alarm, AlarmKind};
 use trimtab_registry::name::ServiceName;
@@ -41,7 +42,10 @@ pub(super) fn late(
     let late_for =
         |lowest: Option<u64>, after| behind_for(lowest?, changes).filter(|age| *age >= after);
     let of_dns = late_for(count.lowest_behind_by_dns, DNS_ALARM_AFTER);
-    let longest = late_for(count.lowest_behind, ALARM_AFTER).max(of_dns)?;
+    let of_eureka = late_for(count.lowest_behind_by_eureka, eureka::CONFIRMS_WITHIN);
+    let longest = late_for(count.lowest_behind, ALARM_AFTER)
+        .max(of_dns)
+        .max(of_eureka)?;
     let raised = if callers.behind.is_empty() {
         let behind = count.callers.saturating_sub(count.confirmed);
         let message = format!("{behind} of {} callers use an older route", count.callers);
@@ -63,6 +67,7 @@ fn names_of_late(behind: &[Behind<'_>]) -> String {
     let mut late = behind.iter().filter_map(|(caller, behind_for)| {
         let after = match caller.kind.as_str() {
             DNS => DNS_ALARM_AFTER,
+            eureka::CALLER_KIND => eureka::CONFIRMS_WITHIN,
             _ => ALARM_AFTER,
         };
         Some((&caller.name, behind_for.filter(|age| *age >= after)?))

@@ -20,7 +20,10 @@ const BLOCKED_ALARM: Duration = Duration::from_secs(2);
 pub(crate) fn local(context: &Context) -> Vec<Alarm> {
     let diverged = diverged(&context.handle.status().borrow());
     let alarms = diverged.into_iter().chain(other_clusters::alarm(context));
-    let alarms = alarms.chain(overloaded(context)).chain(disk_slow(context));
+    let alarms = alarms
+        .chain(overloaded(context))
+        .chain(disk_slow(context))
+        .chain(bridge_fails(context));
     alarms.chain(certificates::of_own_files(context)).collect()
 }
 
@@ -81,6 +84,15 @@ fn disk_slow(context: &Context) -> Option<Alarm> {
     Some(Alarm {
         advice: "Look at the volume with its data directory".to_owned(),
         ..of_replica(id, AlarmKind::DiskSlow, message)
+    })
+}
+
+fn bridge_fails(context: &Context) -> Option<Alarm> {
+    let (id, error) = (context.id, context.eureka_bridge.lock().error.clone()?);
+    let message = format!("replica {id} cannot use the old Eureka at {error}");
+    Some(Alarm {
+        advice: "Repair it, or remove --eureka-bridge if all applications have moved".to_owned(),
+        ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
     })
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use prost_types::Value;
 use prost_types::value::Kind;
+use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
 use trimtab_registry::printable::chosen_name;
@@ -55,8 +56,8 @@ impl ClientInfo {
             |character: &char| character.is_ascii_alphanumeric() || " ._-".contains(*character);
         let kind: String = kind.chars().filter(is_kept).take(KIND_LENGTH_MAX).collect();
         let mut kind = kind.trim().to_owned();
-        // These values mark Trimtab's own clients and DNS.
-        if kind.is_empty() || kind == DNS {
+        // These values mark Trimtab's own clients, DNS and Eureka.
+        if kind.is_empty() || kind == DNS || kind == CALLER_KIND {
             kind = "xDS client".to_owned();
         }
         let said = node

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
+use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::connected::{ConnectionId, DNS};
@@ -13,10 +14,12 @@ pub struct CallerCount {
     pub confirmed: usize,
     /// The xDS callers that reject updates.
     pub rejecting: usize,
-    /// The lowest revision that a caller behind has confirmed, apart from DNS.
+    /// The lowest revision that a caller behind has confirmed, apart from DNS and Eureka.
     pub lowest_behind: Option<u64>,
     /// The same for DNS, whose answers are cached.
     pub lowest_behind_by_dns: Option<u64>,
+    /// The same for Eureka, whose callers poll.
+    pub lowest_behind_by_eureka: Option<u64>,
 }
 
 impl CallerCount {
@@ -24,6 +27,7 @@ impl CallerCount {
     pub(crate) fn add_behind(&mut self, kind: &str, confirmed: u64) {
         let lowest = match kind {
             DNS => &mut self.lowest_behind_by_dns,
+            CALLER_KIND => &mut self.lowest_behind_by_eureka,
             _ => &mut self.lowest_behind,
         };
         if confirmed > 0 && lowest.is_none_or(|lowest| confirmed < lowest) {

@@ -160,6 +160,7 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
         ("trimtab", caller_stats.clients),
         ("xds", caller_stats.xds),
         ("dns", caller_stats.dns),
+        ("eureka", caller_stats.eureka),
     ] {
         let gauge = callers.get_or_create(&[("protocol", protocol)]);
         gauge.set(signed(count));

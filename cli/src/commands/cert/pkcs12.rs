@@ -1,0 +1,53 @@
+//! Writes a certificate as the two PKCS12 stores that Java reads.
+
+use std::io;
+use std::path::Path;
+
+use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use tower::BoxError;
+use trimtab_tls::issue::{Issued, replace_file};
+
+pub(super) const KEY_STORE: &str = "keystore.p12";
+const TRUST_STORE: &str = "truststore.p12";
+
+/// Java needs a password, and this is its usual one. Only the mode of the file protects the key.
+const PASSWORD: &str = "changeit";
+
+pub(super) fn write(issued: &Issued, directory: &Path) -> io::Result<()> {
+    let [keys, trusted] = encode(issued, directory).map_err(io::Error::other)?;
+    replace_file(directory, TRUST_STORE, &trusted)?;
+    replace_file(directory, KEY_STORE, &keys)
+}
+
+fn encode(issued: &Issued, directory: &Path) -> Result<[Vec<u8>; 2], BoxError> {
+    let [_, (_, key), (_, chain)] = issued.files();
+    let (mut keys, mut trusted) = (KeyStore::new(), KeyStore::new());
+    let key = PrivateKey::from_der(
+        PrivatePkcs8KeyDer::from_pem_slice(key.as_bytes())?.secret_pkcs8_der(),
+    )?;
+    keys.add_entry(
+        "trimtab",
+        KeyStoreEntry::PrivateKeyChain(PrivateKeyChain::new("trimtab", key, certificates(chain)?)),
+    );
+    for (index, ca) in certificates(&issued.trusted_in(directory))?
+        .into_iter()
+        .enumerate()
+    {
+        trusted.add_entry(
+            &format!("trimtab-ca-{index}"),
+            KeyStoreEntry::Certificate(ca),
+        );
+    }
+    Ok([
+        keys.writer(PASSWORD).write()?,
+        trusted.writer(PASSWORD).write()?,
+    ])
+}
+
+fn certificates(pem: &str) -> Result<Vec<Certificate>, BoxError> {
+    CertificateDer::pem_slice_iter(pem.as_bytes())
+        .map(|der| Ok(Certificate::from_der(&der?)?))
+        .collect()
+}

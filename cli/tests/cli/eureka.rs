@@ -1,0 +1,269 @@
+//! Eureka's API by single requests. `cli/tests/acceptance/spring` tests it with real applications.
+
+mod client;
+
+use serde_json::json;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::certificates::Certificates;
+use trimtab_tests::eventually::wait_until;
+use trimtab_tests::replica_processes::ReplicaProcesses;
+
+use self::client::{Caller, instance, post, register, send, status};
+use crate::process::{Registry, run, start, trimtab};
+
+/// A registry in which catalog has v1 on port 1001, and the dark v2 on port 1002.
+fn two_releases() -> (Registry, String) {
+    let registry = Registry::start_with(&["--eureka=127.0.0.1:0", "--eureka-export=shared-*"]);
+    let address = registry.ready("eureka").to_owned();
+    register(&address, &instance("catalog", "v1", 1001));
+    register(&address, &instance("catalog", "v2", 1002));
+    (registry, address)
+}
+
+#[test]
+fn deltas_follow_the_weights_and_a_missed_one_is_noticed() {
+    let ((registry, address), mut caller) = (two_releases(), Caller::default());
+    assert_eq!(caller.poll(&address), Ok(vec![(1001, 1)]));
+    registry.json(&["shift", "catalog", "v1=95", "v2=5"]);
+    assert_eq!(caller.poll(&address), Ok(vec![(1001, 19), (1002, 1)]));
+    assert_eq!(caller.full_fetches, 1);
+
+    registry.json(&["shift", "catalog", "v1=50", "v2=50"]);
+    caller.fetch(&address, "GET /delta").unwrap();
+    assert_eq!(caller.poll(&address), Ok(vec![(1001, 1), (1002, 1)]));
+    assert_eq!(status(&address, "DELETE /CATALOG/host:1001"), 200);
+    assert_eq!(caller.poll(&address), Ok(vec![(1002, 1)]));
+    assert_eq!(caller.full_fetches, 2);
+}
+
+#[test]
+fn commands_know_a_caller_only_for_the_listed_services() {
+    let ((registry, address), mut caller) = (two_releases(), Caller::default());
+    let _instances = [("shared-db", "127.0.0.1:1003"), ("other", "127.0.0.1:1004")]
+        .map(|(service, at)| registry.register(service, "v1", "a", at));
+    assert_eq!(caller.poll(&address), Ok(vec![(1001, 1), (1003, 1)]));
+    assert_eq!(
+        registry.json(&["status", "other"])["stock_callers"],
+        json!([])
+    );
+    assert_eq!(
+        registry.json(&["status", "catalog"])["stock_callers"][0]["kind"],
+        "Eureka"
+    );
+    let warned = registry
+        .run(&["policy", "catalog", "--balancing", "consistent-hash"])
+        .stderr;
+    assert!(warned.contains("not obeyed by Eureka"), "{warned}");
+
+    registry.json(&["switch", "catalog", "v2"]);
+    let teardown = || registry.run(&["teardown", "catalog", "v1"]);
+    assert!(teardown().stderr.contains("have not confirmed"));
+    let done = wait_until("the ack", || {
+        caller.poll(&address).unwrap();
+        Some(teardown()).filter(|done| done.code == Some(0))
+    });
+    assert!(done.stderr.contains("Stop them yourself") && !done.stdout.contains("told"));
+}
+
+#[test]
+fn keepalive_asks_for_a_registration_only_if_the_registry_lacks_a_change() {
+    let (_registry, address) = two_releases();
+    let renew = |id, state, time| {
+        status(
+            &address,
+            &format!("PUT /CATALOG/{id}?status={state}&lastDirtyTimestamp={time}"),
+        )
+    };
+    assert_eq!(renew("host:1001", "UP", 100_000), 200);
+    assert_eq!(renew("host:1001", "DOWN", 100_001), 404);
+    assert_eq!(renew("host:9", "UP", 100_000), 404);
+    let mut down = instance("catalog", "v1", 1001);
+    (down["status"], down["lastDirtyTimestamp"]) = (json!("DOWN"), json!(100_001));
+    register(&address, &down);
+    assert_eq!(renew("host:1001", "DOWN", 100_001), 200);
+    assert_eq!(renew("host:1001", "UP", 100_002), 404);
+}
+
+#[test]
+fn status_drains_one_process_and_leaves_the_drain_of_an_operator() {
+    let (registry, address) = two_releases();
+    let is_drained = || {
+        send(&address, "GET /CATALOG/host:1002", "", "")
+            .body
+            .contains("OUT_OF_SERVICE")
+    };
+    assert_eq!(
+        status(
+            &address,
+            "PUT /CATALOG/host:1002/status?value=OUT_OF_SERVICE"
+        ),
+        200
+    );
+    let mut process = instance("catalog", "v2", 1002);
+    register(&address, &process);
+    assert!(is_drained());
+    process["lastUpdatedTimestamp"] = json!(2_000);
+    register(&address, &process);
+    assert!(!is_drained());
+
+    registry.json(&["instance", "drain", "catalog", "host_1002"]);
+    assert_eq!(status(&address, "DELETE /CATALOG/host:1002/status"), 409);
+    assert!(is_drained());
+}
+
+#[test]
+fn bad_input_names_its_field_and_changes_nothing() {
+    let (registry, address) = two_releases();
+    let revision = || {
+        registry.json(&["resolve", "catalog"])["revision"]
+            .as_u64()
+            .unwrap()
+    };
+    let before = revision();
+    for (field, value, named) in [
+        ("app", json!("A.B"), "spring.application.name"),
+        ("vipAddress", json!("cart"), "virtual-host-name"),
+        ("hostName", json!("a b"), "hostname"),
+        ("port", json!({"$": 70_000}), "instance.port"),
+        ("status", json!("FINE"), "instance.status"),
+        ("metadata", json!({"trimtab.group": "v 2"}), "trimtab.group"),
+        ("metadata", json!({"weight": "0"}), "weight"),
+        ("instanceId", json!("host/1001"), "instance-id"),
+    ] {
+        let mut invalid = instance("catalog", "v1", 1001);
+        invalid[field] = value;
+        let response = post(&address, &invalid);
+        assert!(
+            response.status / 100 == 4 && response.body.contains(named),
+            "{response:?}"
+        );
+    }
+    assert_eq!(
+        send(&address, "POST /CATALOG", "", "<instance/>").status,
+        400
+    );
+    assert_eq!(
+        send(
+            &address,
+            "DELETE /CATALOG/host:1001",
+            "origin: http://example.com\r\n",
+            ""
+        )
+        .status,
+        403
+    );
+    assert_eq!(revision(), before);
+}
+
+#[test]
+fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_calls() {
+    let ((mut registry, address), mut running) = (two_releases(), Caller::default());
+    running.poll(&address).unwrap();
+    for order in [[("v2", 1002), ("v1", 1001)], [("v1", 1001), ("v2", 1002)]] {
+        registry.lose_data();
+        registry.kill_and_restart();
+        let address = registry.ready("eureka");
+        assert_eq!(running.poll(address), Err(503));
+        assert_eq!(running.fetch(address, "GET /"), Err(503));
+        for (count, (group, port)) in order.into_iter().enumerate() {
+            register(address, &instance("catalog", group, port));
+            let alarms = registry.json(&["status", "catalog"])["alarms"].to_string();
+            assert_eq!(alarms.contains("route_guessed"), count > 0, "{alarms}");
+        }
+        assert_eq!(Caller::default().poll(address), Ok(vec![(1001, 1)]));
+    }
+    registry.json(&["switch", "catalog", "v1"]);
+    register(registry.ready("eureka"), &instance("catalog", "v0", 1000));
+    assert_eq!(
+        Caller::default().poll(registry.ready("eureka")),
+        Ok(vec![(1001, 1)])
+    );
+}
+
+#[test]
+fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instances() {
+    let (certificates, directory, address) = (
+        Certificates::default(),
+        tempfile::tempdir().unwrap(),
+        unused_address().to_string(),
+    );
+    let tls = |role: &str| format!("--tls={}", certificates.of(role).display());
+    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
+    let flags = [
+        &tls("replica/1"),
+        "--eureka",
+        &address,
+        "--eureka-plain-text=cat*",
+        "--eureka-export=*",
+    ];
+    replicas.start(1, trimtab(&[]), &flags).line();
+    let endpoints = format!("--endpoints={}", replicas.endpoints());
+    let _instances =
+        [("catalog", "127.0.0.1:1001"), ("bank", "127.0.0.1:1009")].map(|(service, at)| {
+            let process = start(&[
+                "register",
+                service,
+                "v1",
+                at,
+                "--id=host_7",
+                &tls(&format!("service/{service}")),
+                &endpoints,
+            ]);
+            process.line();
+            process
+        });
+
+    for (app, port) in [("bank", 1002), ("catalog", 1001), ("catalog", 7)] {
+        assert_eq!(post(&address, &instance(app, "v1", port)).status, 403);
+    }
+    for request in [
+        "GET /BANK/host_7",
+        "DELETE /CATALOG/host_7",
+        "PUT /CATALOG/host_7",
+        "PUT /CATALOG/host_7/status?value=DOWN",
+    ] {
+        assert_eq!(status(&address, request), 403, "{request}");
+    }
+    register(&address, &instance("catalog", "older", 1));
+    register(&address, &instance("catalog", "v1", 1002));
+    assert_eq!(
+        Caller::default().poll(&address),
+        Ok(vec![(1002, 1), (1001, 1)])
+    );
+    assert_ne!(run(&["services", &endpoints]).code, Some(0));
+}
+
+#[test]
+fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
+    let (old, directory, address) = (
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
+        tempfile::tempdir().unwrap(),
+        unused_address().to_string(),
+    );
+    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
+    let bridge = format!(
+        "--eureka-bridge=http://user:secret@{}/eureka",
+        old.local_addr().unwrap()
+    );
+    replicas
+        .start(
+            1,
+            trimtab(&[]),
+            &["--eureka", &address, &bridge, "--eureka-import=*"],
+        )
+        .line();
+    // If each waited for the time limit of the bridge, the test would not end in time.
+    (1_001..=1_100).for_each(|port| register(&address, &instance("catalog", "v1", port)));
+    assert_eq!(Caller::default().poll(&address).unwrap().len(), 100);
+    let shown = wait_until("the alarm", || {
+        let done = run(&[
+            "cluster",
+            "status",
+            "--output=json",
+            "--endpoints",
+            &replicas.endpoints(),
+        ]);
+        Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_fails"))
+    });
+    assert!(!shown.contains("secret"), "{shown}");
+}

@@ -1,0 +1,11 @@
+//! Eureka's REST API, for Spring Cloud applications. docs/eureka.md describes it for users.
+
+mod bridge;
+mod fetch;
+mod first_minute;
+pub mod instance_info;
+mod list;
+pub mod mapping;
+mod registration;
+pub(crate) mod server;
+mod slots;

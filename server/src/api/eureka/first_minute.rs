@@ -1,0 +1,50 @@
+//! The time in which the instances of a lost or restored cluster register again.
+//!
+//! Each does so at its next keepalive. Until then the list is incomplete, and must not replace that
+//! of a running caller. The time begins when applications arrive, which can be long after the
+//! start.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::mapping::is_of_eureka;
+use crate::replica::context::Context;
+
+/// Two of Spring's keepalives.
+pub(super) const MINUTE: Duration = Duration::from_secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct FirstMinute {
+    end: OnceLock<Instant>,
+}
+
+impl FirstMinute {
+    /// Call it only after the replica has caught up.
+    pub(super) fn is_running(&self, context: &Context) -> bool {
+        let end = *self
+            .end
+            .get_or_init(|| Instant::now() + MINUTE.saturating_sub(age(context)));
+        Instant::now() < end
+    }
+}
+
+/// How long this cluster has had instances of Eureka's API, as far as its history shows.
+fn age(context: &Context) -> Duration {
+    let registry = context.handle.registry();
+    let services = registry
+        .services()
+        .filter(|service| service.instances().any(|instance| is_of_eureka(instance)));
+    let oldest_ms = services
+        .flat_map(|service| service.history())
+        .map(|change| change.at_ms)
+        .min();
+    let age =
+        Duration::from_millis(oldest_ms.map_or(0, |at_ms| context.now_ms().saturating_sub(at_ms)));
+    match context.settles_at {
+        // The history is that of the snapshot.
+        Some(_) => age.min(context.started.elapsed()),
+        None => age,
+    }
+}

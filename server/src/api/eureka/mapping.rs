@@ -1,0 +1,279 @@
+//! Converts between Eureka's instances and those of the registry (pure).
+//!
+//! The fields that only Eureka has are metadata, so the state machine does not know them.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+
+use http::Uri;
+use trimtab_proto::eureka::ID_KEY;
+use trimtab_proto::metrics_endpoint;
+use trimtab_registry::command::Register;
+use trimtab_registry::instance::{
+    CAPACITY_DEFAULT, Capacity, DeclaredStatus, Instance, InstanceSpec, Metadata, Status,
+    TTL_MS_MAX, TTL_MS_MIN, Ttl,
+};
+use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::text::Identity;
+
+use super::instance_info::{InstanceInfo, InstanceStatus, LeaseInfo, Port};
+use crate::convert;
+
+const PREFIX: &str = "trimtab.eureka.";
+const IP_KEY: &str = "trimtab.eureka.ip";
+const SECURE_KEY: &str = "trimtab.eureka.secure";
+const STARTED_KEY: &str = "trimtab.eureka.started";
+const CHANGED_KEY: &str = "trimtab.eureka.changed";
+
+/// URLs of the instance's own address are stored as paths, which instances share in memory.
+const URL_KEYS: [&str; 3] = [
+    "trimtab.eureka.home",
+    "trimtab.eureka.info",
+    "trimtab.eureka.health",
+];
+
+const GROUP_KEY: &str = "trimtab.group";
+const ZONE_KEY: &str = "zone";
+
+/// It is never returned, because Spring's weighted balancer would apply it a second time.
+pub(super) const WEIGHT_KEY: &str = "weight";
+
+/// Eureka's default.
+const LEASE_SECONDS: u32 = 90;
+
+pub(super) fn service(app: &str) -> Result<ServiceName, Invalid> {
+    convert::new_service(&app.to_ascii_lowercase())
+        .map_err(|invalid| invalid.at("spring.application.name"))
+}
+
+pub(super) fn instance_id(original: &str) -> Result<InstanceId, Invalid> {
+    let is_special = |letter: char| !letter.is_ascii_alphanumeric();
+    let legal = original
+        .trim_matches(is_special)
+        .replace(|letter| is_special(letter) && !".-".contains(letter), "_");
+    let rule = "must have a letter or digit, and at most 253 characters";
+    InstanceId::parse(&legal)
+        .map_err(|_| Invalid::new("eureka.instance.instance-id", original, rule))
+}
+
+pub(super) fn is_of_eureka(instance: &Instance) -> bool {
+    instance.metadata().get(ID_KEY).is_some()
+}
+
+/// The id by which Eureka's clients know an instance.
+pub(super) fn original_id(instance: &Instance) -> String {
+    instance
+        .metadata()
+        .get(ID_KEY)
+        .unwrap_or(instance.id().as_str())
+        .to_owned()
+}
+
+/// The registration of an instance, without what depends on its client or on the time. An instance
+/// that is not UP is STARTING.
+///
+/// # Errors
+/// The message names Spring's property.
+pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
+    let service = service(&info.app)?;
+    // Callers look up this name. So one service could take the calls of another.
+    if !info.vip_address.is_empty() && !info.vip_address.eq_ignore_ascii_case(&info.app) {
+        return Err(Invalid::new(
+            "eureka.instance.virtual-host-name",
+            &info.vip_address,
+            "must be the name of the application",
+        ));
+    }
+    let address = address(info)?;
+    let value = |key, default| info.metadata.get(key).map_or(default, String::as_str);
+    let weight = value(WEIGHT_KEY, "1");
+    let capacity = weight
+        .parse::<u16>()
+        .ok()
+        .and_then(|weight| Capacity::new(u32::from(weight) * u32::from(CAPACITY_DEFAULT)).ok());
+    let process = format!("{} {}", info.id(), info.last_updated_timestamp);
+    let instance = InstanceSpec {
+        id: instance_id(info.id())?,
+        group: GroupName::parse(value(GROUP_KEY, "main"))
+            .map_err(|invalid| invalid.at("eureka.instance.metadata-map.trimtab.group"))?,
+        zone: Zone::parse(value(ZONE_KEY, ""))
+            .map_err(|invalid| invalid.at("eureka.instance.metadata-map.zone"))?,
+        capacity: capacity.ok_or_else(|| {
+            Invalid::new(
+                "eureka.instance.metadata-map.weight",
+                weight,
+                "must be 1 to 100",
+            )
+        })?,
+        metadata: Metadata::new(metadata(info, &address)).map_err(|invalid| {
+            invalid.at("eureka.instance.metadata-map, with up to 10 pairs of Trimtab,")
+        })?,
+        address,
+        status: match info.status {
+            InstanceStatus::Up => DeclaredStatus::Ready,
+            _ => DeclaredStatus::Starting,
+        },
+        process_id: NonZeroU32::new(crc32fast::hash(process.as_bytes())),
+        first_lease: None,
+        tls_identity: None,
+        may_take_address: false,
+        registered_by: Identity::default(),
+    };
+    Ok(Register {
+        service,
+        instance,
+        ttl: ttl(info.lease_info.unwrap_or_default())?,
+        at_ms: 0,
+        known_route: None,
+    })
+}
+
+/// The entry of an instance, with one slot.
+pub fn to_info(service: &ServiceName, instance: &Instance) -> InstanceInfo {
+    let (stored, address) = (instance.metadata(), instance.address());
+    let (host, port) = address.as_str().rsplit_once(':').unwrap_or_default();
+    let port = |is_enabled| Port {
+        number: port.parse().unwrap_or_default(),
+        is_enabled,
+    };
+    let is_secure = stored.get(SECURE_KEY).is_some() || instance.tls_identity().is_some();
+    let time = |key| {
+        stored
+            .get(key)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or_default()
+    };
+    let [home_page_url, status_page_url, health_check_url] = URL_KEYS.map(|key| {
+        stored.get(key).map(|url| {
+            if url.starts_with('/') {
+                format!("http://{address}{url}")
+            } else {
+                url.to_owned()
+            }
+        })
+    });
+    let zone = Some((ZONE_KEY, instance.zone().as_str())).filter(|(_, zone)| !zone.is_empty());
+    let metadata = stored
+        .iter()
+        .filter(|(key, _)| !key.starts_with("trimtab.") && *key != WEIGHT_KEY);
+    let metadata = metadata
+        .chain(zone)
+        .chain([(GROUP_KEY, instance.group().as_str())]);
+    let duration_in_secs = (instance.ttl().as_millis() / 1_000) as u32;
+    InstanceInfo {
+        instance_id: original_id(instance),
+        app: service.as_str().to_ascii_uppercase(),
+        host_name: host.to_owned(),
+        ip_addr: stored.get(IP_KEY).unwrap_or(host).to_owned(),
+        status: match instance.status() {
+            Status::Ready | Status::Suspect => InstanceStatus::Up,
+            Status::Starting => InstanceStatus::Starting,
+            Status::Draining if instance.force_drained => InstanceStatus::OutOfService,
+            Status::Draining => InstanceStatus::Down,
+        },
+        port: port(!is_secure),
+        secure_port: port(is_secure),
+        vip_address: service.to_string(),
+        home_page_url,
+        status_page_url,
+        health_check_url,
+        lease_info: Some(LeaseInfo {
+            renewal_interval_in_secs: duration_in_secs / 3,
+            duration_in_secs,
+        }),
+        metadata: metadata
+            .map(|(key, value)| (key.to_owned(), value.to_owned()))
+            .collect(),
+        last_updated_timestamp: time(STARTED_KEY),
+        last_dirty_timestamp: time(CHANGED_KEY),
+        ..InstanceInfo::default()
+    }
+}
+
+/// Spring calls `hostName`, on the secure port if that is enabled.
+fn address(info: &InstanceInfo) -> Result<Address, Invalid> {
+    let port = if info.secure_port.is_enabled {
+        info.secure_port
+    } else {
+        info.port
+    };
+    let address = match info.host_name.parse() {
+        Ok(ip) => std::net::SocketAddr::new(ip, port.number).to_string(),
+        Err(_) => format!("{}:{}", info.host_name, port.number),
+    };
+    Address::parse(&address).map_err(|invalid| invalid.at("eureka.instance.hostname with its port"))
+}
+
+/// An instance is SUSPECT after two thirds of its TTL. That must not happen between two keepalives.
+fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
+    let seconds = NonZeroU32::new(lease.duration_in_secs).map_or(LEASE_SECONDS, NonZeroU32::get);
+    let millis = (u64::from(seconds) * 1_000).clamp(TTL_MS_MIN, TTL_MS_MAX);
+    let interval = lease.renewal_interval_in_secs;
+    Ttl::from_millis(millis.max(u64::from(interval) * 2_000)).map_err(|_| {
+        Invalid::new(
+            "eureka.instance.lease-renewal-interval-in-seconds",
+            interval,
+            "must be at most 300",
+        )
+    })
+}
+
+fn metadata(info: &InstanceInfo, address: &Address) -> BTreeMap<String, String> {
+    let mut pairs = info.metadata.clone();
+    pairs.retain(|key, _| {
+        !key.starts_with(PREFIX) && ![GROUP_KEY, ZONE_KEY, WEIGHT_KEY].contains(&key.as_str())
+    });
+    let origin = format!("http://{address}");
+    let urls = [
+        &info.home_page_url,
+        &info.status_page_url,
+        &info.health_check_url,
+    ]
+    .map(|url| {
+        let url = url.as_deref()?;
+        Some(
+            url.strip_prefix(&origin)
+                .filter(|path| path.starts_with('/'))
+                .unwrap_or(url)
+                .to_owned(),
+        )
+    });
+    let added = [
+        (ID_KEY, Some(info.id().to_owned())),
+        (
+            IP_KEY,
+            (!["", &info.host_name].contains(&info.ip_addr.as_str())).then(|| info.ip_addr.clone()),
+        ),
+        (
+            SECURE_KEY,
+            info.secure_port.is_enabled.then(|| true.to_string()),
+        ),
+        (STARTED_KEY, Some(info.last_updated_timestamp.to_string())),
+        (CHANGED_KEY, Some(info.last_dirty_timestamp.to_string())),
+        ("trimtab.protocol", Some("http1".to_owned())),
+        (metrics_endpoint::KEY, Some(actuator_metrics(info))),
+    ];
+    for (key, value) in added.into_iter().chain(URL_KEYS.into_iter().zip(urls)) {
+        if let Some(value) = value {
+            pairs.entry(key.to_owned()).or_insert(value);
+        }
+    }
+    pairs
+}
+
+/// The URL of the health check shows the context path and Actuator's base path.
+fn actuator_metrics(info: &InstanceInfo) -> String {
+    let health = info
+        .health_check_url
+        .as_ref()
+        .and_then(|url| url.parse::<Uri>().ok());
+    let base = health
+        .as_ref()
+        .and_then(|url| url.path().strip_suffix("/health"))
+        .unwrap_or("/actuator");
+    match info.metadata.get("management.port") {
+        Some(port) => format!(":{port}{base}/prometheus"),
+        None => format!("{base}/prometheus"),
+    }
+}

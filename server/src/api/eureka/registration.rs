@@ -1,0 +1,415 @@
+//! The requests of an instance: register, keepalive, status and deregister.
+
+use std::sync::Arc;
+
+use tonic::Status;
+use trimtab_registry::command::{
+    AdjustInstance, Adjustment, Change, Command, Deregister, KnownRoute, Register, RegisterBatch,
+    SetStatus,
+};
+use trimtab_registry::instance::{self, DeclaredStatus, Instance, LeaseKey};
+use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::outcome::Outcome;
+use trimtab_registry::revision::Revision;
+use trimtab_registry::text::{Actor, Author, Reason};
+
+use super::bridge::{Bridge, Forward};
+use super::first_minute::FirstMinute;
+use super::instance_info::{InstanceInfo, InstanceStatus};
+use super::mapping::{self, is_of_eureka};
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::auth::own_hosts::OwnHosts;
+use crate::config::eureka::{ServicePattern, any_matches};
+use crate::replica::context::Context;
+use crate::replica::errors::{from_invalid, unexpected_outcome};
+
+/// Tells the drains of this API from those of operators.
+const DRAIN_REASON: &str = "its status was set by Eureka's API";
+
+#[derive(Debug)]
+pub(super) struct Registrar {
+    pub(super) context: Context,
+    pub(super) plain_text: Vec<ServicePattern>,
+    pub(super) first_minute: Arc<FirstMinute>,
+    pub(super) bridge: Option<Arc<Bridge>>,
+}
+
+/// A request about one instance, of a service that its client may read.
+pub(super) struct Target<'a> {
+    registrar: &'a Registrar,
+    client: &'a ClientConnection,
+    service: ServiceName,
+    id: InstanceId,
+    original_id: &'a str,
+}
+
+impl Registrar {
+    pub(super) fn target<'a>(
+        &'a self,
+        client: &'a ClientConnection,
+        app: &str,
+        original_id: &'a str,
+    ) -> Result<Target<'a>, Status> {
+        let service = mapping::service(app).map_err(from_invalid)?;
+        let id = mapping::instance_id(original_id).map_err(from_invalid)?;
+        let target = Target {
+            registrar: self,
+            client,
+            service,
+            id,
+            original_id,
+        };
+        if target.is_plain_text() && !any_matches(&self.plain_text, &target.service) {
+            return Err(target.denial("--eureka-plain-text does not name this service"));
+        }
+        Ok(target)
+    }
+}
+
+impl Target<'_> {
+    /// Registers the instance. A client also sends each new status in this way.
+    pub(super) async fn register(&self, info: &InstanceInfo) -> Result<(), Status> {
+        let context = self.context();
+        self.client.require_service(&self.service)?;
+        let mut command = mapping::to_command(info).map_err(from_invalid)?;
+        context.handle.room_for(1)?;
+        context.handle.read_barrier().await?;
+        let before = self.local();
+        self.check_registration(&command, before.as_deref()).await?;
+
+        let stored = before
+            .as_ref()
+            .map(|before| mapping::to_info(&self.service, before));
+        let stored =
+            stored.filter(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
+        if stored
+            .as_ref()
+            .is_some_and(|stored| stored.last_dirty_timestamp > info.last_dirty_timestamp)
+        {
+            // A replica that hung delivers an earlier request late.
+            return Ok(());
+        }
+        let same_process = before.filter(|_| stored.is_some());
+        let lease = match &same_process {
+            Some(before) if is_down(info.status) => before.lease,
+            _ => {
+                command.instance.first_lease =
+                    same_process.as_ref().map(|before| before.address_since());
+                command.known_route = self.guess_route(&command, info).map(Box::new);
+                self.propose_registration(command).await?
+            }
+        };
+        if is_down(info.status) {
+            let lease = LeaseKey {
+                service: self.service.clone(),
+                instance: self.id.clone(),
+                lease,
+            };
+            let status = SetStatus {
+                lease,
+                status: DeclaredStatus::Draining,
+                sequence: 0,
+                at_ms: context.now_ms(),
+            };
+            context.handle.propose(Command::SetStatus(status)).await?;
+        }
+        self.end_earlier_drain(info).await?;
+        self.forward(Forward::Change);
+        Ok(())
+    }
+
+    /// Renews the lease. NOT_FOUND makes the client register again at once.
+    pub(super) async fn renew(
+        &self,
+        status: InstanceStatus,
+        last_dirty_timestamp: i64,
+    ) -> Result<(), Status> {
+        let context = self.context();
+        self.client.require_service(&self.service)?;
+        context.require_caught_up()?;
+        let instance = self.local().ok_or_else(|| self.unknown())?;
+        self.check_owner(&instance)?;
+        // A report of DOWN does not store its timestamp.
+        let is_down = is_down(status) && instance.status() == instance::Status::Draining;
+        if !is_down
+            && last_dirty_timestamp
+                > mapping::to_info(&self.service, &instance).last_dirty_timestamp
+        {
+            return Err(self.unknown());
+        }
+        let renewed = context
+            .keepalives
+            .renew(&context.handle, vec![instance.lease_key(&self.service)])
+            .await;
+        if !renewed
+            .map_err(|error| Status::unavailable(error.to_string()))?
+            .is_empty()
+        {
+            return Err(self.unknown());
+        }
+        self.forward(Forward::Keepalive);
+        Ok(())
+    }
+
+    pub(super) async fn deregister(&self) -> Result<(), Status> {
+        let lease = self.for_change().await?.lease_key(&self.service);
+        let command = Deregister {
+            lease,
+            at_ms: self.context().now_ms(),
+            identity: self.client.proven()?,
+            exit_code: None,
+        };
+        self.context()
+            .handle
+            .propose(Command::Deregister(command))
+            .await?;
+        self.forward(Forward::Change);
+        if self
+            .drain_reason()
+            .is_some_and(|reason| reason.starts_with(DRAIN_REASON))
+        {
+            self.adjust(Adjustment::Undrain, DRAIN_REASON).await?;
+        }
+        Ok(())
+    }
+
+    /// Drains the instance, or ends that drain. An operator's drain stays.
+    pub(super) async fn set_drained(&self, is_drained: bool) -> Result<(), Status> {
+        let instance = self.for_change().await?;
+        let reason = drain_reason(&mapping::to_info(&self.service, &instance));
+        match (self.drain_reason(), is_drained) {
+            (None, true) => self.adjust(Adjustment::Drain(None), &reason).await?,
+            (Some(reason), false) if reason.starts_with(DRAIN_REASON) => {
+                self.adjust(Adjustment::Undrain, DRAIN_REASON).await?
+            }
+            (Some(_), false) => {
+                let (service, id) = (&self.service, &self.id);
+                return Err(Status::failed_precondition(format!(
+                    "an operator has drained this instance. To end that: trimtab instance undrain {service} {id}"
+                )));
+            }
+            (None, false) | (Some(_), true) => {}
+        }
+        self.forward(Forward::Change);
+        Ok(())
+    }
+
+    /// The instance, also if it gets no calls.
+    pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
+        self.context().require_caught_up()?;
+        let instance = self.local().filter(|instance| is_of_eureka(instance));
+        instance
+            .map(|instance| mapping::to_info(&self.service, &instance))
+            .ok_or_else(|| self.unknown())
+    }
+
+    async fn check_registration(
+        &self,
+        command: &Register,
+        before: Option<&Instance>,
+    ) -> Result<(), Status> {
+        let (context, new) = (self.context(), &command.instance);
+        before.map(|before| self.check_owner(before)).transpose()?;
+        // The registry removes an instance whose address another one registers.
+        let takes_address =
+            |other: &Arc<Instance>| *other.address() == new.address && !came_as_plain_text(other);
+        if self.is_plain_text()
+            && context
+                .handle
+                .registry()
+                .service(&self.service)
+                .is_some_and(|service| service.instances().any(takes_address))
+        {
+            return Err(self.denial("an instance with a certificate has this address"));
+        }
+        if self.client.is_expired() && !self.registrar.first_minute.is_running(context) {
+            let unchanged = before
+                .filter(|before| (before.address(), before.group()) == (&new.address, &new.group));
+            self.check_host(unchanged.ok_or_else(|| {
+                self.client
+                    .changed_instance_refusal(&self.service, &self.id)
+            })?)
+            .await?;
+        }
+        context
+            .size_refusal(&self.service, &new.group)
+            .map_or(Ok(()), |reason| Err(Status::resource_exhausted(reason)))
+    }
+
+    async fn propose_registration(&self, mut command: Register) -> Result<Revision, Status> {
+        let new = &mut command.instance;
+        new.registered_by = self.client.proven()?;
+        new.may_take_address = !self.is_plain_text()
+            && OwnHosts::of(self.client, &[new.address.as_str()])
+                .await
+                .contains(&new.address);
+        command.at_ms = self.context().now_ms();
+        let batch = RegisterBatch {
+            first: command,
+            others: Vec::new(),
+        };
+        match self.context().handle.propose(batch.into()).await? {
+            Outcome::Registered { lease, .. } => Ok(lease),
+            other => Err(unexpected_outcome(&other)),
+        }
+    }
+
+    /// These instances cannot report the route of a lost cluster. The oldest release is the best
+    /// guess.
+    fn guess_route(&self, command: &Register, info: &InstanceInfo) -> Option<KnownRoute> {
+        let registry = self.context().handle.registry();
+        let mut others = registry
+            .service(&self.service)
+            .into_iter()
+            .flat_map(|service| service.instances());
+        let may_guess = self.registrar.first_minute.is_running(self.context())
+            && info.status == InstanceStatus::Up
+            && (!self.is_plain_text() || others.all(|other| came_as_plain_text(other)));
+        // Spring sets `lastDirtyTimestamp` to the present before it registers again.
+        let times = [info.last_updated_timestamp, info.last_dirty_timestamp]
+            .into_iter()
+            .filter(|at_ms| *at_ms > 0);
+        let since_ms = times
+            .min()
+            .map_or(self.context().now_ms(), i64::unsigned_abs);
+        may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
+    }
+
+    /// As in Eureka, a status ends with its process. Otherwise a rolling restart would leave all
+    /// instances drained.
+    async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
+        match self.drain_reason() {
+            Some(reason) if reason.starts_with(DRAIN_REASON) && reason != drain_reason(info) => {
+                self.adjust(Adjustment::Undrain, "a new process has registered")
+                    .await
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn drain_reason(&self) -> Option<String> {
+        let registry = self.context().handle.registry();
+        let (_, drain) = registry
+            .service(&self.service)?
+            .drains()
+            .find(|(id, _)| **id == self.id)?;
+        Some(drain.reason.to_string())
+    }
+
+    async fn adjust(&self, adjustment: Adjustment, reason: &str) -> Result<(), Status> {
+        let change = Change {
+            author: Author {
+                actor: Actor::parse(&self.client.address.ip().to_string()).map_err(from_invalid)?,
+                identity: self.client.proven()?,
+            },
+            reason: Reason::parse(reason).map_err(from_invalid)?,
+            at_ms: self.context().now_ms(),
+            // Also the last ready instance. It could report DOWN as well.
+            force: true,
+            ..Change::default()
+        };
+        let command = AdjustInstance {
+            service: self.service.clone(),
+            instance: self.id.clone(),
+            adjustment,
+            expected: None,
+            change,
+        };
+        self.context()
+            .handle
+            .propose(Command::AdjustInstance(command))
+            .await?;
+        Ok(())
+    }
+
+    /// The current instance, if the client may change it.
+    async fn for_change(&self) -> Result<Arc<Instance>, Status> {
+        self.client.require_service(&self.service)?;
+        self.context().handle.read_barrier().await?;
+        let instance = self.local().ok_or_else(|| self.unknown())?;
+        self.check_owner(&instance)?;
+        self.check_host(&instance).await?;
+        Ok(instance)
+    }
+
+    fn check_owner(&self, instance: &Instance) -> Result<(), Status> {
+        if self.is_plain_text() && !came_as_plain_text(instance) {
+            return Err(self.denial("the instance has registered with a certificate"));
+        }
+        if !is_of_eureka(instance) || mapping::original_id(instance) != self.original_id {
+            let (service, id) = (&self.service, &self.id);
+            return Err(Status::failed_precondition(format!(
+                "another instance of {service} has the id {id}. Set eureka.instance.instance-id"
+            )));
+        }
+        Ok(())
+    }
+
+    /// With an expired certificate, a client changes only the instances on its own host.
+    async fn check_host(&self, instance: &Instance) -> Result<(), Status> {
+        let address = instance.address();
+        if self.client.is_expired()
+            && !OwnHosts::of(self.client, &[address.as_str()])
+                .await
+                .contains(address)
+        {
+            return Err(self
+                .client
+                .changed_instance_refusal(&self.service, &self.id));
+        }
+        Ok(())
+    }
+
+    fn local(&self) -> Option<Arc<Instance>> {
+        self.context()
+            .handle
+            .registry()
+            .service(&self.service)?
+            .instance(&self.id)
+            .cloned()
+    }
+
+    fn forward(&self, kind: Forward) {
+        if let Some(bridge) = &self.registrar.bridge {
+            bridge.forward(kind, &self.service, self.original_id);
+        }
+    }
+
+    fn context(&self) -> &Context {
+        &self.registrar.context
+    }
+
+    fn is_plain_text(&self) -> bool {
+        self.client.subject == Subject::EurekaPlainText
+    }
+
+    fn denial(&self, reason: &str) -> Status {
+        let service = self.service.as_str();
+        let message = format!(
+            "this request for {service} needs TLS, because {reason}. To make a certificate: trimtab cert issue service/{service} --pkcs12 --out DIR"
+        );
+        self.client.refusal("Registration", Some(service), message)
+    }
+
+    fn unknown(&self) -> Status {
+        Status::not_found(format!(
+            "instance {} of {} is not registered, or has changed",
+            self.id, self.service
+        ))
+    }
+}
+
+fn is_down(status: InstanceStatus) -> bool {
+    !matches!(status, InstanceStatus::Up | InstanceStatus::Starting)
+}
+
+fn came_as_plain_text(instance: &Instance) -> bool {
+    instance.registered_by().as_str().is_empty()
+        && instance.origin().is_none()
+        && is_of_eureka(instance)
+}
+
+fn drain_reason(info: &InstanceInfo) -> String {
+    format!("{DRAIN_REASON} (process {})", info.last_updated_timestamp)
+}

@@ -1,0 +1,275 @@
+//! The port for Eureka's API, and its routes. Each also has a row in `admission/methods.rs`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::{Path, Query, Request, State};
+use axum::middleware::{map_request, map_response};
+use axum::response::Response;
+use axum::routing::{get, post, put};
+use axum::{Extension, Json, Router};
+use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use http::StatusCode;
+use http::header::{LOCATION, ORIGIN};
+use http::request::Parts;
+use serde::Deserialize;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use tonic::Status;
+use tracing::info;
+
+use super::bridge::{Bridge, Upstream};
+use super::fetch::Feed;
+use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
+use super::registration::Registrar;
+use crate::admission::http_error::HttpError;
+use crate::auth::access::Subject;
+use crate::auth::client_connection::ClientConnection;
+use crate::callers::eureka::Audience;
+use crate::config::eureka::EurekaSettings;
+use crate::net::bind;
+use crate::net::listener::Acceptor;
+use crate::net::port::Port;
+use crate::replica::context::Context;
+
+/// How often acks are updated.
+const TICK: Duration = Duration::from_millis(250);
+
+/// A stopping replica waits for open requests at most this time.
+const STOP_WITHIN: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(crate) struct EurekaServer {
+    pub(crate) address: SocketAddr,
+    listener: TcpListener,
+    settings: EurekaSettings,
+    upstream: Option<Upstream>,
+}
+
+struct Api {
+    registrar: Registrar,
+    trusted: Feed,
+    plain_text: Feed,
+}
+
+type Shared = State<Arc<Api>>;
+type Client = Extension<Arc<ClientConnection>>;
+type InstancePath = Path<(String, String)>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Keepalive {
+    status: InstanceStatus,
+    last_dirty_timestamp: i64,
+}
+
+#[derive(Deserialize)]
+struct NewStatus {
+    value: InstanceStatus,
+}
+
+impl EurekaServer {
+    pub(crate) fn bind(address: SocketAddr, settings: EurekaSettings) -> io::Result<EurekaServer> {
+        let listener = bind::listen(address)?;
+        let upstream = settings.bridge.as_ref().map(Upstream::new).transpose()?;
+        Ok(EurekaServer {
+            address: listener.local_addr()?,
+            listener,
+            settings,
+            upstream,
+        })
+    }
+
+    /// Serves until the replica stops.
+    pub(crate) async fn run(self, acceptor: Acceptor, context: Context) {
+        info!(address = %self.address, "serving Eureka's API");
+        let (settings, first_minute) = (self.settings, Arc::default());
+        let (bridge, bridging) = self
+            .upstream
+            .map(|upstream| Bridge::new(context.clone(), upstream, settings.import.clone()))
+            .unzip();
+        let feed = |audience| {
+            Feed::new(
+                context.clone(),
+                audience,
+                settings.clone(),
+                bridge.clone(),
+                Arc::clone(&first_minute),
+            )
+        };
+        let port = Port::Eureka {
+            allows_plain_text: !settings.plain_text.is_empty(),
+        };
+        let api = Api {
+            trusted: feed(Audience::Trusted),
+            plain_text: feed(Audience::PlainText),
+            registrar: Registrar {
+                context: context.clone(),
+                plain_text: settings.plain_text,
+                first_minute,
+                bridge,
+            },
+        };
+        let background = async {
+            let tasks = async { tokio::join!(update_acks(&context), OptionFuture::from(bridging)) };
+            context.stop.run_until_cancelled(tasks).await;
+            sleep(STOP_WITHIN).await;
+        };
+        tokio::select! {
+            () = acceptor.serve(self.listener, port, routes(api).into(), Handle::current(), context.stop.clone()) => {}
+            () = background => {}
+        }
+    }
+}
+
+async fn update_acks(context: &Context) {
+    loop {
+        sleep(TICK).await;
+        context.callers.expire_polling(
+            context.started.elapsed(),
+            context.handle.registry().applied().index,
+        );
+    }
+}
+
+fn routes(api: Api) -> Router {
+    let add = |router: Router<_>, apps| {
+        router
+            .route(apps, get(fetch))
+            .route(&format!("{apps}/"), get(fetch))
+            .route(&format!("{apps}/delta"), get(fetch))
+            .route(
+                &format!("{apps}/{{app}}"),
+                post(register).route_layer(map_response(explain)),
+            )
+            .route(
+                &format!("{apps}/{{app}}/{{id}}"),
+                get(instance).put(renew).delete(deregister),
+            )
+            .route(
+                &format!("{apps}/{{app}}/{{id}}/status"),
+                put(set_status).delete(remove_status),
+            )
+    };
+    let router = ["/eureka/apps", "/eureka/uncached/apps"]
+        .into_iter()
+        .fold(Router::new(), add);
+    router
+        .route_layer(map_request(refuse_web_pages))
+        .with_state(Arc::new(api))
+}
+
+/// Without TLS, any page in the browser of an engineer could otherwise register instances.
+async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
+    if request.headers().contains_key(ORIGIN) {
+        return Err(Status::permission_denied("this port takes no requests of web pages").into());
+    }
+    Ok(request)
+}
+
+/// Spring logs neither the body nor the reason phrase of an error. But it logs a header `Location`
+/// that is no URI. Other clients ignore that header in an error.
+async fn explain(mut response: Response) -> Response {
+    let refusal = response
+        .extensions()
+        .get::<Status>()
+        .filter(|_| response.status().is_client_error());
+    if let Some(Ok(value)) = refusal.map(|refusal| {
+        format!(
+            "Trimtab refuses the registration: {:.500}",
+            refusal.message()
+        )
+        .try_into()
+    }) {
+        response.headers_mut().insert(LOCATION, value);
+    }
+    response
+}
+
+async fn fetch(api: Shared, client: Client, request: Parts) -> Response {
+    let feed = match client.subject {
+        Subject::EurekaPlainText => &api.plain_text,
+        _ => &api.trusted,
+    };
+    feed.respond(&client, &request).await
+}
+
+async fn register(
+    api: Shared,
+    client: Client,
+    Path(app): Path<String>,
+    body: Bytes,
+) -> Result<StatusCode, HttpError> {
+    let info = InstanceInfo::parse(&body).map_err(HttpError::invalid)?;
+    if !info.app.eq_ignore_ascii_case(&app) {
+        return Err(HttpError::invalid(
+            "the path and the field app must name the same application",
+        ));
+    }
+    api.registrar
+        .target(&client, &app, info.id())?
+        .register(&info)
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+async fn instance(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+) -> Result<Json<Envelope>, HttpError> {
+    let instance = api.registrar.target(&client, &app, &id)?.get()?;
+    Ok(Json(Envelope { instance }))
+}
+
+async fn renew(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+    query: Query<Keepalive>,
+) -> Result<(), HttpError> {
+    let target = api.registrar.target(&client, &app, &id)?;
+    Ok(target
+        .renew(query.status, query.last_dirty_timestamp)
+        .await?)
+}
+
+async fn deregister(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+) -> Result<(), HttpError> {
+    Ok(api
+        .registrar
+        .target(&client, &app, &id)?
+        .deregister()
+        .await?)
+}
+
+async fn set_status(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+    query: Query<NewStatus>,
+) -> Result<(), HttpError> {
+    let target = api.registrar.target(&client, &app, &id)?;
+    Ok(target
+        .set_drained(query.value != InstanceStatus::Up)
+        .await?)
+}
+
+async fn remove_status(
+    api: Shared,
+    client: Client,
+    Path((app, id)): InstancePath,
+) -> Result<(), HttpError> {
+    Ok(api
+        .registrar
+        .target(&client, &app, &id)?
+        .set_drained(false)
+        .await?)
+}

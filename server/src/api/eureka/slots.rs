@@ -1,0 +1,102 @@
+//! Turns weights into slots of a round robin (pure).
+//!
+//! Eureka's client gives an instance one slot for each name in its `vipAddress`.
+
+/// With so many slots, the error of a share is about 0.17 points at most.
+const ENOUGH: f64 = 300.0;
+
+/// For shares down to 0.1 %. A smaller one still gets one slot.
+const ENOUGH_MAX: f64 = 1_000.0;
+
+/// Bounds the slots if capacities differ much.
+const PER_INSTANCE_MAX: f64 = 10.0;
+
+/// The slots of each instance. Each group has a weight above 0, and the capacities of its
+/// instances.
+///
+/// The instances of the group with most weight all get the same slots for their capacity. An
+/// instance of another group may get none.
+pub(super) fn allot(groups: &[(u32, Vec<u32>)]) -> Vec<Vec<usize>> {
+    let whole: f64 = groups.iter().map(|(weight, _)| f64::from(*weight)).sum();
+    let shares = |(weight, capacities): &(u32, Vec<u32>)| {
+        let sum: f64 = capacities.iter().copied().map(f64::from).sum();
+        Vec::from_iter(
+            capacities
+                .iter()
+                .map(|own| f64::from(*own) / sum * f64::from(*weight) / whole),
+        )
+    };
+    let Some(largest) = groups
+        .iter()
+        .max_by_key(|(weight, members)| (*weight, members.len()))
+    else {
+        return Vec::new();
+    };
+    let all = Vec::from_iter(groups.iter().map(shares));
+    let enough = groups
+        .iter()
+        .map(|(weight, _)| whole / f64::from(*weight))
+        .fold(ENOUGH, f64::max)
+        .min(ENOUGH_MAX);
+    let step = 1.0 / shares(largest).into_iter().fold(1.0, f64::min);
+    let step = step.min(enough + PER_INSTANCE_MAX * all.iter().flatten().count() as f64);
+    let is_exact = |total: f64| {
+        all.iter()
+            .flatten()
+            .map(|share| share * total)
+            .all(|slots| slots > 0.5 && (slots - slots.round()).abs() < 1e-6)
+    };
+    let mut total = step;
+    while total.round() < enough && !is_exact(total) {
+        total += step;
+    }
+    all.iter().map(|shares| divide(shares, total)).collect()
+}
+
+/// Rounds the cumulative shares, so that the slots of a group add up.
+fn divide(shares: &[f64], total: f64) -> Vec<usize> {
+    let (mut sum, mut given) = (0.0, 0);
+    let slots = shares.iter().map(|share| {
+        sum += share * total;
+        let up_to = (sum.round() as usize).max(1);
+        up_to - std::mem::replace(&mut given, up_to)
+    });
+    slots.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn usual_shares_are_exact_with_few_slots() {
+        for (share, expected) in [(100, [1, 99]), (500, [1, 19]), (5_000, [1, 1])] {
+            let groups = [share, 10_000 - share].map(|weight| (weight, vec![100; 3]));
+            assert_eq!(allot(&groups), expected.map(|slots| vec![slots; 3]));
+        }
+    }
+
+    #[test]
+    fn small_canary_leaves_no_instance_of_a_large_release_idle() {
+        assert_eq!(
+            allot(&[(500, vec![100]), (9_500, vec![100; 1_900])]),
+            [vec![100], vec![1; 1_900]]
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn each_group_gets_its_share(groups in vec((1..10_000_u32, vec(1..10_000_u32, 1..50)), 1..4)) {
+            let slots = Vec::from_iter(allot(&groups).iter().map(|slots| slots.iter().sum::<usize>() as f64));
+            let (total, whole) = (slots.iter().sum::<f64>(), groups.iter().map(|group| group.0).sum::<u32>());
+            prop_assert!(total < 3_000.0);
+            for (slots, (weight, _)) in slots.iter().zip(&groups) {
+                prop_assert!(*slots >= 1.0);
+                prop_assert!((slots / total - f64::from(*weight) / f64::from(whole)).abs() < 0.004);
+            }
+        }
+    }
+}

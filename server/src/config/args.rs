@@ -1,0 +1,215 @@
+//! The flags of `trimtab serve`, before they are checked.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+
+use clap::Args;
+use serde::Deserialize;
+
+use super::eureka::ServicePattern;
+
+/// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
+/// the configuration file.
+#[derive(Args, Clone, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ServeArgs {
+    /// A TOML file with the same settings. Its keys have _ for -, such as data_dir
+    #[arg(long, env = "TRIMTAB_CONFIG", value_name = "FILE")]
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
+    /// This replica's number in the cluster, from 1 [default: 1]
+    #[arg(long, env = "TRIMTAB_ID", value_name = "N")]
+    pub id: Option<u64>,
+    /// The address to listen on [default: --advertise, else 127.0.0.1:7070]
+    #[arg(long, env = "TRIMTAB_LISTEN", value_name = "IP:PORT")]
+    pub listen: Option<SocketAddr>,
+    /// Serve xDS on this address, for gRPC's own xDS clients and Envoy [default: off]
+    #[arg(long, env = "TRIMTAB_XDS", value_name = "IP:PORT")]
+    pub xds: Option<SocketAddr>,
+    /// Serve DNS on this address over UDP and TCP; services have names such as catalog.trimtab
+    /// [default: off]
+    #[arg(long, env = "TRIMTAB_DNS", value_name = "IP:PORT")]
+    pub dns: Option<SocketAddr>,
+    /// Serve Eureka's REST API on this address, for Spring Cloud applications [default: off]
+    #[arg(long, env = "TRIMTAB_EUREKA", value_name = "IP:PORT")]
+    pub eureka: Option<SocketAddr>,
+
+    /// Let clients without TLS read and register these services over --eureka. A name can have one
+    /// *
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA_PLAIN_TEXT",
+        value_name = "SERVICE,...",
+        value_delimiter = ','
+    )]
+    pub eureka_plain_text: Option<Vec<ServicePattern>>,
+
+    /// List these services over --eureka, although their instances register in other ways
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA_EXPORT",
+        value_name = "SERVICE,...",
+        value_delimiter = ','
+    )]
+    pub eureka_export: Option<Vec<ServicePattern>>,
+
+    /// Forward the registrations of --eureka to the old Eureka server at this URL
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA_BRIDGE",
+        value_name = "URL",
+        hide_env_values = true
+    )]
+    pub eureka_bridge: Option<String>,
+
+    /// List the instances that these services have in the old Eureka server
+    #[arg(
+        long,
+        env = "TRIMTAB_EUREKA_IMPORT",
+        value_name = "SERVICE,...",
+        value_delimiter = ','
+    )]
+    pub eureka_import: Option<Vec<ServicePattern>>,
+
+    /// Serve the console, the HTTP API, /metrics, /livez and /readyz on this address [default: off]
+    #[arg(long, env = "TRIMTAB_HTTP", value_name = "IP:PORT")]
+    pub http: Option<SocketAddr>,
+    /// Host names that clients use for --http. IP addresses, localhost and the host of --advertise
+    /// are always accepted
+    #[arg(
+        long,
+        env = "TRIMTAB_HTTP_HOSTS",
+        value_name = "HOST,...",
+        value_delimiter = ','
+    )]
+    pub http_hosts: Option<Vec<String>>,
+    /// The address at which other replicas and clients reach this replica [default: its entry in
+    /// --peers, else --listen]
+    #[arg(long, env = "TRIMTAB_ADVERTISE", value_name = "HOST:PORT")]
+    pub advertise: Option<String>,
+    /// All replicas of the cluster, including this one: 1=host:port,2=host:port,3=host:port
+    #[arg(
+        long,
+        env = "TRIMTAB_PEERS",
+        value_name = "ID=HOST:PORT,...",
+        value_delimiter = ','
+    )]
+    pub peers: Option<Vec<String>>,
+    /// Replicas of a running cluster to join. With an empty data directory, this replica waits
+    /// until `trimtab cluster add` adds it
+    #[arg(
+        long,
+        env = "TRIMTAB_JOIN",
+        value_name = "HOST:PORT,...",
+        value_delimiter = ','
+    )]
+    pub join: Option<Vec<String>>,
+    /// The directory of the log and snapshots [default: trimtab-ID.data in this directory]
+    #[arg(long, env = "TRIMTAB_DATA_DIR", value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Take a snapshot and shorten the log after this many entries [default: 10000]
+    #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
+    pub snapshot_every: Option<u64>,
+    /// The memory that this replica may use. Near it, the replica refuses new callers [default on
+    /// Linux: the limit of its container, else the memory of the machine]
+    #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
+    pub memory_limit: Option<usize>,
+    /// How long to delay the removal of instances when many stop their keepalives at once; 0s: no
+    /// delay [default: 60s]
+    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_HOLD", value_name = "DURATION")]
+    pub mass_expiry_hold: Option<String>,
+    /// Delay removals when more than this percentage of a service's instances stop their
+    /// keepalives. Also applies to those in one zone, or connected to one replica [default: 50]
+    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_SHARE", value_name = "PERCENT")]
+    pub mass_expiry_share: Option<u32>,
+    /// Never delay the removal of fewer instances than this [default: 3]
+    #[arg(long, env = "TRIMTAB_MASS_EXPIRY_MIN", value_name = "INSTANCES")]
+    pub mass_expiry_min: Option<u32>,
+    /// The directory with `tls.crt`, `tls.key` and `ca.crt` of this replica. The flag is one of all
+    /// commands.
+    #[arg(skip)]
+    pub tls: Option<PathBuf>,
+    /// Give a role to certificates that `trimtab cert` did not issue, for example
+    /// 'service/{name}=spiffe://corp/ns/shop/sa/{name}'. Repeat it for each mapping
+    #[arg(
+        long,
+        env = "TRIMTAB_ROLE_MAPPING",
+        value_name = "ROLE=PATTERN",
+        value_delimiter = ','
+    )]
+    pub role_mapping: Option<Vec<String>>,
+    /// How long clients with an expired certificate may still read and keep instances registered;
+    /// 0s: not at all [default: as long as the certificate was valid, at most 72h]
+    #[arg(long, env = "TRIMTAB_EXPIRED_GRACE", value_name = "DURATION")]
+    pub expired_grace: Option<String>,
+    /// Refuse this identity, such as operator/eve, in addition to those of `trimtab auth revoke`.
+    /// For the start after a loss of data. Repeat it for each identity
+    #[arg(
+        long,
+        env = "TRIMTAB_REVOKED",
+        value_name = "IDENTITY",
+        value_delimiter = ','
+    )]
+    pub revoked: Option<Vec<String>>,
+    /// Write a JSON line to this file for each change, and for requests that a role may not send
+    /// [default: off]
+    #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
+    pub audit: Option<PathBuf>,
+    /// Send the changes of rollouts and of critical alarms to the URL in this file. Set it on all
+    /// replicas [default: off]
+    #[arg(long, env = "TRIMTAB_WEBHOOK_URL_FILE", value_name = "FILE")]
+    pub webhook_url_file: Option<PathBuf>,
+    /// Sign these requests with the key in this file, as Standard Webhooks specifies
+    #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
+    pub webhook_key_file: Option<PathBuf>,
+    /// Let clients without a certificate read everything over --xds, --http and --dns
+    #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
+    pub allow_anonymous: bool,
+    /// Also accept connections without TLS, while a cluster moves to TLS. These clients can do
+    /// everything
+    #[arg(long, env = "TRIMTAB_ALLOW_PLAIN_TEXT")]
+    pub allow_plain_text: bool,
+    /// Allow addresses that other machines can reach, without TLS. Their processes can then do
+    /// everything
+    #[arg(long, env = "TRIMTAB_INSECURE")]
+    pub insecure: bool,
+}
+
+impl ServeArgs {
+    /// Flags take precedence over the file.
+    pub(super) fn or(self, file: ServeArgs) -> ServeArgs {
+        ServeArgs {
+            config: None,
+            id: self.id.or(file.id),
+            listen: self.listen.or(file.listen),
+            xds: self.xds.or(file.xds),
+            dns: self.dns.or(file.dns),
+            eureka: self.eureka.or(file.eureka),
+            eureka_plain_text: self.eureka_plain_text.or(file.eureka_plain_text),
+            eureka_export: self.eureka_export.or(file.eureka_export),
+            eureka_bridge: self.eureka_bridge.or(file.eureka_bridge),
+            eureka_import: self.eureka_import.or(file.eureka_import),
+            http: self.http.or(file.http),
+            http_hosts: self.http_hosts.or(file.http_hosts),
+            advertise: self.advertise.or(file.advertise),
+            peers: self.peers.or(file.peers),
+            join: self.join.or(file.join),
+            data_dir: self.data_dir.or(file.data_dir),
+            snapshot_every: self.snapshot_every.or(file.snapshot_every),
+            memory_limit: self.memory_limit.or(file.memory_limit),
+            mass_expiry_hold: self.mass_expiry_hold.or(file.mass_expiry_hold),
+            mass_expiry_share: self.mass_expiry_share.or(file.mass_expiry_share),
+            mass_expiry_min: self.mass_expiry_min.or(file.mass_expiry_min),
+            tls: self.tls.or(file.tls),
+            role_mapping: self.role_mapping.or(file.role_mapping),
+            expired_grace: self.expired_grace.or(file.expired_grace),
+            revoked: self.revoked.or(file.revoked),
+            audit: self.audit.or(file.audit),
+            webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
+            webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
+            allow_anonymous: self.allow_anonymous || file.allow_anonymous,
+            allow_plain_text: self.allow_plain_text || file.allow_plain_text,
+            insecure: self.insecure || file.insecure,
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The body of a registration by Eureka's API. Its client may have no certificate.
+
+use trimtab_registry::command::RegisterBatch;
+use trimtab_registry::revision::Position;
+use trimtab_registry::state::Registry;
+use trimtab_server::api::eureka::instance_info::InstanceInfo;
+use trimtab_server::api::eureka::mapping::{to_command, to_info};
+
+use crate::Target;
+
+/// Checks that the registry takes each valid instance, and that its entry names the same one.
+pub const TARGET: Target = Target {
+    name: "eureka_registration",
+    run,
+    seeds: || vec![include_bytes!("eureka_registration.json").to_vec()],
+};
+
+fn run(input: &[u8]) -> Option<()> {
+    let first = to_command(&InstanceInfo::parse(input).ok()?).ok()?;
+    let (service, sent) = (first.service.clone(), first.instance.clone());
+    let mut registry = Registry::new();
+    let _outcome = registry.apply(
+        Position { index: 1, term: 1 },
+        &RegisterBatch {
+            first,
+            others: Vec::new(),
+        }
+        .into(),
+    );
+    let stored = registry
+        .service(&service)
+        .and_then(|found| found.instance(&sent.id))
+        .expect("registered");
+    // The metadata of Trimtab that a client has set is not listed, so the size can differ.
+    let listed = to_command(&to_info(&service, stored)).ok()?.instance;
+    assert_eq!(
+        (listed.id, listed.address, listed.group),
+        (sent.id, sent.address, sent.group)
+    );
+    Some(())
+}
