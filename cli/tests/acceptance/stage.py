@@ -80,10 +80,13 @@ class Processes:
 class Registry:
     """Three replicas."""
 
-    def __init__(self, trimtab, processes):
+    def __init__(self, trimtab, processes, tls=False, flags=()):
         self.trimtab, self.processes, self.replicas = trimtab, processes, {}
-        addresses = free_addresses(6)
-        self.addresses, self.xds = addresses[:3], addresses[3:]
+        addresses = free_addresses(9)
+        self.addresses, self.xds, self.eureka = addresses[:3], addresses[3:6], addresses[6:]
+        self.flags, self.certificates = flags, tls and processes.directory / "certs"
+        if tls:
+            processes.start("commands", [trimtab, "cert", "cluster", *["127.0.0.1"] * 3, "--out", self.certificates]).wait()
         self.endpoints = ",".join(self.addresses)
         self.start(1, 2, 3)
         until("a leader", 60, self.leader)
@@ -92,9 +95,13 @@ class Registry:
         peers = ",".join(f"{id}={address}" for id, address in enumerate(self.addresses, 1))
         for id in ids:
             flags = f"--id={id} --listen={self.addresses[id - 1]} --xds={self.xds[id - 1]} --peers={peers}".split()
+            flags += [f"--eureka={self.eureka[id - 1]}", *self.tls(id), *self.flags]
             data = self.processes.directory / f"replica-{id}"
             command = [self.trimtab, "serve", "--until-stdin-closes", "--data-dir", data, *flags]
             self.replicas[id] = self.processes.start(f"replica-{id}", command)
+
+    def tls(self, id):
+        return [f"--tls={self.certificates}/replica-{id}"] if self.certificates else []
 
     def kill(self, *ids):
         for id in ids:
@@ -106,7 +113,7 @@ class Registry:
 
     def run(self, line):
         """Runs a command of `trimtab`. Returns its exit code and its output."""
-        command = [self.trimtab, "--endpoints", self.endpoints, *line.split()]
+        command = [self.trimtab, "--endpoints", self.endpoints, *self.tls(1), *line.split()]
         process = self.processes.start("commands", command, subprocess.PIPE)
         output, _ = process.communicate()
         return process.returncode, output
