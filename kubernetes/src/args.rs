@@ -1,5 +1,6 @@
 //! The command line.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, Parser};
@@ -18,7 +19,7 @@ Labels of a Pod:
   trimtab/group        The release [default: main]
 
 Annotations of a Pod:
-  trimtab/port         Number or name of the port [default: the only TCP port of the containers]
+  trimtab/port         Number or name of the port [default: the only TCP port of the only container]
   trimtab/capacity     Relative weight in the group, 1 to 10000 [default: 100]
   trimtab/protocol     http1 or http2
   trimtab/serves-tls   true: the Pod serves TLS with the role service/SERVICE [default: false]
@@ -30,7 +31,8 @@ Run two processes for each source. One is active, and the other takes over. A pr
 cannot reach the apiserver removes no instance.
 
 The apiserver is that of KUBECONFIG or ~/.kube/config, or else that of the Pod's service account.
-The sync must be allowed to list and watch pods, patch pods/status, create events, and get nodes.
+The sync must be allowed to list and watch pods, patch pods/status, list services, create and patch
+events, and get nodes.
 Log lines go to stderr. TRIMTAB_LOG selects them, for example trimtab_kubernetes=debug.
 
 Example:
@@ -55,7 +57,7 @@ pub(crate) struct Args {
     )]
     pub(crate) source: String,
 
-    /// Namespaces to watch. The source's instances of other namespaces are removed
+    /// Namespaces to watch. The source's instances of other namespaces stay, and raise an alarm
     #[arg(
         long,
         env = "TRIMTAB_NAMESPACES",
@@ -80,6 +82,16 @@ pub(crate) struct Args {
     /// Directory with tls.crt, tls.key and ca.crt, of the role source/NAME
     #[arg(long, env = TLS_VARIABLE, hide_env_values = true, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
+
+    /// Accept TCP connections here once the registry has accepted this process, for a readiness
+    /// probe
+    #[arg(
+        long,
+        env = "TRIMTAB_READY_ADDRESS",
+        hide_env_values = true,
+        value_name = "IP:PORT"
+    )]
+    pub(crate) ready_address: Option<SocketAddr>,
 
     /// Format of log lines
     #[arg(

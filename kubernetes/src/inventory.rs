@@ -1,18 +1,30 @@
 //! The Pods of all namespaces, and the set of instances that they make for each service.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod findings;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::jiff::Timestamp;
+use trimtab_proto::pod_metadata::BYPASS_KEY;
 use trimtab_proto::v1::SourceInstance;
 
-use crate::pod::{PodRef, Summary};
+use crate::pod::{PodRef, Running, Summary, Warning};
+use crate::service::Service;
 
 /// The instances of one service, the oldest first.
 pub(crate) type Set = Arc<[Member]>;
 
-/// The set of each service, or why the sets are not known.
-pub(crate) type Sets = Result<BTreeMap<String, Set>, String>;
+/// The sets, or why no namespace is known.
+pub(crate) type Sets = Result<Snapshot, String>;
+
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    /// The set of each service, from the namespaces without a problem.
+    pub(crate) services: BTreeMap<String, Set>,
+    /// Each namespace, with its problem or an empty text.
+    pub(crate) namespaces: BTreeMap<String, String>,
+}
 
 /// An instance and its Pod.
 #[derive(Debug, PartialEq)]
@@ -32,6 +44,8 @@ pub(crate) enum Update {
     Deleted(String),
     /// The Pods are not known until the next list.
     Failed(String),
+    /// All Kubernetes Services.
+    Services(Vec<Service>),
 }
 
 /// The labelled Pods of the watched namespaces.
@@ -42,39 +56,45 @@ pub(crate) struct Inventory {
     sets: BTreeMap<String, Set>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Namespace {
     /// By name.
     pods: BTreeMap<String, Summary>,
+    services: Vec<Service>,
+    /// Empty: none. `None` until the first list has ended.
     problem: Option<String>,
 }
 
 impl Inventory {
     pub(crate) fn new(namespaces: impl IntoIterator<Item = String>) -> Self {
-        let not_listed = |name| {
-            let problem = Some(format!("the Pods of namespace {name} are not listed yet"));
-            let pods = BTreeMap::new();
-            (name, Namespace { pods, problem })
-        };
         Self {
-            namespaces: namespaces.into_iter().map(not_listed).collect(),
+            namespaces: namespaces
+                .into_iter()
+                .map(|name| (name, Namespace::default()))
+                .collect(),
             sets: BTreeMap::new(),
         }
     }
 
     pub(crate) fn apply(&mut self, namespace: &str, update: Update) {
-        let Some(Namespace { pods, problem }) = self.namespaces.get_mut(namespace) else {
+        let Some(Namespace {
+            pods,
+            services,
+            problem,
+        }) = self.namespaces.get_mut(namespace)
+        else {
             return;
         };
         let by_name = |summary: Summary| (summary.pod.name.clone(), summary);
         match update {
             Update::Listed(all) => {
                 *pods = all.into_iter().map(by_name).collect();
-                *problem = None;
+                *problem = Some(String::new());
             }
             Update::Changed(summary) => pods.extend([by_name(*summary)]),
             Update::Deleted(name) => drop(pods.remove(&name)),
-            Update::Failed(why) => *problem = Some(why),
+            Update::Failed(why) => (*pods, *problem) = (BTreeMap::new(), Some(why)),
+            Update::Services(all) => *services = all,
         }
     }
 
@@ -82,40 +102,80 @@ impl Inventory {
         self.namespaces.keys().map(String::as_str)
     }
 
-    pub(crate) fn pods(&self) -> impl Iterator<Item = &Summary> {
+    fn pods(&self) -> impl Iterator<Item = &Summary> {
         self.namespaces.values().flat_map(|one| one.pods.values())
     }
 
     /// The Nodes that have instances.
-    pub(crate) fn nodes(&self) -> BTreeSet<&str> {
+    pub(crate) fn nodes(&self) -> BTreeSet<String> {
         let nodes = self.pods();
-        let nodes = nodes.filter_map(|pod| pod.running.as_ref()?.node.as_deref());
+        let nodes = nodes.filter_map(|pod| pod.running.as_ref()?.node.clone());
         nodes.collect()
     }
 
-    /// Why the Pods are not known completely. `None`: they are.
+    /// Why there are no sets. At the start all namespaces must answer, because the oldest Pod
+    /// claims a service.
     pub(crate) fn problem(&self) -> Option<String> {
-        self.namespaces.values().find_map(|one| one.problem.clone())
+        if let Some((name, _)) = self
+            .namespaces
+            .iter()
+            .find(|(_, one)| one.problem.is_none())
+        {
+            return Some(format!("the Pods of namespace {name} are not listed yet"));
+        }
+        let problems = self.namespaces.values().flat_map(|one| &one.problem);
+        problems
+            .min()
+            .filter(|problem| !problem.is_empty())
+            .cloned()
+    }
+
+    pub(crate) fn warnings(&self) -> impl Iterator<Item = (&PodRef, Warning)> {
+        let own = self.pods().flat_map(|summary| {
+            summary
+                .warnings
+                .iter()
+                .map(|warning| (&summary.pod, warning.clone()))
+        });
+        own.chain(
+            self.namespaces
+                .values()
+                .flat_map(|one| findings::warnings(&one.running(), &one.services)),
+        )
     }
 
     /// Builds the sets. A set that has not changed since the last call is the same allocation.
-    pub(crate) fn sets<'z>(&mut self, zone_of: impl Fn(&str) -> &'z str, now: Timestamp) -> Sets {
+    /// `zone_of` returns `None` for a Node that was not read yet.
+    pub(crate) fn sets<'z>(
+        &mut self,
+        zone_of: impl Fn(&str) -> Option<&'z str>,
+        now: Timestamp,
+    ) -> Sets {
         if let Some(problem) = self.problem() {
             return Err(problem);
         }
-        let mut running: Vec<_> = self
-            .pods()
-            .filter_map(|summary| Some((&summary.pod, summary.running.as_ref()?)))
+        let mut running = Vec::from_iter(self.namespaces.values().flat_map(Namespace::running));
+        let bypasses: HashMap<_, _> = self
+            .namespaces
+            .values()
+            .flat_map(|one| findings::bypasses(&one.running(), &one.services))
             .collect();
         // The sort is stable, so Pods of the same second have the same order in each process.
         running.sort_by_key(|(_, running)| running.created);
         let mut services = BTreeMap::<&str, Vec<Member>>::new();
         for (pod, running) in running {
-            let zone = running.node.as_deref().map_or("", &zone_of);
+            let zone = running.node.as_deref().map_or(Some(""), &zone_of);
+            let mut instance = running.instance(zone.unwrap_or_default(), now);
+            instance.keep_attributes |= zone.is_none();
+            if let (Some(instance), Some(service)) = (&mut instance.instance, bypasses.get(pod)) {
+                instance
+                    .metadata
+                    .insert(BYPASS_KEY.to_owned(), (*service).to_owned());
+            }
             services.entry(&running.service).or_default().push(Member {
                 pod: pod.clone(),
                 is_gate_closed: running.is_gate_closed,
-                instance: running.instance(zone, now),
+                instance,
             });
         }
         let mut sets = BTreeMap::new();
@@ -125,7 +185,23 @@ impl Inventory {
             sets.insert(service.to_owned(), set);
         }
         self.sets.clone_from(&sets);
-        Ok(sets)
+        let namespaces = self
+            .namespaces
+            .iter()
+            .map(|(name, one)| (name.clone(), one.problem.clone().unwrap_or_default()));
+        Ok(Snapshot {
+            services: sets,
+            namespaces: namespaces.collect(),
+        })
+    }
+}
+
+impl Namespace {
+    fn running(&self) -> Vec<(&PodRef, &Running)> {
+        self.pods
+            .values()
+            .filter_map(|summary| Some((&summary.pod, summary.running.as_ref()?)))
+            .collect()
     }
 }
 
@@ -143,22 +219,33 @@ mod tests {
     }
 
     fn catalog(inventory: &mut Inventory) -> Result<Set, String> {
-        let sets = inventory.sets(|_| "west", time(0))?;
-        Ok(Arc::clone(&sets["catalog"]))
+        let sets = inventory.sets(|_| Some("west"), time(0))?;
+        Ok(Arc::clone(&sets.services["catalog"]))
     }
 
     #[test]
-    fn sets_are_known_only_while_all_namespaces_are_listed() {
+    fn sets_are_known_while_any_namespace_can_be_read() {
         let mut inventory = Inventory::new(["a", "b"].map(String::from));
         inventory.apply("a", Update::Listed(vec![summary("a", "x", 0)]));
         assert!(catalog(&mut inventory).unwrap_err().contains("namespace b"));
         inventory.apply("b", Update::Listed(Vec::new()));
         let before = catalog(&mut inventory).unwrap();
 
+        inventory.apply("b", Update::Failed("forbidden".to_owned()));
+        assert!(Arc::ptr_eq(&before, &catalog(&mut inventory).unwrap()));
         inventory.apply("a", Update::Failed("forbidden".to_owned()));
         assert_eq!(catalog(&mut inventory), Err("forbidden".to_owned()));
         inventory.apply("a", Update::Listed(vec![summary("a", "x", 0)]));
         assert!(Arc::ptr_eq(&before, &catalog(&mut inventory).unwrap()));
+    }
+
+    #[test]
+    fn pod_on_a_node_that_was_not_read_keeps_its_zone() {
+        let mut inventory = Inventory::new(["a".to_owned()]);
+        inventory.apply("a", Update::Listed(vec![summary("a", "x", 0)]));
+        let waiting = inventory.sets(|_| None, time(0)).unwrap();
+        assert!(waiting.services["catalog"][0].instance.keep_attributes);
+        assert!(!catalog(&mut inventory).unwrap()[0].instance.keep_attributes);
     }
 
     #[test]

@@ -15,12 +15,15 @@ mod inventory;
 mod known;
 mod logging;
 mod pod;
+mod probe;
 mod registry;
+mod service;
 mod session;
 
 use std::error::Error;
 use std::io::{self, Write};
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches};
 use tokio::sync::watch;
@@ -78,6 +81,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
         sender
     });
     tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
+    let probe = probe::serve(args.ready_address, Arc::clone(&registry.accepted));
     tasks.spawn(registry.sync(newest_sets, gates, refusals));
 
     tokio::select! {
@@ -85,6 +89,7 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
             tracing::info!("stopping; the instances stay registered");
             Ok(())
         }
+        error = probe => Err(format!("cannot listen on --ready-address: {error}").into()),
         ended = tasks.join_next() => Err(format!("a task of the sync ended: {ended:?}").into()),
     }
 }

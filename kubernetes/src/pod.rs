@@ -4,12 +4,14 @@ pub(crate) mod health;
 pub(crate) mod object;
 pub(crate) mod settings;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::SystemTime;
 
 use k8s_openapi::jiff::Timestamp;
 use kube::ResourceExt;
+use trimtab_proto::pod_metadata::{PROBLEM_KEY, TEMPLATE_KEY};
 use trimtab_proto::v1::{Instance, ProgramExit, SourceInstance};
 
 use crate::pod::health::{GATE, Health};
@@ -21,6 +23,9 @@ const NAME_BYTES_MAX: usize = 253;
 
 /// The number of characters of the UID in an instance id.
 const UID_CHARACTERS: usize = 8;
+
+/// Of a Deployment, and of a StatefulSet or DaemonSet.
+const TEMPLATE_LABELS: [&str; 2] = ["pod-template-hash", "controller-revision-hash"];
 
 /// Identifies a Pod. A later Pod can have the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -43,7 +48,7 @@ pub(crate) struct Warning {
 pub(crate) struct Summary {
     pub(crate) pod: PodRef,
     pub(crate) warnings: Vec<Warning>,
-    /// `None`: the Pod has no address, has ended, or has invalid settings.
+    /// `None`: the Pod has no address, has ended, names no valid service, or belongs to a Job.
     pub(crate) running: Option<Running>,
 }
 
@@ -53,6 +58,10 @@ pub(crate) struct Running {
     pub(crate) service: String,
     pub(crate) created: Option<Timestamp>,
     pub(crate) node: Option<String>,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// 0 if its settings are invalid.
+    pub(crate) port: u16,
+    pub(crate) port_name: Option<String>,
     /// The Pod has the gate [`GATE`], and it is not open.
     pub(crate) is_gate_closed: bool,
     health: Health,
@@ -75,8 +84,25 @@ impl Summary {
         };
         let (running, warnings) = match Settings::of(pod) {
             _ if health::has_ended(pod) => (None, Vec::new()),
+            _ if pod
+                .owner_references()
+                .iter()
+                .any(|owner| owner.kind == "Job") =>
+            {
+                let message = "Not registered: the Pod of a Job serves no calls. Remove its label trimtab/service".to_owned();
+                (
+                    None,
+                    vec![Warning {
+                        reason: "OwnedByJob",
+                        message,
+                    }],
+                )
+            }
             Ok(settings) => (Running::of(pod, &reference, settings), advice(pod)),
-            Err(warning) => (None, vec![warning]),
+            Err(warning) => (
+                Settings::unknown(pod).and_then(|settings| Running::of(pod, &reference, settings)),
+                vec![warning],
+            ),
         };
         Self {
             pod: reference,
@@ -87,8 +113,17 @@ impl Summary {
 }
 
 impl Running {
-    fn of(pod: &Pod, reference: &PodRef, settings: Settings) -> Option<Self> {
+    fn of(pod: &Pod, reference: &PodRef, mut settings: Settings) -> Option<Self> {
         let ip: IpAddr = pod.status.pod_ip.parse().ok()?;
+        let template = TEMPLATE_LABELS
+            .iter()
+            .find_map(|label| pod.labels().get(*label))
+            .cloned();
+        for (key, value) in [(TEMPLATE_KEY, template), (PROBLEM_KEY, problem(pod))] {
+            settings
+                .metadata
+                .extend(value.map(|value| (key.to_owned(), value)));
+        }
         let instance = Instance {
             id: instance_id(reference),
             group: settings.group,
@@ -101,6 +136,9 @@ impl Running {
             service: settings.service,
             created: pod.metadata.created.0,
             node: pod.spec.node_name.clone(),
+            labels: pod.labels().clone(),
+            port: settings.port,
+            port_name: settings::port_name(pod, settings.port),
             is_gate_closed: health::has_gate(pod) && !health::is_true(pod, GATE),
             health: Health::of(pod),
             instance: SourceInstance {
@@ -109,8 +147,27 @@ impl Running {
                 workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
                 tls: settings.serves_tls,
                 last_exit: last_exit(pod),
+                keep_attributes: settings.port == 0,
             },
         })
+    }
+
+    pub(crate) fn group(&self) -> &str {
+        self.instance
+            .instance
+            .as_ref()
+            .map_or("", |instance| &instance.group)
+    }
+
+    /// Its workload, and the hash of its template.
+    pub(crate) fn template(&self) -> Option<(&str, &str)> {
+        let hash = self
+            .instance
+            .instance
+            .as_ref()?
+            .metadata
+            .get(TEMPLATE_KEY)?;
+        Some((&self.instance.workload, hash))
     }
 
     /// The instance, in the zone of its Node.
@@ -122,6 +179,33 @@ impl Running {
         }
         complete
     }
+}
+
+/// Why a container waits, and why it has ended last. Reasons that each start or exit has are left
+/// out.
+fn problem(pod: &Pod) -> Option<String> {
+    const USUAL: [&str; 5] = [
+        "",
+        "ContainerCreating",
+        "PodInitializing",
+        "Completed",
+        "Error",
+    ];
+    let is_news = |reason: &&str| {
+        !USUAL.contains(reason)
+            && reason.len() <= 32
+            && reason.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    };
+    pod.status.container_statuses.iter().find_map(|status| {
+        let reasons = [
+            &status.state.waiting.reason,
+            &status.state.terminated.reason,
+            &status.last_state.terminated.reason,
+        ];
+        let mut reasons = Vec::from_iter(reasons.into_iter().map(String::as_str).filter(is_news));
+        reasons.dedup();
+        (!reasons.is_empty()).then(|| reasons.join(" after "))
+    })
 }
 
 /// The last end of any container of the Pod.

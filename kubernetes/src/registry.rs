@@ -1,9 +1,10 @@
 //! Keeps a `Sources.Sync` stream open to the leader of the registry.
 
 use std::error::Error;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
@@ -38,6 +39,8 @@ pub(crate) struct Registry {
     credentials: Option<Credentials>,
     open: SyncOpen,
     known: Known,
+    /// Notified when the leader accepts a stream.
+    pub(crate) accepted: Arc<Notify>,
 }
 
 /// A stream that the leader has accepted.
@@ -67,6 +70,7 @@ impl Registry {
                 process: host_name(),
             },
             known: Known::default(),
+            accepted: Arc::default(),
         };
         registry.use_newest_certificate();
         Ok(registry)
@@ -97,6 +101,7 @@ impl Registry {
             match opening.await {
                 Ok((stream, connection)) => {
                     logged = None;
+                    self.accepted.notify_one();
                     let reason = self.exchange(stream, &mut sets, &writes).await;
                     tracing::warn!("the stream to the registry ended: {reason}");
                     writes.clear();
@@ -221,7 +226,7 @@ impl Writes {
     /// A service without Pods gets no more responses that could replace its writes.
     fn keep_services_of(&self, sets: &Sets) {
         if let Ok(sets) = sets {
-            self.retain(|service| sets.contains_key(service));
+            self.retain(|service| sets.services.contains_key(service));
         }
     }
 

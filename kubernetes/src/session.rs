@@ -10,7 +10,7 @@ use trimtab_proto::v1::{
     InstanceStatus, ServiceInstances, SourceServices, SyncHeartbeat, SyncResult, SyncState,
 };
 
-use crate::inventory::{Set, Sets};
+use crate::inventory::{Set, Sets, Snapshot};
 use crate::known::Known;
 use crate::pod::PodRef;
 
@@ -33,8 +33,8 @@ pub(crate) struct Session {
     state: SyncState,
     /// The requests without a response, the oldest first.
     in_flight: VecDeque<InFlight>,
-    /// The problem in the last heartbeat, and when it was sent.
-    heartbeat: Option<(String, Instant)>,
+    /// The last heartbeat, and when it was sent.
+    heartbeat: Option<(SyncHeartbeat, Instant)>,
     /// The last set of each service since the stream became active.
     sets: HashMap<String, Sent<Set>>,
     services: Option<Sent<Vec<String>>>,
@@ -84,9 +84,8 @@ impl Session {
 
     /// Returns the requests that are due, and counts them as sent.
     pub(crate) fn requests(&mut self, sets: &Sets, known: &Known, now: Instant) -> Vec<Request> {
-        let problem = sets.as_ref().err().map_or("", |problem| shortened(problem));
-        let mut requests = Vec::from_iter(self.next_heartbeat(problem, now));
-        if let (Ok(sets), true) = (sets, self.state.active) {
+        let mut requests = Vec::from_iter(self.next_heartbeat(sets, now));
+        if let (Ok(Snapshot { services: sets, .. }), true) = (sets, self.state.active) {
             self.sets.retain(|service, _| sets.contains_key(service));
             for (service, set) in self.due_sets(sets, now) {
                 requests.push(self.send_set(service, set, known, now));
@@ -96,17 +95,33 @@ impl Session {
         requests
     }
 
-    fn next_heartbeat(&mut self, problem: &str, now: Instant) -> Option<Request> {
-        // Sets must not follow a heartbeat with a problem.
-        let last = self.heartbeat.as_ref();
-        let is_news = last.is_none_or(|(last, _)| last.is_empty() != problem.is_empty());
-        if !is_news && self.heartbeat_due().is_some_and(|due| now < due) {
+    fn next_heartbeat(&mut self, sets: &Sets, now: Instant) -> Option<Request> {
+        let namespaces = sets.iter().flat_map(|snapshot| &snapshot.namespaces);
+        let heartbeat = SyncHeartbeat {
+            problem: sets
+                .as_ref()
+                .err()
+                .map_or("", |problem| shortened(problem))
+                .to_owned(),
+            namespaces: namespaces
+                .map(|(name, problem)| (name.clone(), shortened(problem).to_owned()))
+                .collect(),
+        };
+        // The heartbeat before a set says which instances it may remove.
+        if self
+            .heartbeat
+            .as_ref()
+            .is_none_or(|(last, _)| *last != heartbeat)
+        {
+            // An equal set may now remove the instances of a namespace that can be read again.
+            self.sets.clear();
+            self.services = None;
+        } else if self.heartbeat_due().is_some_and(|due| now < due) {
             return None;
         }
-        let problem = problem.to_owned();
-        self.heartbeat = Some((problem.clone(), now));
+        self.heartbeat = Some((heartbeat.clone(), now));
         self.in_flight.push_back(InFlight::State);
-        Some(Request::Heartbeat(SyncHeartbeat { problem }))
+        Some(Request::Heartbeat(heartbeat))
     }
 
     /// Changes come before repetitions. Among them, the set that was sent longest ago comes first.
@@ -210,6 +225,7 @@ impl Session {
         now: Instant,
     ) -> Outcome {
         let service = result.service;
+        let is_accepted = result.refused.len() < set.len();
         let reasons = result.refused.into_iter();
         let mut reasons: HashMap<_, _> = reasons.map(|one| (one.instance_id, one.reason)).collect();
         let (mut gates, mut refused) = (Vec::new(), Vec::new());
@@ -218,13 +234,16 @@ impl Session {
                 continue;
             };
             if let Some(reason) = reasons.remove(&instance.id) {
-                refused.push((member.pod.clone(), reason));
+                // Such a Pod waits for its zone, or has an Event about its settings.
+                refused.extend(
+                    (!member.instance.keep_attributes).then(|| (member.pod.clone(), reason)),
+                );
             } else if member.is_gate_closed && instance.status() == InstanceStatus::Ready {
                 // Not before READY is committed: an open gate lets Kubernetes stop an old Pod.
                 gates.push(member.pod.clone());
             }
         }
-        if refused.len() < set.len() {
+        if is_accepted {
             known.reported(&service);
         }
         if let Some(sent) = self.sets.get_mut(&service).filter(|_| !refused.is_empty()) {

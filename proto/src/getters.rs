@@ -26,6 +26,7 @@ parsed! {
     GroupStatus { latency_p50, latency_p99, latency_estimate, streams_end_within, gone_for }
     MassExpiry { age, ends_in }
     ReplicaStatus { uptime }
+    SilentNamespace { silent_for }
     SourceStatus { silent_for }
     Rollout { step_elapsed, step_time, teardown_in }
     RolloutPlan { step_time, bake, teardown_after, check_timeout }

@@ -19,6 +19,7 @@ pub mod eureka;
 pub mod json;
 pub mod latency;
 pub mod metrics_endpoint;
+pub mod pod_metadata;
 pub mod timestamp;
 pub mod view;
 

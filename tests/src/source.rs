@@ -39,6 +39,7 @@ pub fn pod(group: &str, id: &str) -> SourceInstance {
         workload: format!("deployment/catalog-{group}"),
         tls: false,
         last_exit: None,
+        keep_attributes: false,
     }
 }
 
@@ -62,7 +63,12 @@ impl SourceStream {
 
     /// Sends a heartbeat without a problem. Returns whether the stream is active.
     pub async fn heartbeat(&mut self) -> Result<bool, Status> {
-        let heartbeat = Request::Heartbeat(SyncHeartbeat::default());
+        let heartbeat = Request::Heartbeat(SyncHeartbeat {
+            problem: String::new(),
+            namespaces: ["shop", "test"]
+                .map(|name| (name.to_owned(), String::new()))
+                .into(),
+        });
         match self.ask(heartbeat).await? {
             Response::State(state) => Ok(state.active),
             other => Err(Status::internal(format!("{other:?}"))),

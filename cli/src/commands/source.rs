@@ -38,7 +38,7 @@ enum Verb {
     Allow(NamespaceArgs),
     /// Remove the instances that a namespace has of a service, and refuse new ones
     Deny(DenyArgs),
-    /// Remove all instances of a source that is gone
+    /// Remove all instances of a source, or of a namespace, that is gone
     Remove(RemoveArgs),
 }
 
@@ -67,7 +67,8 @@ struct DenyArgs {
 
 #[derive(Debug, Args)]
 struct RemoveArgs {
-    /// The source
+    /// The source, or one of its namespaces
+    #[arg(value_name = "SOURCE[/NAMESPACE]")]
     source: String,
 
     /// Remove them even if a service then has no ready instance
@@ -135,7 +136,15 @@ pub(crate) async fn run(args: &SourceArgs, context: &Context) -> Result<(), CliE
         }
         Verb::Remove(args) => {
             let options = args.change.options(args.force);
-            let answer = admin.remove_source(&args.source, &options).await;
+            // An empty namespace, as from an unset variable, must not mean all.
+            let parts = args
+                .source
+                .split_once('/')
+                .filter(|(_, namespace)| !namespace.is_empty());
+            let (source, namespace) = parts.map_or((&*args.source, None), |(source, namespace)| {
+                (source, Some(namespace))
+            });
+            let answer = admin.remove_source(source, namespace, &options).await;
             let subject = format!(
                 "source {} has no instances until it sends them",
                 args.source
@@ -186,6 +195,18 @@ fn list(answer: &ListSourcesResponse) -> String {
         text.push_str(&format!(
             "\nsource {name} does not know its instances: {problem}\n"
         ));
+    }
+    for source in &answer.sources {
+        for namespace in &source.silent_namespaces {
+            let problem = match namespace.problem.as_str() {
+                "" => "the sync does not watch it",
+                problem => problem,
+            };
+            text.push_str(&format!(
+                "\n{}/{} is not current: {problem}\n",
+                source.name, namespace.name
+            ));
+        }
     }
     if !answer.allowed.is_empty() {
         let mut table = Table::new(&["SERVICE", "ALLOWED"]);

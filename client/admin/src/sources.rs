@@ -36,16 +36,18 @@ impl AdminClient {
         self.set_allowed(namespace, true, options).await
     }
 
-    /// Removes all instances of a source. If a service then has no ready instance, this needs
-    /// `force`.
+    /// Removes all instances of a source, or of one of its namespaces. If a service then has no
+    /// ready instance, this needs `force`.
     pub async fn remove_source(
         &self,
         source: &str,
+        namespace: Option<&str>,
         options: &ChangeOptions,
     ) -> Result<wire::SourceChange, Error> {
         self.change("RemoveSource", options, |channel, options| {
             let request = wire::RemoveSourceRequest {
                 source: source.to_owned(),
+                namespace: namespace.unwrap_or_default().to_owned(),
                 options: Some(options),
             };
             async move { sources(channel).remove_source(request).await }

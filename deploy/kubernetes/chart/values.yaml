@@ -11,8 +11,31 @@ image:
 
 clusterDomain: cluster.local
 
+# Added to all objects and Pods.
+commonLabels: {}
+
+# Of all Pods. On OpenShift, set the three ids to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 970
+  runAsGroup: 970
+  fsGroup: 970
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+
+console:
+  # More host names by which browsers and the HTTP API reach the replicas, such as that of an ingress.
+  hosts: []
+
+# For the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  # A Secret in the namespace of the release, with the files of `trimtab cert issue reader/prometheus`.
+  secretName: ""
+  labels: {}
+
 replicas:
-  # 1, 3, 5 or 7. Choose it at the installation: Helm does not add members to the registry, or remove them.
+  # 1, 3, 5 or 7. Choose it at the installation: an upgrade with another count is refused.
   count: 3
   # true: no two replicas share a node, and a replica without a node of its own stays Pending.
   # false: they share a node only if they must.
@@ -27,6 +50,9 @@ replicas:
     limits: { memory: 1Gi }
   # More settings of `trimtab serve`, such as { name: TRIMTAB_LOG_FORMAT, value: json }.
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  podLabels: {}
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []
@@ -41,6 +67,9 @@ sync:
     requests: { cpu: 20m, memory: 64Mi }
     limits: { memory: 512Mi }
   env: []
+  extraVolumes: []
+  extraVolumeMounts: []
+  podLabels: {}
   podAnnotations: {}
   nodeSelector: {}
   tolerations: []

@@ -1,23 +1,25 @@
 //! Watches the Pods of each namespace, and publishes the sets of instances.
 
+use std::collections::{BTreeSet, HashMap};
 use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Request};
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Client, ResourceExt};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::apiserver::writes::{Wanted, Write};
-use crate::apiserver::zones::Zones;
-use crate::apiserver::{WATCH_SECONDS, describe};
+use crate::apiserver::{WATCH_SECONDS, describe, zones};
 use crate::inventory::{Inventory, Sets, Update};
 use crate::pod::Summary;
 use crate::pod::object::Pod;
 use crate::pod::settings::SERVICE;
+use crate::service::ServiceList;
 
 /// A page is in memory as a whole, and one Pod can have more than 1 MiB.
 const PAGE_PODS: u32 = 100;
@@ -34,6 +36,8 @@ const BUILD_PAUSE_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(4);
 
+const LIST_SERVICES_INTERVAL: Duration = Duration::from_secs(15);
+
 type Updates = mpsc::Sender<(String, Update)>;
 
 /// Keeps `sets` and `warnings` equal to the Pods. Never returns.
@@ -46,37 +50,75 @@ pub(crate) async fn follow(
     let (sender, mut receiver) = mpsc::channel(UPDATES_MAX);
     let start = |name: &str| watch_namespace(client.clone(), name.to_owned(), sender.clone());
     let watches = join_all(inventory.namespaces().map(start));
-    let mut zones = Zones::new(client);
+    let lists = join_all(
+        inventory
+            .namespaces()
+            .map(|name| list_services(client.clone(), name.to_owned(), sender.clone())),
+    );
+    let ((nodes, wanted_nodes), (read_zones, mut zones)) = (
+        watch::channel(BTreeSet::new()),
+        watch::channel(HashMap::new()),
+    );
+    let read = zones::follow(client, wanted_nodes, read_zones);
     let publish = async move {
         let mut updates = Vec::new();
         loop {
-            let received = receiver.recv_many(&mut updates, UPDATES_MAX);
-            let _idle = timeout(BUILD_PAUSE_MAX, received).await;
+            tokio::select! {
+                _ = receiver.recv_many(&mut updates, UPDATES_MAX) => {}
+                _ = zones.changed() => {}
+                () = sleep(BUILD_PAUSE_MAX) => {}
+            }
             for (namespace, update) in updates.drain(..) {
                 inventory.apply(&namespace, update);
             }
             if inventory.problem().is_none() {
-                // First, or each start of the sync would remove the zones for a moment.
-                zones.read(inventory.nodes()).await;
+                nodes.send_if_modified(|nodes| {
+                    std::mem::replace(nodes, inventory.nodes()) != *nodes
+                });
                 warnings.send_replace(warnings_of(&inventory));
             }
-            let built = inventory.sets(|node| zones.of(node), Timestamp::now());
+            let built = {
+                let zones = zones.borrow();
+                inventory.sets(|node| zones.get(node).map(String::as_str), Timestamp::now())
+            };
             let _earlier = sets.send_replace(built);
             sleep(BUILD_PAUSE_MIN).await;
         }
     };
-    tokio::join!(watches, publish);
+    tokio::join!(watches, lists, read, publish);
 }
 
 fn warnings_of(inventory: &Inventory) -> Wanted {
     let mut wanted = Wanted::new();
-    for Summary { pod, warnings, .. } in inventory.pods() {
-        for warning in warnings {
-            let writes = wanted.entry(pod.namespace.clone()).or_default();
-            writes.push(Write::Warn(pod.clone(), warning.clone()));
-        }
+    for (pod, warning) in inventory.warnings() {
+        let writes = wanted.entry(pod.namespace.clone()).or_default();
+        writes.push(Write::Warn(pod.clone(), warning));
     }
     wanted
+}
+
+/// Services cause only warnings, so a late or failed list delays no Pod.
+async fn list_services(client: Client, namespace: String, updates: Updates) {
+    let (services, mut has_failed) = (
+        Request::new(format!("/api/v1/namespaces/{namespace}/services")),
+        false,
+    );
+    while let Ok(request) = services.list(&ListParams::default().match_any()) {
+        let listed = client.request::<ServiceList>(request).await;
+        let is_logged = std::mem::replace(&mut has_failed, listed.is_err());
+        match listed {
+            Ok(list) => {
+                let _stopping = updates
+                    .send((namespace.clone(), Update::Services(list.items)))
+                    .await;
+            }
+            Err(_) if is_logged => {}
+            Err(error) => {
+                tracing::warn!(%namespace, "cannot list the Services: {}", describe(&error))
+            }
+        }
+        sleep(LIST_SERVICES_INTERVAL).await;
+    }
 }
 
 /// Starts a new watcher after each failure. The old one would resume, but would not report that.
@@ -89,7 +131,7 @@ async fn watch_namespace(client: Client, namespace: String, updates: Updates) {
         let (error, was_listed) = watch_until_failure(pods, &namespace, &updates).await;
         let problem = format!("cannot watch the Pods of namespace {namespace}: {error}");
         if was_listed || problem != logged {
-            tracing::warn!("{problem}; all instances stay as they are");
+            tracing::warn!("{problem}; its instances stay as they are");
             logged.clone_from(&problem);
         }
         let failed = (namespace.clone(), Update::Failed(problem));

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
-use kube::{Api, Client};
+use kube::{Api, Client, ResourceExt};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -24,6 +24,9 @@ const WRITES_AT_ONCE: usize = 8;
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// The apiserver deletes an Event an hour after its last change.
+const REPEAT_AFTER: Duration = Duration::from_secs(30 * 60);
+
 /// The writes that should be done. The keys let the sender replace a part of them.
 pub(crate) type Wanted = BTreeMap<String, Vec<Write>>;
 
@@ -38,10 +41,10 @@ pub(crate) enum Write {
 enum Progress {
     New,
     Failed { at: Instant, pause: Duration },
-    Done,
+    Done { at: Instant },
 }
 
-/// Does each wanted write once. Repeats a failed write while it is wanted.
+/// Does each wanted write. Repeats it while it is wanted, and sooner after a failure.
 pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wanted>) {
     let mut writes = HashMap::new();
     loop {
@@ -52,8 +55,9 @@ pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wante
             writes.insert(write.clone(), progress);
             let pause = match progress {
                 Progress::New => None,
+                Progress::Done { at } if at.elapsed() >= REPEAT_AFTER => None,
                 Progress::Failed { at, pause } if at.elapsed() >= pause => Some(pause),
-                Progress::Failed { .. } | Progress::Done => continue,
+                Progress::Failed { .. } | Progress::Done { .. } => continue,
             };
             attempts.push(attempt(client.clone(), write.clone(), pause));
         }
@@ -72,9 +76,9 @@ async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> 
         Write::Warn(pod, warning) => create_event(client, pod, warning).await,
     };
     let error = match result {
-        Ok(()) => return (write, Progress::Done),
-        Err(kube::Error::Api(status)) if status.is_not_found() || status.is_already_exists() => {
-            return (write, Progress::Done);
+        Ok(()) => return (write, Progress::Done { at: Instant::now() }),
+        Err(kube::Error::Api(status)) if status.is_not_found() => {
+            return (write, Progress::Done { at: Instant::now() });
         }
         Err(error) => describe(&error),
     };
@@ -137,7 +141,17 @@ async fn create_event(client: Client, pod: &PodRef, warning: &Warning) -> kube::
         ..Event::default()
     };
     let events = Api::<Event>::namespaced(client, &pod.namespace);
-    events.create(&PostParams::default(), &event).await?;
+    match events.create(&PostParams::default(), &event).await {
+        Err(kube::Error::Api(status)) if status.is_already_exists() => {
+            let patch =
+                Patch::Merge(json!({ "message": message, "lastTimestamp": event.last_timestamp }));
+            return events
+                .patch(&event.name_any(), &PatchParams::default(), &patch)
+                .await
+                .map(drop);
+        }
+        created => created?,
+    };
     tracing::warn!(%pod, "{message}");
     Ok(())
 }

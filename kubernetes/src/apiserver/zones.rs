@@ -6,13 +6,14 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Node;
 use kube::{Api, Client, ResourceExt};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::apiserver::describe;
 
 const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 
-/// Changes of Pods wait at most this long for zones. It is long, because a new process would
+/// A new Pod waits at most this long for its zone. It is long, because a new process would
 /// otherwise remove the zones of all instances while the apiserver is slow.
 const READ_TIME_MAX: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -22,7 +23,7 @@ const REPEAT_AFTER_SUCCESS: Duration = Duration::from_secs(600);
 const REPEAT_AFTER_FAILURE: Duration = Duration::from_secs(60);
 
 /// The zones of the Nodes that have instances.
-pub(super) struct Zones {
+struct Zones {
     api: Api<Node>,
     nodes: HashMap<String, Entry>,
 }
@@ -34,30 +35,45 @@ struct Entry {
     read_at: Option<Instant>,
 }
 
-impl Zones {
-    pub(super) fn new(client: Client) -> Self {
-        Self {
-            api: Api::all(client),
-            nodes: HashMap::new(),
+/// Publishes the zones of the `wanted` Nodes. An empty zone: the Node has none, or could never be
+/// read.
+pub(super) async fn follow(
+    client: Client,
+    mut wanted: watch::Receiver<BTreeSet<String>>,
+    published: watch::Sender<HashMap<String, String>>,
+) {
+    let mut zones = Zones {
+        api: Api::all(client),
+        nodes: HashMap::new(),
+    };
+    loop {
+        let nodes = wanted.borrow_and_update().clone();
+        zones.read(nodes).await;
+        published.send_replace(
+            zones
+                .nodes
+                .iter()
+                .map(|(node, entry)| (node.clone(), entry.zone.clone()))
+                .collect(),
+        );
+        if let Ok(Err(_stopping)) = timeout(REPEAT_AFTER_FAILURE, wanted.changed()).await {
+            return;
         }
     }
+}
 
-    /// Empty: the Node has no zone, or could never be read.
-    pub(super) fn of(&self, node: &str) -> &str {
-        self.nodes.get(node).map_or("", |entry| &entry.zone)
-    }
-
+impl Zones {
     /// Reads those of `nodes` that are due, and forgets all other Nodes. A Node that cannot be read
     /// keeps its zone.
-    pub(super) async fn read(&mut self, nodes: BTreeSet<&str>) {
+    async fn read(&mut self, nodes: BTreeSet<String>) {
         let now = Instant::now();
         self.nodes.retain(|node, _| nodes.contains(node.as_str()));
         let mut reads = Vec::new();
         for node in nodes {
-            let entry = self.nodes.entry(node.to_owned()).or_default();
+            let entry = self.nodes.entry(node.clone()).or_default();
             if entry.read_at <= Some(now) {
                 entry.read_at = Some(now + REPEAT_AFTER_FAILURE);
-                reads.push(read_zone(self.api.clone(), node.to_owned()));
+                reads.push(read_zone(self.api.clone(), node));
             }
         }
         let mut missing = reads.len();

@@ -119,6 +119,7 @@ pub(super) struct ContainerStatus {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ContainerState {
+    pub(super) waiting: WaitingState,
     pub(super) running: RunningState,
     pub(super) terminated: TerminatedState,
 }
@@ -128,6 +129,13 @@ pub(super) struct ContainerState {
 pub(super) struct TerminatedState {
     pub(super) finished_at: Time,
     pub(super) exit_code: i32,
+    pub(super) reason: String,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct WaitingState {
+    pub(super) reason: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

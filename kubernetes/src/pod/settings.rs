@@ -22,8 +22,10 @@ const SERVES_TLS: &str = "trimtab/serves-tls";
 pub(crate) const NAME_RULE: &str =
     "1 to 63 of [a-z0-9._-], starting and ending with a letter or digit";
 
+const EFFECT: &str = "Only a Pod that was registered before gets calls";
+
 /// The valid settings of a Pod.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Settings {
     pub(super) service: String,
     pub(super) group: String,
@@ -41,6 +43,19 @@ struct Pairs<'a> {
 }
 
 impl Settings {
+    /// Only the service, for a Pod whose other settings are invalid.
+    pub(super) fn unknown(pod: &Pod) -> Option<Self> {
+        let service = pod
+            .labels()
+            .get(SERVICE)
+            .filter(|name| is_name(name))?
+            .clone();
+        Some(Self {
+            service,
+            ..Self::default()
+        })
+    }
+
     pub(super) fn of(pod: &Pod) -> Result<Self, Warning> {
         let labels = Pairs {
             pairs: pod.labels(),
@@ -112,7 +127,14 @@ impl Pairs<'_> {
         let kind = self.kind;
         Warning {
             reason: self.reason,
-            message: format!("Not registered: the {kind} {key} is {value:?}. It must be {rule}"),
+            message: format!(
+                "The {kind} {key} is {value:?}. It must be {rule}. {}",
+                if key == SERVICE {
+                    "The Pod is not registered"
+                } else {
+                    EFFECT
+                }
+            ),
         }
     }
 }
@@ -172,19 +194,29 @@ fn selected_port(pod: &Pod, value: &str) -> Option<u16> {
     port.filter(|port| *port != 0)
 }
 
+pub(super) fn port_name(pod: &Pod, number: u16) -> Option<String> {
+    let containers = pod.spec.containers.iter().chain(&pod.spec.init_containers);
+    containers
+        .flat_map(tcp_ports)
+        .find(|port| port.container_port == i32::from(number))?
+        .name
+        .clone()
+}
+
 fn only_port(pod: &Pod) -> Result<u16, Warning> {
     let containers = pod.spec.containers.iter();
     let mut ports: BTreeSet<u16> = containers
         .flat_map(tcp_ports)
         .filter_map(|port| u16::try_from(port.container_port).ok())
         .collect();
-    let count = ports.len();
-    let only = ports.pop_first().filter(|_| count == 1);
+    let (count, containers) = (ports.len(), pod.spec.containers.len());
+    // With several containers, the only port can be that of a sidecar.
+    let only = ports.pop_first().filter(|_| count == 1 && containers == 1);
     only.ok_or_else(|| Warning {
         reason: "UnknownPort",
         message: format!(
-            "Not registered: the containers declare {count} TCP ports. Set the annotation {PORT} \
-             to the number or name of the port for callers"
+            "The port is not clear (containers: {containers}, TCP ports: {count}). Set the annotation \
+             {PORT} to the number or name of the port for callers. {EFFECT}"
         ),
     })
 }

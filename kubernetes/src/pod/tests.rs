@@ -90,6 +90,7 @@ fn one_label_and_one_port_make_an_instance() {
         workload: "pod/catalog-0".to_owned(),
         tls: false,
         last_exit: None,
+        keep_attributes: false,
     };
     assert_eq!(source_instance(json!({}), 0), expected);
     assert!(reasons(json!({})).is_empty());
@@ -131,7 +132,7 @@ fn several_ports_need_the_annotation() {
 }
 
 #[test]
-fn invalid_setting_gives_a_short_warning_and_no_instance() {
+fn invalid_setting_gives_a_short_warning_and_no_new_instance() {
     let long = "9".repeat(100_000);
     for (kind, key, value) in [
         ("labels", "trimtab/service", "Catalog"),
@@ -147,7 +148,15 @@ fn invalid_setting_gives_a_short_warning_and_no_instance() {
         ("annotations", "trimtab/serves-tls", "yes\n"),
     ] {
         let summary = Summary::of(&pod_with(json!({ "metadata": { kind: { key: value } } })));
-        assert!(summary.running.is_none(), "{key}={value}");
+        let keeps = summary
+            .running
+            .as_ref()
+            .map(|running| running.instance.keep_attributes);
+        assert_eq!(
+            keeps,
+            (key != "trimtab/service").then_some(true),
+            "{key}={value}"
+        );
         let [Warning { message, .. }] = &summary.warnings[..] else {
             panic!("{summary:?}");
         };
@@ -196,7 +205,7 @@ fn workload_is_what_an_operator_deletes() {
         ("ReplicaSet", "catalog-v42-7d9f", "deployment/catalog-v42"),
         ("ReplicaSet", "by-hand", "replicaset/by-hand"),
         ("StatefulSet", "db-7d9f", "statefulset/db-7d9f"),
-        ("Job", "x; rm -r .", "pod/catalog-0"),
+        ("DaemonSet", "x; rm -r .", "pod/catalog-0"),
         ("$(reboot)", "x", "pod/catalog-0"),
     ] {
         let changes = json!({ "metadata": {
@@ -297,4 +306,16 @@ fn annotations_name_the_endpoint_of_the_metrics() {
             "{key}={value}"
         );
     }
+}
+
+#[test]
+fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
+    let containers = json!([{}, { "ports": [{ "containerPort": 9090 }] }]);
+    assert_eq!(
+        reasons(json!({ "spec": { "containers": containers } })),
+        ["UnknownPort"]
+    );
+    let owner = json!({ "apiVersion": "batch/v1", "kind": "Job", "name": "migrate", "uid": "1" });
+    let job = pod_with(json!({ "metadata": { "ownerReferences": [owner] } }));
+    assert!(Summary::of(&job).running.is_none());
 }

@@ -23,7 +23,10 @@ impl Stream {
         let mut stream = Self {
             session: Session::default(),
             known: Known::default(),
-            sets: Ok(services.iter().map(with_set).collect()),
+            sets: Ok(Snapshot {
+                services: services.iter().map(with_set).collect(),
+                namespaces: BTreeMap::new(),
+            }),
             now: Instant::now(),
         };
         assert_eq!(stream.requests(), ["heartbeat"]);
@@ -59,7 +62,7 @@ impl Stream {
 
     fn change(&mut self, service: &str, pods: &[(&str, InstanceStatus)]) {
         let sets = self.sets.as_mut().unwrap();
-        sets.insert(service.to_owned(), set(pods));
+        sets.services.insert(service.to_owned(), set(pods));
     }
 }
 
@@ -124,7 +127,7 @@ fn all_sets_are_sent_first_then_changes_and_all_again_each_minute() {
     assert_eq!(stream.exchange_after(1), all);
     stream.change("shop", &[("b", Ready)]);
     assert_eq!(stream.exchange_after(0), ["shop"]);
-    stream.sets.as_mut().unwrap().remove("cart");
+    stream.sets.as_mut().unwrap().services.remove("cart");
     assert_eq!(stream.exchange_after(0), ["[shop]"]);
 }
 

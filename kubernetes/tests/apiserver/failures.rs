@@ -126,21 +126,39 @@ pub(crate) async fn apiserver_that_is_away_or_hangs_removes_nothing(plane: &Cont
     assert_eq!(revision_of_catalog(&stage).await, revision);
 }
 
-pub(crate) async fn revoked_rights_remove_nothing(plane: &ControlPlane) {
+pub(crate) async fn revoked_rights_stop_only_their_namespace(plane: &ControlPlane) {
     let stage = Stage::new(plane, "revoked", 1).await;
     let _sync = stage.start_sync("sync");
     let revision = register_catalog(&stage).await;
+    stage.other_pods.run("old", "cart", "v1").await;
 
     plane.kubectl("delete rolebindings --all -n revoked");
     let is_forbidden = |source: &SourceStatus| {
-        source.problem.contains("namespace revoked: ") && source.problem.contains("forbidden")
+        source
+            .silent_namespaces
+            .iter()
+            .any(|one| one.name == "revoked" && one.problem.contains("forbidden"))
     };
     stage.wait_for_source("a problem", is_forbidden).await;
-
-    plane.grant_rights("revoked");
-    stage.pods.run("b", "cart", "v1").await;
-    stage.pods.wait_for_gate("b").await;
+    stage.other_pods.run("new", "cart", "v1").await;
+    stage.other_pods.wait_for_gate("new").await;
+    stage.other_pods.delete("old", 0).await;
+    stage.wait_for_instances("cart", &["new Ready"]).await;
+    stage
+        .wait_for_alarm("catalog", "cannot read namespace revoked")
+        .await;
+    assert_eq!(
+        stage
+            .wait_for_instances("cart", &["new Ready"])
+            .await
+            .alarms,
+        []
+    );
     assert_eq!(revision_of_catalog(&stage).await, revision);
+
+    stage.pods.delete("a", 0).await;
+    plane.grant_rights("revoked");
+    stage.wait_for_instances("catalog", &[]).await;
 }
 
 pub(crate) async fn dark_group_stays_dark_in_an_empty_registry(plane: &ControlPlane) {

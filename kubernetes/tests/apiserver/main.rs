@@ -15,6 +15,7 @@
 mod control_plane;
 mod failures;
 mod link;
+mod mistakes;
 mod pods;
 mod registration;
 mod stage;
@@ -47,7 +48,11 @@ const SCENARIOS: &[(&str, Scenario)] = scenarios![
     failures::standby_replaces_a_killed_and_a_frozen_sync,
     failures::gate_waits_for_a_quorum_of_the_registry,
     failures::apiserver_that_is_away_or_hangs_removes_nothing,
-    failures::revoked_rights_remove_nothing,
+    failures::revoked_rights_stop_only_their_namespace,
+    mistakes::shorter_list_of_namespaces_removes_nothing,
+    mistakes::wrong_annotation_keeps_the_last_settings,
+    mistakes::service_of_two_groups_and_rolling_update_are_named,
+    mistakes::torn_down_group_returns_and_crash_loop_is_named,
     failures::dark_group_stays_dark_in_an_empty_registry,
 ];
 

@@ -84,7 +84,7 @@ impl Pods {
         self.set_status(name, status).await;
     }
 
-    async fn set_status(&self, name: &str, status: Value) {
+    pub(crate) async fn set_status(&self, name: &str, status: Value) {
         let patch = Patch::Strategic(json!({ "status": status }));
         let params = PatchParams::default();
         let patched = self.api.patch_status(name, &params, &patch).await;
@@ -107,6 +107,15 @@ impl Pods {
     pub(crate) async fn wait_for_gate(&self, name: &str) {
         let is_open = async || self.is_gate_open(name).await;
         wait_for(&format!("the gate of {name}"), is_open, |is_open| *is_open).await;
+    }
+
+    pub(crate) async fn wait_for_event(&self, text: &str) {
+        wait_for(
+            text,
+            async || self.events().await,
+            |events| events.iter().any(|event| event.contains(text)),
+        )
+        .await;
     }
 
     /// Each Event as `POD TYPE REASON: MESSAGE`, sorted.

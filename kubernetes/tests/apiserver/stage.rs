@@ -71,10 +71,14 @@ impl<'a> Stage<'a> {
 
     /// Starts a sync with this host name.
     pub(crate) fn start_sync(&self, host: &str) -> Process {
+        self.start_sync_of(host, &format!("{0},{0}-other", self.name))
+    }
+
+    pub(crate) fn start_sync_of(&self, host: &str, namespaces: &str) -> Process {
         let name = self.name;
         let mut sync = command(env!("CARGO_BIN_EXE_trimtab-kubernetes"));
         sync.args(["--source", SOURCE])
-            .args(["--namespaces", &format!("{name},{name}-other")])
+            .args(["--namespaces", namespaces])
             .args(["--endpoints", &self.registry.endpoints()])
             .arg("--tls")
             .arg(self.registry.certificates().of(&format!("source/{SOURCE}")))
@@ -115,6 +119,15 @@ impl<'a> Stage<'a> {
         };
         let what = format!("{service} with {expected:?}");
         wait_for(&what, describe, has_them).await.expect("checked")
+    }
+
+    pub(crate) async fn wait_for_alarm(&self, service: &str, text: &str) {
+        let operator = self.registry.operator();
+        let alarms = async || operator.describe(service).await.unwrap_or_default().alarms;
+        wait_for(text, alarms, |alarms| {
+            alarms.iter().any(|alarm| alarm.to_string().contains(text))
+        })
+        .await;
     }
 
     pub(crate) async fn wait_for_source(&self, what: &str, is: impl Fn(&SourceStatus) -> bool) {

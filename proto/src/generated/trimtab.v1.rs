@@ -2085,6 +2085,8 @@ pub enum AlarmKind {
     RolloutHeld = 17,
     CheckOverdue = 49,
     WeightsBypassed = 50,
+    ServiceEmpty = 52,
+    RollingUpdate = 53,
     ControlTooSmall = 18,
     RouteGuessed = 19,
     SourceSilent = 20,
@@ -2135,6 +2137,8 @@ impl AlarmKind {
             Self::RolloutHeld => "ALARM_KIND_ROLLOUT_HELD",
             Self::CheckOverdue => "ALARM_KIND_CHECK_OVERDUE",
             Self::WeightsBypassed => "ALARM_KIND_WEIGHTS_BYPASSED",
+            Self::ServiceEmpty => "ALARM_KIND_SERVICE_EMPTY",
+            Self::RollingUpdate => "ALARM_KIND_ROLLING_UPDATE",
             Self::ControlTooSmall => "ALARM_KIND_CONTROL_TOO_SMALL",
             Self::RouteGuessed => "ALARM_KIND_ROUTE_GUESSED",
             Self::SourceSilent => "ALARM_KIND_SOURCE_SILENT",
@@ -2182,6 +2186,8 @@ impl AlarmKind {
             "ALARM_KIND_ROLLOUT_HELD" => Some(Self::RolloutHeld),
             "ALARM_KIND_CHECK_OVERDUE" => Some(Self::CheckOverdue),
             "ALARM_KIND_WEIGHTS_BYPASSED" => Some(Self::WeightsBypassed),
+            "ALARM_KIND_SERVICE_EMPTY" => Some(Self::ServiceEmpty),
+            "ALARM_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
             "ALARM_KIND_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ALARM_KIND_ROUTE_GUESSED" => Some(Self::RouteGuessed),
             "ALARM_KIND_SOURCE_SILENT" => Some(Self::SourceSilent),
@@ -2624,7 +2630,7 @@ impl FigureUnit {
     }
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SourceStatus {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -2639,6 +2645,21 @@ pub struct SourceStatus {
     pub silent_for: ::core::option::Option<::prost_types::Duration>,
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "7")]
+    pub silent_namespaces: ::prost::alloc::vec::Vec<SilentNamespace>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SilentNamespace {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub instances: u32,
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    #[serde(rename = "silent_for_ms", serialize_with = "crate::json::milliseconds")]
+    pub silent_for: ::core::option::Option<::prost_types::Duration>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3282,6 +3303,7 @@ pub enum ChangeKind {
     Capacity = 11,
     Rollout = 12,
     Rules = 13,
+    RollingUpdate = 14,
 }
 impl ChangeKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3304,6 +3326,7 @@ impl ChangeKind {
             Self::Capacity => "CHANGE_KIND_CAPACITY",
             Self::Rollout => "CHANGE_KIND_ROLLOUT",
             Self::Rules => "CHANGE_KIND_RULES",
+            Self::RollingUpdate => "CHANGE_KIND_ROLLING_UPDATE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3323,6 +3346,7 @@ impl ChangeKind {
             "CHANGE_KIND_CAPACITY" => Some(Self::Capacity),
             "CHANGE_KIND_ROLLOUT" => Some(Self::Rollout),
             "CHANGE_KIND_RULES" => Some(Self::Rules),
+            "CHANGE_KIND_ROLLING_UPDATE" => Some(Self::RollingUpdate),
             _ => None,
         }
     }
@@ -6693,10 +6717,15 @@ pub struct SyncOpen {
     pub process: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SyncHeartbeat {
     #[prost(string, tag = "1")]
     pub problem: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "2")]
+    pub namespaces: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6721,6 +6750,8 @@ pub struct SourceInstance {
     pub tls: bool,
     #[prost(message, optional, tag = "5")]
     pub last_exit: ::core::option::Option<ProgramExit>,
+    #[prost(bool, tag = "6")]
+    pub keep_attributes: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6842,6 +6873,8 @@ pub struct RemoveSourceRequest {
     pub source: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub options: ::core::option::Option<ChangeOptions>,
+    #[prost(string, tag = "3")]
+    pub namespace: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -23,6 +23,7 @@ mod instances;
 pub(crate) mod mass_expiry;
 pub(crate) mod other_clusters;
 pub(crate) mod other_replicas;
+mod pods;
 mod recovered_split;
 pub(crate) mod replica;
 pub(crate) mod rollout;
@@ -60,7 +61,7 @@ fn severity(kind: AlarmKind) -> Severity {
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged
         | AlarmKind::OtherCluster => Severity::Critical,
-        AlarmKind::CertificateDue => Severity::Warning,
+        AlarmKind::CertificateDue | AlarmKind::RollingUpdate => Severity::Warning,
         _ => Severity::Error,
     }
 }

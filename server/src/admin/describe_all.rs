@@ -104,7 +104,7 @@ impl Admin {
             alarms.extend(alarms::callers::unknown(reasons));
         }
         let silent = facts.silent_sources.iter();
-        alarms.extend(silent.filter_map(|source| alarms::sources::silent(source, now_ms)));
+        alarms.extend(silent.flat_map(|source| alarms::sources::silent(source, now_ms)));
         if facts.has_certificate_alarm {
             alarms.push(certificates::summary());
         }

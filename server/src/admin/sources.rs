@@ -3,12 +3,14 @@
 use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::v1::{
-    AllowSourceRequest, AllowedNamespace, ListSourcesResponse, RemoveSourceRequest, SourceChange,
-    SourceStatus,
+    AllowSourceRequest, AllowedNamespace, ListSourcesResponse, RemoveSourceRequest,
+    SilentNamespace, SourceChange, SourceStatus,
 };
 use trimtab_registry::command::Command;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::service::Service;
+use trimtab_registry::source::SourceName;
+use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
 
 use crate::admin::Admin;
@@ -83,7 +85,10 @@ pub(super) fn statuses(
     is_wanted: fn(&SourceStatus) -> bool,
 ) -> Vec<SourceStatus> {
     let registry = context.handle.registry();
-    let all = context.sources.statuses(Instant::now(), registry.sources());
+    let mut all = context.sources.statuses(Instant::now(), registry.sources());
+    for (name, status) in &mut all {
+        status.silent_namespaces = silent_namespaces(context, &registry, name);
+    }
     let wanted = all.into_iter().filter(|(_, status)| is_wanted(status));
     let counted = wanted.map(|(name, status)| {
         let instances = registry.services_of(&name).flat_map(Service::instances);
@@ -98,4 +103,38 @@ pub(super) fn statuses(
     counted
         .filter(|status| status.instances > 0 || is_connected(status))
         .collect()
+}
+
+fn silent_namespaces(
+    context: &Context,
+    registry: &Registry,
+    source: &SourceName,
+) -> Vec<SilentNamespace> {
+    let allowed = || {
+        let all = registry
+            .allowed()
+            .flat_map(|(service, all)| all.iter().map(move |from| (service, from)));
+        all.filter(|(_, from)| from.source == *source)
+    };
+    let names = allowed().map(|(_, from)| &from.namespace).collect();
+    let mut silent = context
+        .sources
+        .silent_namespaces(Instant::now(), source, names)
+        .unwrap_or_default();
+    for (service, from) in allowed() {
+        if let Some(namespace) = silent
+            .iter_mut()
+            .find(|namespace| namespace.name == from.namespace.as_str())
+        {
+            let instances = registry
+                .service(service)
+                .into_iter()
+                .flat_map(Service::instances);
+            namespace.instances += instances
+                .filter(|instance| instance.origin().is_some_and(|own| own.from == *from))
+                .count() as u32;
+        }
+    }
+    silent.retain(|namespace| namespace.instances > 0 || !namespace.problem.is_empty());
+    silent
 }

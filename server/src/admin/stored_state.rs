@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use trimtab_proto::v1::{Alarm, DrainedInstance, Rollout};
 use trimtab_registry::address_index::{AddressConflict, UnprovenClaim};
+use trimtab_registry::history::ChangeKind;
 use trimtab_registry::name::{GroupName, ServiceName};
 use trimtab_registry::rejection::TooFewReady;
 use trimtab_registry::state::Registry;
@@ -26,6 +27,9 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
+    pub(crate) has_sources: bool,
+    /// The groups that had a rolling update since the last change of the route.
+    pub(crate) updated_groups: Vec<String>,
     pub(crate) is_route_guessed: bool,
     pub(crate) has_recovered_split: bool,
     /// Instances drained by operators.
@@ -50,6 +54,9 @@ impl StoredState {
         let gone = service.groups().filter(|group| group.left_at_ms > 0);
         let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
         let retiring = service.groups().filter(|group| group.retiring);
+        let updates = service.other_changes().filter(|change| {
+            change.kind == ChangeKind::RollingUpdate && change.revision > service.route_revision()
+        });
         let rollouts = registry.rollouts();
         let newest = rollouts.of(name).next();
         let newest = newest
@@ -61,6 +68,10 @@ impl StoredState {
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
             bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
+            has_sources: !registry.allowed_in(name).is_empty(),
+            updated_groups: updates
+                .filter_map(|change| change.subject.clone())
+                .collect(),
             is_route_guessed: service.is_route_guessed(),
             has_recovered_split: service.has_recovered_split(),
             too_small: service.too_small_groups(),

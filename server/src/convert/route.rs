@@ -106,6 +106,7 @@ pub(crate) fn change(change: &RouteChange) -> v1::RouteChange {
         ChangeKind::Drain => v1::ChangeKind::Drain,
         ChangeKind::Undrain => v1::ChangeKind::Undrain,
         ChangeKind::Capacity => v1::ChangeKind::Capacity,
+        ChangeKind::RollingUpdate => v1::ChangeKind::RollingUpdate,
         ChangeKind::Rollout => v1::ChangeKind::Rollout,
     };
     v1::RouteChange {

@@ -97,6 +97,10 @@ pub(crate) fn remove_source(
     at_ms: u64,
 ) -> Result<RemoveSource, Invalid> {
     Ok(RemoveSource {
+        namespace: Some(request.namespace.as_str())
+            .filter(|name| !name.is_empty())
+            .map(Namespace::parse)
+            .transpose()?,
         source: SourceName::parse(&request.source)?,
         change: change_options(request.options, identity, at_ms)?,
     })

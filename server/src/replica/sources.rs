@@ -1,13 +1,13 @@
 //! The streams of sources on the leader, and which one of each source is active.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use trimtab_proto::v1::SourceStatus;
-use trimtab_registry::source::SourceName;
+use trimtab_proto::v1::{SilentNamespace, SourceStatus};
+use trimtab_registry::source::{Namespace, SourceName};
 
 use crate::convert;
 use crate::raft::status::ConsensusStatus;
@@ -44,6 +44,8 @@ struct Stream {
     heard_at: Instant,
     healthy_at: Option<Instant>,
     problem: String,
+    /// The watched namespaces. One that cannot be read has its problem, and when that began.
+    namespaces: BTreeMap<Namespace, Option<(String, Instant)>>,
 }
 
 /// Identifies a stream.
@@ -97,6 +99,7 @@ impl SourceStreams {
             heard_at: now,
             healthy_at: None,
             problem: String::new(),
+            namespaces: BTreeMap::new(),
         };
         let streams = &mut leading.sources.entry(source.clone()).or_default().streams;
         streams.insert(id, stream);
@@ -129,6 +132,75 @@ impl SourceStreams {
             }
             source.active == Some(key.id)
         })
+    }
+
+    /// Records the watched namespaces, each with its problem or an empty text.
+    pub(crate) fn set_namespaces(
+        &self,
+        now: Instant,
+        key: &StreamKey,
+        namespaces: BTreeMap<Namespace, String>,
+    ) {
+        // The next request of a stream that has ended fails.
+        let _ = self.with(key, |source| {
+            let Some(stream) = source.streams.get_mut(&key.id) else {
+                return;
+            };
+            let mut before = std::mem::take(&mut stream.namespaces);
+            for (name, problem) in namespaces {
+                let since = before
+                    .remove(&name)
+                    .flatten()
+                    .map_or(now, |(_, since)| since);
+                stream
+                    .namespaces
+                    .insert(name, (!problem.is_empty()).then_some((problem, since)));
+            }
+        });
+    }
+
+    /// Whether a stream knows all instances of a namespace. Only then can it remove some.
+    pub(crate) fn knows(&self, key: &StreamKey, namespace: &Namespace) -> bool {
+        let knows = |source: &mut Source| {
+            source
+                .streams
+                .get(&key.id)
+                .is_some_and(|stream| stream.namespaces.get(namespace) == Some(&None))
+        };
+        self.with(key, knows).unwrap_or(false)
+    }
+
+    /// The namespaces that the active stream cannot read, and those of `allowed` that it does not
+    /// watch, without their instances. `None` if that stream has a problem with all.
+    pub(crate) fn silent_namespaces(
+        &self,
+        now: Instant,
+        name: &SourceName,
+        allowed: BTreeSet<&Namespace>,
+    ) -> Option<Vec<SilentNamespace>> {
+        let leading = self.0.lock();
+        let source = leading.as_ref()?.sources.get(name)?;
+        let watched = &source
+            .streams
+            .get(&source.active?)
+            .filter(|stream| stream.problem.is_empty())?
+            .namespaces;
+        let named = |name: &Namespace| SilentNamespace {
+            name: name.to_string(),
+            ..SilentNamespace::default()
+        };
+        let unreadable = watched.iter().filter_map(|(name, failure)| {
+            let (problem, since) = failure.clone()?;
+            Some(SilentNamespace {
+                problem,
+                silent_for: Some(convert::duration(now.saturating_duration_since(since))),
+                ..named(name)
+            })
+        });
+        let unwatched = allowed
+            .into_iter()
+            .filter(|name| !watched.contains_key(*name));
+        Some(unreadable.chain(unwatched.map(named)).collect())
     }
 
     /// The lock for writes, if the stream is active. Ask again when it is held.

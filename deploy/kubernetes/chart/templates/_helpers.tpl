@@ -10,6 +10,9 @@ app.kubernetes.io/component: {{ last . }}
 {{ include "trimtab.selector" . }}
 app.kubernetes.io/version: {{ (first .).Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
+{{- with (first .).Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
 {{- end }}
 
 {{/* What follows the name of a Service in DNS. */}}
@@ -41,13 +44,7 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- define "trimtab.pod" -}}
 # The variables of a Service named trimtab would look like settings.
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 970
-  runAsGroup: 970
-  fsGroup: 970
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: { type: RuntimeDefault }
+securityContext: {{ toJson (first .).Values.podSecurityContext }}
 {{- with (first .).Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}

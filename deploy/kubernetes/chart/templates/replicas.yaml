@@ -1,5 +1,11 @@
 {{- $component := list . "replica" }}
 {{- $values := .Values.replicas }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $installed := dig "metadata" "annotations" "trimtab/replicas" "" (first .spec.volumeClaimTemplates) }}
+{{- if ne $installed (toString $values.count) }}
+{{- fail (printf "replicas.count is %v, but this registry has %s replicas. Another count can end its quorum. Set replicas.count=%s" $values.count $installed $installed) }}
+{{- end }}
+{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -17,7 +23,7 @@ spec:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "trimtab.labels" $component | nindent 8 }}
+      labels: {{ merge (include "trimtab.labels" $component | fromYaml) $values.podLabels | toJson }}
       {{- with $values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -47,6 +53,7 @@ spec:
             {{- $service := printf "%s.%s" .Release.Name .Release.Namespace }}
             - name: TRIMTAB_HTTP_HOSTS
               value: {{ .Release.Name }},{{ $service }},{{ $service }}.svc,{{ $service }}.svc.{{ .Values.clusterDomain }}
+                {{- range .Values.console.hosts }},{{ . }}{{ end }}
             - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
             {{- range $values.env }}
@@ -69,11 +76,18 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/trimtab }
             - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }
+            {{- range $values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: tls
           secret: { secretName: {{ .Release.Name }}-replica, defaultMode: 0440 }
+        {{- range $values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}
   volumeClaimTemplates:
-    - metadata: { name: data }
+    # This template cannot change. So the apiserver also refuses another count from tools without `lookup`, such as Argo CD.
+    - metadata: { name: data, annotations: { trimtab/replicas: {{ quote $values.count }} } }
       spec:
         accessModes: [ReadWriteOnce]
         resources: { requests: { storage: {{ quote $values.storage.size }} } }

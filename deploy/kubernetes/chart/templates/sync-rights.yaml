@@ -38,7 +38,9 @@ rules:
   # For the readiness gate.
   - { apiGroups: [""], resources: [pods/status], verbs: [patch] }
   # For warnings about a Pod.
-  - { apiGroups: [""], resources: [events], verbs: [create] }
+  - { apiGroups: [""], resources: [events], verbs: [create, patch] }
+  # To find a Service whose calls ignore the weights.
+  - { apiGroups: [""], resources: [services], verbs: [list] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

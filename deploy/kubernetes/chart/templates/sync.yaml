@@ -13,7 +13,7 @@ spec:
     matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "trimtab.labels" $component | nindent 8 }}
+      labels: {{ merge (include "trimtab.labels" $component | fromYaml) $values.podLabels | toJson }}
       {{- with $values.podAnnotations }}
       annotations: {{ toJson . }}
       {{- end }}
@@ -30,12 +30,21 @@ spec:
             - { name: TRIMTAB_SOURCE, value: {{ quote $values.source }} }
             - { name: TRIMTAB_NAMESPACES, value: {{ join "," $values.namespaces | quote }} }
             - { name: TRIMTAB_ENDPOINTS, value: {{ include "trimtab.endpoints" . | quote }} }
+            - { name: TRIMTAB_READY_ADDRESS, value: "0.0.0.0:7091" }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
             {{- range $values.env }}
             - {{ toJson . }}
             {{- end }}
+          # Ready: the registry has accepted its name and its certificate.
+          readinessProbe: { tcpSocket: { port: 7091 }, periodSeconds: 2 }
           volumeMounts:
             - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }
+            {{- range $values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
       volumes:
         - name: tls
           secret: { secretName: {{ .Release.Name }}-sync, defaultMode: 0440 }
+        {{- range $values.extraVolumes }}
+        - {{ toJson . }}
+        {{- end }}

@@ -54,7 +54,7 @@ impl Registry {
         at: Position,
         asked: &RemoveSource,
     ) -> Result<Done, Rejection> {
-        let what = format!("remove source {}", asked.source);
+        let what = format!("remove source {}", name_of(asked));
         self.change_cluster_once(&asked.change, what, |registry| {
             registry.remove_instances_of(at, asked)
         })
@@ -65,12 +65,23 @@ impl Registry {
         at: Position,
         asked: &RemoveSource,
     ) -> Result<Done, Rejection> {
-        let RemoveSource { source, change } = asked;
+        let RemoveSource {
+            source,
+            namespace,
+            change,
+        } = asked;
         if !self.sources().contains(source) && self.cluster_request(change).is_none() {
             return Err(Missing::Source(source.clone()).into());
         }
-        let leaves = |instance: &Instance| instance.is_of_source(source);
-        let what = format!("the instances of source {source}");
+        let leaves = |instance: &Instance| {
+            instance.origin().is_some_and(|own| {
+                own.from.source == *source
+                    && namespace
+                        .as_ref()
+                        .is_none_or(|only| own.from.namespace == *only)
+            })
+        };
+        let what = format!("the instances of source {}", name_of(asked));
         let removals = removals(self.services_of(source), &what, change, leaves)?;
         if removals.is_empty() {
             return Ok(unchanged());
@@ -114,6 +125,13 @@ fn removals<'a>(
         }
     }
     Ok(all)
+}
+
+fn name_of(asked: &RemoveSource) -> String {
+    match &asked.namespace {
+        Some(namespace) => format!("{}/{namespace}", asked.source),
+        None => asked.source.to_string(),
+    }
 }
 
 fn unchanged() -> Done {

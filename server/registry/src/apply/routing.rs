@@ -33,12 +33,25 @@ impl Registry {
             Ok(Outcome::Shifted(registry.repeated(&names, earlier)))
         };
         self.answer_once(at, change, &request, repeat, |registry| {
-            let mut plans = Vec::with_capacity(names.len());
+            let (mut plans, mut restored) = (Vec::with_capacity(names.len()), Vec::new());
             for asked in &asked.shifts {
                 let (service, current) = registry.current(&asked.service, asked.expected)?;
                 registry.check_shift_in_rollout(asked)?;
-                let plan = shift::plan(service, current, asked, change)?;
-                plans.push(plan);
+                let returned = service
+                    .without_teardown(&shift::named_groups(&asked.target))
+                    .filter(|_| change.retry);
+                plans.push(shift::plan(
+                    returned.as_ref().unwrap_or(service),
+                    current,
+                    asked,
+                    change,
+                )?);
+                restored.extend(returned);
+            }
+            for service in restored {
+                registry
+                    .services
+                    .insert(service.name().clone(), Arc::new(service));
             }
             let mut done = registry.commit(at, &names, plans, change);
             registry.end_switched(at, asked, &mut done);

@@ -86,12 +86,17 @@ pub(crate) fn check_groups(
     target: &Target,
     retry: bool,
 ) -> Result<(), Rejection> {
-    let check = |name| check_group(service, name, retry);
+    named_groups(target)
+        .into_iter()
+        .try_for_each(|name| check_group(service, name, retry))
+}
+
+/// The groups to which a target gives weight.
+pub(crate) fn named_groups(target: &Target) -> Vec<&GroupName> {
     match target {
-        Target::Weights(weights) => weights.iter().try_for_each(|(group, _)| check(group)),
-        Target::SwitchTo(group) | Target::Canary { group, .. } => check(group),
-        // The groups were checked when they got their weight.
-        Target::Keep => Ok(()),
+        Target::Weights(weights) => weights.iter().map(|(group, _)| group).collect(),
+        Target::SwitchTo(group) | Target::Canary { group, .. } => vec![group],
+        Target::Keep => Vec::new(),
     }
 }
 

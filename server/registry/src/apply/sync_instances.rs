@@ -10,6 +10,7 @@ use crate::apply::reported_routes::{recover, takes_effect, was_recovered_from};
 use crate::guards::room::{check_room, room_for_group};
 use crate::model::command::{Change, KnownService, SyncInstances, SyncedInstance};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
+use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::SharedAttributes;
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, Status, Ttl};
 use crate::model::name::{InstanceId, ServiceName};
@@ -19,6 +20,7 @@ use crate::model::revision::{Position, Revision};
 use crate::model::service::Service;
 use crate::model::source::{Namespace, Origin, SourceNamespace};
 use crate::model::state::Registry;
+use crate::model::text::Reason;
 
 impl Registry {
     pub(crate) fn sync_instances(
@@ -192,6 +194,7 @@ impl Registry {
             service.remove_group(&group);
         }
         service.revision = at;
+        note_rolling_update(service, at, asked, new);
         Ok(replace(service, at, asked, new, events))
     }
 }
@@ -225,22 +228,60 @@ impl SyncInstances {
     fn is_registered(&self, service: &Service, instance: &SyncedInstance) -> bool {
         service.instance(&instance.id).is_some_and(|old| {
             old.address == instance.address
-                && (old.declared_status, old.suspect_since().is_some()) == status(service, instance)
+                && (old.declared_status, old.suspect_since().is_some()) == status(instance)
                 && old.attributes.matches(&self.attributes(instance))
         })
     }
 }
 
-/// The declared status of an instance, and whether it is SUSPECT. A source cannot stop instances,
-/// so those of a group that is being torn down drain until they are gone.
-fn status(service: &Service, instance: &SyncedInstance) -> (DeclaredStatus, bool) {
-    let group = service.group(&instance.group);
+/// The declared status of an instance, and whether it is SUSPECT.
+fn status(instance: &SyncedInstance) -> (DeclaredStatus, bool) {
     match instance.status {
-        _ if group.is_some_and(|group| group.retiring) => (DeclaredStatus::Draining, false),
         Status::Draining => (DeclaredStatus::Draining, false),
         Status::Starting => (DeclaredStatus::Starting, false),
         Status::Ready => (DeclaredStatus::Ready, false),
         Status::Suspect => (DeclaredStatus::Ready, true),
+    }
+}
+
+/// Records the first Pod with a new template, if its workload has calls.
+fn note_rolling_update(
+    service: &mut Service,
+    at: Revision,
+    asked: &SyncInstances,
+    new: &SyncedInstance,
+) {
+    const TEMPLATE_KEY: &str = "trimtab.template";
+    let template = new.metadata.get(TEMPLATE_KEY);
+    if template.is_none() || service.weight(&new.group) == 0 || service.instance(&new.id).is_some()
+    {
+        return;
+    }
+    let origin = Origin {
+        from: asked.from(&new.namespace),
+        workload: new.workload.clone(),
+    };
+    let others = || {
+        service
+            .instances()
+            .filter(|other| *other.group() == new.group && other.origin() == Some(&origin))
+    };
+    if others().next().is_some()
+        && others().all(|other| other.metadata().get(TEMPLATE_KEY) != template)
+    {
+        let mut change = Change {
+            reason: Reason::parse("not judged: Kubernetes replaces the Pods of this group")
+                .unwrap_or_default(),
+            at_ms: asked.at_ms,
+            ..Change::default()
+        };
+        change.author.identity = asked.identity.clone();
+        service.note(
+            at,
+            ChangeKind::RollingUpdate,
+            new.group.to_string(),
+            &change,
+        );
     }
 }
 
@@ -252,7 +293,10 @@ fn replace(
     new: &SyncedInstance,
     events: &mut Vec<Event>,
 ) -> Option<Arc<Instance>> {
-    let (status, is_suspect) = status(service, new);
+    let (status, is_suspect) = status(new);
+    let is_torn_down = service
+        .group(&new.group)
+        .is_some_and(|group| group.retiring);
     let attributes = service.share(&new.id, asked.attributes(new));
     let before = service.remove_instance(&new.id, asked.at_ms);
     let same = before.as_ref().filter(|old| *old.group() == new.group);
@@ -263,6 +307,7 @@ fn replace(
     };
     let since = same.map_or(at, |old| old.lease);
     let mut instance = Instance::new(own, (None, None), attributes, since);
+    instance.is_torn_down = is_torn_down;
     instance.capacity_override = same.and_then(|old| old.capacity_override);
     if is_suspect {
         instance.suspect_since = same.and_then(|old| old.suspect_since()).unwrap_or(at);

@@ -10,12 +10,12 @@ use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::Teardown;
 use crate::model::event::Event;
 use crate::model::history::ChangeKind;
-use crate::model::instance::{DeclaredStatus, LeaseKey};
+use crate::model::instance::LeaseKey;
 use crate::model::name::{GroupName, InstanceId};
 use crate::model::outcome::Done;
 use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection};
-use crate::model::revision::{Position, Revision};
+use crate::model::revision::Position;
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 
@@ -126,6 +126,35 @@ impl Registry {
 }
 
 impl Service {
+    /// The service after the end of the teardown of those `groups` that have only synced instances.
+    /// No instance of these was stopped. `None` if there is no such group.
+    pub(super) fn without_teardown(&self, groups: &[&GroupName]) -> Option<Service> {
+        let mut restored = None;
+        for name in groups
+            .iter()
+            .filter(|name| self.group(name).is_some_and(|group| group.retiring))
+        {
+            if self
+                .leased_instances()
+                .any(|instance| instance.group() == *name)
+            {
+                continue;
+            }
+            let service = restored.get_or_insert_with(|| self.clone());
+            if let Some(group) = service.groups.get_mut(*name) {
+                (group.retiring, group.end_streams_after_ms) = (false, 0);
+            }
+            for instance in self
+                .instances()
+                .filter(|instance| instance.group() == *name)
+            {
+                // The event is for leases, and these instances have none.
+                service.edit(instance.id(), |instance| instance.is_torn_down = false);
+            }
+        }
+        restored
+    }
+
     /// Sets the synced instances of a group to DRAINING.
     pub(super) fn drain_synced(&mut self, group: &GroupName) -> Vec<Event> {
         let synced = self
@@ -135,8 +164,7 @@ impl Service {
         let ids: Vec<InstanceId> = synced.map(|instance| instance.id().clone()).collect();
         let drain = |id: &InstanceId| {
             self.edit(id, |instance| {
-                instance.declared_status = DeclaredStatus::Draining;
-                instance.suspect_since = Revision::default();
+                instance.is_torn_down = true;
             })
         };
         ids.iter().filter_map(drain).collect()

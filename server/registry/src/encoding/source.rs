@@ -58,6 +58,7 @@ message!(AllowSource {
 message!(RemoveSource {
     1 source: String = [string],
     2 change: Option<Wire<Change>> = [message, optional],
+    3 namespace: Option<String> = [string, optional],
 });
 
 message!(SourceNamespace {

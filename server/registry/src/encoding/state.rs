@@ -120,6 +120,7 @@ message!(StoredInstance {
     10 force_drained: bool = [bool],
     11 status_sequence: u32 = [uint32],
     12 own_metadata: BTreeMap<String, String> = [btree_map = "string, string"],
+    13 is_torn_down: bool = [bool],
 });
 
 message!(Group {
@@ -308,6 +309,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             Self::Capacity => 11,
             Self::Rollout => 12,
             Self::Rules => 13,
+            Self::RollingUpdate => 14,
         };
         ChangeKindFields {
             kind,
@@ -334,6 +336,7 @@ impl Field<ChangeKindFields> for ChangeKind {
             11 => Self::Capacity,
             12 => Self::Rollout,
             13 => Self::Rules,
+            14 => Self::RollingUpdate,
             _ => return Err(unknown("ChangeKind")),
         })
     }

@@ -55,6 +55,7 @@ pub(crate) struct StoredInstance {
     pub(crate) capacity_override: Option<Capacity>,
     pub(crate) declared_status: DeclaredStatus,
     pub(crate) force_drained: bool,
+    pub(crate) is_torn_down: bool,
     pub(crate) status_sequence: u32,
     pub(crate) own_metadata: Metadata,
 }
@@ -107,6 +108,7 @@ impl StoredInstance {
             capacity_override: instance.capacity_override,
             declared_status: instance.declared_status,
             force_drained: instance.force_drained,
+            is_torn_down: instance.is_torn_down,
             status_sequence: instance.status_sequence,
             own_metadata: instance.attributes.own_metadata.clone(),
         }
@@ -127,6 +129,7 @@ impl StoredInstance {
             capacity_override: self.capacity_override,
             declared_status: self.declared_status,
             force_drained: self.force_drained,
+            is_torn_down: self.is_torn_down,
             status_sequence: self.status_sequence,
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{ServiceShift, Target, Teardown};
-use crate::model::instance::Capacity;
+use crate::model::instance::{Capacity, Status};
 use crate::model::name::{GroupName, ServiceName};
 use crate::model::rejection::{Needed, RolloutRefusal, percent};
 use crate::model::rollout::{Canary, Cause, Finding, Rollout, SAFE_SHARE_MAX};
@@ -114,6 +114,12 @@ impl Service {
             0 | 1 => "1 ready instance is".to_owned(),
             count => format!("{count} ready instances are"),
         };
+        let mut starting = self.instances().filter(|instance| {
+            groups.contains(instance.group()) && instance.status() == Status::Starting
+        });
+        if let Some(problem) = starting.find_map(|instance| instance.problem()) {
+            return format!("{missing} missing. {problem}");
+        }
         format!(
             "{missing} missing. An autoscaler that follows the load adds none, so fix the size of \
              both releases during a rollout"

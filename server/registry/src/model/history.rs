@@ -44,6 +44,8 @@ pub enum ChangeKind {
     Capacity,
     /// The state of a rollout changed. The weights stayed.
     Rollout,
+    /// A source began to replace the instances of a group with weight.
+    RollingUpdate,
 }
 
 /// A change of a route, or an operator's change of a group or an instance.
@@ -129,6 +131,7 @@ impl fmt::Display for RouteChange {
             ChangeKind::Undrain => "an undrain",
             ChangeKind::Capacity => "another capacity",
             ChangeKind::Rollout => "a change of a rollout",
+            ChangeKind::RollingUpdate => "a rolling update",
         })?;
         if self.author != Author::default() {
             write!(f, " by {}", self.author)?;

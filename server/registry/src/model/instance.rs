@@ -8,6 +8,7 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use crate::model::instance::shared_attributes::Attributes;
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
+use crate::model::printable::quoted;
 use crate::model::revision::Revision;
 use crate::model::source::{Origin, SourceName};
 use crate::model::text::Identity;
@@ -204,6 +205,9 @@ pub struct Instance {
     pub(crate) declared_status: DeclaredStatus,
     /// Whether an operator drained the instance.
     pub force_drained: bool,
+    /// Whether it is synced, and its group is being torn down. Its source cannot stop it, so it
+    /// drains.
+    pub(crate) is_torn_down: bool,
     /// The sequence number of the latest reported status.
     pub(crate) status_sequence: u32,
 }
@@ -227,6 +231,7 @@ impl Instance {
             capacity_override: None,
             declared_status: own.status,
             force_drained: false,
+            is_torn_down: false,
             status_sequence: 0,
         }
     }
@@ -274,6 +279,12 @@ impl Instance {
         self.attributes.metadata()
     }
 
+    /// A sentence about what its source has seen, such as a crash loop.
+    pub fn problem(&self) -> Option<String> {
+        let problem = quoted(self.metadata().get("trimtab.problem")?);
+        Some(format!("Kubernetes reports {problem} for {}", self.id))
+    }
+
     /// The length of all keys and values of its metadata together.
     pub(crate) fn metadata_bytes(&self) -> usize {
         self.attributes.shared.metadata.bytes() + self.attributes.own_metadata.bytes()
@@ -303,7 +314,7 @@ impl Instance {
     /// Its status, as callers see it.
     pub fn status(&self) -> Status {
         match self.declared_status {
-            _ if self.force_drained => Status::Draining,
+            _ if self.force_drained || self.is_torn_down => Status::Draining,
             DeclaredStatus::Draining => Status::Draining,
             _ if self.suspect_since().is_some() => Status::Suspect,
             DeclaredStatus::Starting => Status::Starting,

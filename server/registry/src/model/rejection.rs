@@ -81,7 +81,8 @@ pub enum Rejection {
     /// The group is being torn down. It accepts no instances and no weight.
     #[error(
         "group {group} of service {service} is being torn down: \
-         use another group, or wait until its instances are gone"
+         use another group, or wait until its instances are gone. \
+         A group of Pods can return by `trimtab switch` with --retry"
     )]
     GroupRetiring {
         /// The service.
@@ -245,7 +246,8 @@ pub enum Rejection {
 
     /// The service belongs to other namespaces, or existed before.
     #[error(
-        "service {service} does not accept instances of {from}. If it should, an operator can run: trimtab source allow {service} {from}"
+        "service {service} does not accept instances of {from}. They would get a share of all its calls, \
+         so another environment needs its own registry. If they are the same service, an operator can run: trimtab source allow {service} {from}"
     )]
     NamespaceNotAllowed {
         /// The service.

@@ -71,7 +71,11 @@ pub(crate) fn allow(of: &str, namespace: &str, deny: bool, change: Change) -> Co
 
 pub(crate) fn remove_source(source: &str, change: Change) -> Command {
     let source = source.parse().unwrap();
-    Command::RemoveSource(RemoveSource { source, change })
+    Command::RemoveSource(RemoveSource {
+        source,
+        namespace: None,
+        change,
+    })
 }
 
 /// What a source knows of a lost cluster in which v2 had all calls.

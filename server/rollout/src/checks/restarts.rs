@@ -127,14 +127,21 @@ fn describe(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> St
         [only] => format!("instance {only}"),
         ref several => format!("{} instances", several.len()),
     };
+    let problem = context
+        .canary_instances
+        .iter()
+        .find_map(|instance| instance.problem());
     let code = canary.iter().rev().find_map(|restart| restart.exit.code);
     format!(
-        "{instances} of {} ended {} without a drain, and those of {} {}{}",
+        "{instances} of {} ended {} without a drain, and those of {} {}{}{}",
         context.name(),
         times(canary.len()),
         context.canary.control_names(),
         times(of_control),
         code.map(|code| format!(". The last exit code was {code}"))
+            .unwrap_or_default(),
+        problem
+            .map(|problem| format!(". {problem}"))
             .unwrap_or_default(),
     )
 }

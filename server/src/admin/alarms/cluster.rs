@@ -34,7 +34,7 @@ pub(in crate::admin) fn alarms(
     alarms.extend(near_quota(consensus.snapshot_bytes));
     alarms.extend(mass_expiry::of_replicas(replicas, now_ms));
     let of_sources = replicas.iter().flat_map(|replica| &replica.sources);
-    alarms.extend(of_sources.filter_map(|source| super::sources::silent(source, now_ms)));
+    alarms.extend(of_sources.flat_map(|source| super::sources::silent(source, now_ms)));
     alarms.extend(certificates::of_replicas(replicas, now_ms / 1_000));
     alarms
 }

@@ -59,6 +59,9 @@ pub(in crate::admin) fn alarms(
     } else if stored.has_recovered_split {
         alarms.extend(recovered_split::alarm_of(view));
     }
+    if stored.has_sources {
+        super::pods::adjust(&mut alarms, view, load, stored);
+    }
     alarms.extend(stored.bypass_alarm.clone());
     if !is_gone {
         alarms.extend(route::failing_rules(view));

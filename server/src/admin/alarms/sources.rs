@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, SourceStatus};
+use trimtab_proto::v1::{Alarm, AlarmKind, SilentNamespace, SourceStatus};
 use trimtab_registry::printable::quoted;
 use trimtab_registry::view::ServiceView;
 
@@ -13,11 +13,50 @@ use super::{alarm, command, group_ref, since};
 const SILENT_AFTER: Duration = Duration::from_secs(30);
 
 pub(in crate::admin) fn is_silent(source: &SourceStatus) -> bool {
-    source.silent_for().is_some_and(|time| time >= SILENT_AFTER)
+    silent(source, 0).next().is_some()
 }
 
-pub(in crate::admin) fn silent(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
-    let time = source.silent_for().filter(|_| is_silent(source))?;
+/// The alarms of a source and of its namespaces.
+pub(in crate::admin) fn silent(source: &SourceStatus, now_ms: u64) -> impl Iterator<Item = Alarm> {
+    let of_namespaces = source
+        .silent_namespaces
+        .iter()
+        .filter_map(move |namespace| of_namespace(&source.name, namespace, now_ms));
+    of_source(source, now_ms).into_iter().chain(of_namespaces)
+}
+
+fn of_namespace(source: &str, namespace: &SilentNamespace, now_ms: u64) -> Option<Alarm> {
+    let SilentNamespace {
+        name,
+        instances,
+        problem,
+        ..
+    } = namespace;
+    let time = namespace.silent_for();
+    let (cause, advice) = match time {
+        Some(time) if time < SILENT_AFTER => return None,
+        Some(_) => (
+            format!("cannot read namespace {name}: {}", quoted(problem)),
+            "Restore the rights of the sync. If the namespace is gone, take it off sync.namespaces, and",
+        ),
+        None => (
+            format!("does not watch namespace {name}"),
+            "Add it to sync.namespaces. If its Pods are gone",
+        ),
+    };
+    let message = format!(
+        "source {source} {cause}. Its {instances} instances stay as they were, and new ones get no calls"
+    );
+    Some(Alarm {
+        advice: advice.to_owned(),
+        action: command(format!("trimtab source remove {source}/{name}")),
+        since: time.and_then(|time| since(now_ms, time)),
+        ..alarm(AlarmKind::SourceSilent, message)
+    })
+}
+
+fn of_source(source: &SourceStatus, now_ms: u64) -> Option<Alarm> {
+    let time = source.silent_for().filter(|time| *time >= SILENT_AFTER)?;
     let SourceStatus {
         name, instances, ..
     } = source;
@@ -58,17 +97,23 @@ pub(in crate::admin) fn of_service(
     sources: &[SourceStatus],
     now_ms: u64,
 ) -> Vec<Alarm> {
-    let has_instances = |source: &&SourceStatus| {
-        let mut origins = view
-            .instances
-            .iter()
-            .filter_map(|instance| instance.origin());
-        origins.any(|origin| origin.from.source.as_str() == source.name)
-    };
-    let sources = sources.iter().filter(has_instances);
-    sources
-        .filter_map(|source| silent(source, now_ms))
-        .collect()
+    let mut alarms = Vec::new();
+    for source in sources {
+        let origins = || {
+            view.instances
+                .iter()
+                .filter_map(|instance| instance.origin())
+                .filter(|origin| origin.from.source.as_str() == source.name)
+        };
+        alarms.extend(origins().next().and_then(|_| of_source(source, now_ms)));
+        let namespaces = source.silent_namespaces.iter().filter(|namespace| {
+            origins().any(|origin| origin.from.namespace.as_str() == namespace.name)
+        });
+        alarms.extend(
+            namespaces.filter_map(|namespace| of_namespace(&source.name, namespace, now_ms)),
+        );
+    }
+    alarms
 }
 
 pub(super) fn guessed_route(view: &ServiceView) -> Option<Alarm> {
@@ -99,7 +144,7 @@ mod tests {
                 problem: problem.into(),
                 ..SourceStatus::default()
             };
-            silent(&source, 100_000).map(|alarm| alarm.to_string())
+            of_source(&source, 100_000).map(|alarm| alarm.to_string())
         };
         assert_eq!(text(29, "forbidden"), None);
         let gone = text(30, "").expect("an alarm");

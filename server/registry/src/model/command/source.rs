@@ -84,6 +84,8 @@ pub struct AllowSource {
 /// Removes all instances of a source.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoveSource {
+    /// Only those of this namespace.
+    pub namespace: Option<Namespace>,
     /// The source.
     pub source: SourceName,
     /// Author, reason and time.

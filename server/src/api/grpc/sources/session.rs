@@ -100,6 +100,12 @@ impl Session {
         };
         let response = match request {
             Some(Request::Heartbeat(heartbeat)) => {
+                let namespaces = heartbeat.namespaces.iter().filter_map(|(name, problem)| {
+                    Some((name.parse().ok()?, shortened(problem, PROBLEM_BYTES_MAX)))
+                });
+                self.context
+                    .sources
+                    .set_namespaces(Instant::now(), &key, namespaces.collect());
                 let problem = shortened(&heartbeat.problem, PROBLEM_BYTES_MAX);
                 let active = (self.context.sources).heartbeat(Instant::now(), &key, problem);
                 let active = active.map_err(|reason| ended(&self.context, reason))?;

@@ -1,6 +1,7 @@
 //! Writes the set of instances that a source has sent for one service.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 use tonic::Status;
@@ -8,7 +9,8 @@ use trimtab_proto::v1::{
     KnownService, RefusedInstance, ServiceInstances, SourceInstance, SyncResult,
 };
 use trimtab_registry::command::{Command, SyncInstances, SyncedInstance};
-use trimtab_registry::name::ServiceName;
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::state::Registry;
 use trimtab_registry::text::Identity;
@@ -78,7 +80,16 @@ impl Writer {
             at_ms,
         };
         let parts = handle.read(|registry| registry.difference(complete));
-        for part in parts.await? {
+        for mut part in parts.await? {
+            part.remove.retain(|id| {
+                self.registered(&part.service, id).is_some_and(|instance| {
+                    instance.origin().is_some_and(|origin| {
+                        self.context
+                            .sources
+                            .knows(&self.key, &origin.from.namespace)
+                    })
+                })
+            });
             // A command that changes nothing stays out of the log.
             let plan = move |registry: &Registry| {
                 let command = Command::SyncInstances(part);
@@ -103,6 +114,34 @@ impl Writer {
         Ok(result)
     }
 
+    fn registered(&self, service: &ServiceName, id: &InstanceId) -> Option<Arc<Instance>> {
+        let registry = self.context.handle.registry();
+        registry
+            .service(service)?
+            .instance(id)
+            .filter(|instance| instance.is_of_source(&self.key.source))
+            .cloned()
+    }
+
+    /// Fills in the attributes that an instance must keep. `None` if it is not registered.
+    fn with_attributes(
+        &self,
+        service: &ServiceName,
+        mut wire: SourceInstance,
+    ) -> Option<SourceInstance> {
+        if wire.keep_attributes {
+            let sent = wire.instance.as_mut()?;
+            let (stored, status) = (
+                self.registered(service, &sent.id.parse().ok()?)?,
+                sent.status,
+            );
+            *sent = convert::instance(&stored);
+            (sent.status, sent.capacity) = (status, stored.declared_capacity().get());
+            wire.tls = stored.tls_identity().is_some();
+        }
+        Some(wire)
+    }
+
     /// Converts the instances. Adds those that cannot be used to `invalid`.
     fn valid(
         &self,
@@ -112,6 +151,9 @@ impl Writer {
     ) -> Vec<SyncedInstance> {
         let mut ids = BTreeSet::new();
         let mut check = |wire| {
+            let wire = self
+                .with_attributes(service, wire)
+                .ok_or("its attributes are not known")?;
             let instance = convert::synced_instance(service, wire);
             let instance = instance.map_err(|invalid| invalid.to_string())?;
             if !ids.insert(instance.id.clone()) {

@@ -1,0 +1,66 @@
+//! Finds the Pods that get calls without weights or without a verdict.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use crate::pod::{PodRef, Running, Warning};
+use crate::service::Service;
+
+/// The Pods of one namespace.
+type Pods<'a> = [(&'a PodRef, &'a Running)];
+
+/// For each Pod, a Service that also selects Pods of another group.
+pub(super) fn bypasses<'a>(
+    pods: &Pods<'a>,
+    services: &'a [Service],
+) -> HashMap<&'a PodRef, &'a str> {
+    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    for pod in pods {
+        by_service.entry(&pod.1.service).or_default().push(*pod);
+    }
+    let has_groups =
+        |pods: &Pods<'_>| BTreeSet::from_iter(pods.iter().map(|(_, pod)| pod.group())).len() > 1;
+    let mut found = HashMap::new();
+    for pods in by_service.values().filter(|pods| has_groups(pods)) {
+        for service in services {
+            let reached =
+                Vec::from_iter(pods.iter().copied().filter(|(_, pod)| service.reaches(pod)));
+            if has_groups(&reached) {
+                found.extend(reached.into_iter().map(|(pod, _)| (pod, service.name())));
+            }
+        }
+    }
+    found
+}
+
+pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {
+    let bypassed = bypasses(pods, services).into_iter().map(|(pod, service)| {
+        let message = format!("The Service {service} selects Pods of several groups. Its calls ignore the weights, and also \
+             reach a dark or rolled-back release. Add trimtab/group to its selector");
+        (pod, Warning { reason: "WeightsBypassed", message })
+    });
+    let replacing = replacements(pods).map(|pod| {
+        let message =
+            "Not judged: Kubernetes replaces the Pods of this group. To have a release judged, \
+                       run it as another Deployment with its own trimtab/group"
+                .to_owned();
+        (
+            pod,
+            Warning {
+                reason: "NotJudged",
+                message,
+            },
+        )
+    });
+    bypassed.chain(replacing).collect()
+}
+
+/// The Pods whose template differs from that of the oldest Pod of their workload and group.
+fn replacements<'a>(pods: &Pods<'a>) -> impl Iterator<Item = &'a PodRef> {
+    let (mut by_age, mut oldest) = (pods.to_vec(), HashMap::new());
+    by_age.sort_by_key(|(_, pod)| pod.created);
+    by_age.into_iter().filter_map(move |(reference, pod)| {
+        let (workload, template) = pod.template()?;
+        (*oldest.entry((workload, pod.group())).or_insert(template) != template)
+            .then_some(reference)
+    })
+}

@@ -1,0 +1,68 @@
+//! The fields of a Kubernetes Service that say which Pods get its calls.
+//!
+//! As for Pods, other fields are not parsed. So no Service can fail the list of its namespace.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::ServicePort;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::Deserialize;
+
+use crate::pod::Running;
+
+/// With the value `true`, the Service causes no Event and no alarm.
+const ALLOW_BYPASS: &str = "trimtab/allow-bypass";
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct ServiceList {
+    pub(crate) items: Vec<Service>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Service {
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Metadata {
+    name: String,
+    annotations: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Spec {
+    selector: BTreeMap<String, String>,
+    ports: Vec<ServicePort>,
+}
+
+impl Service {
+    pub(crate) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    /// Whether it sends calls to the registered port of a Pod of its namespace, and does not say
+    /// that this is intended.
+    pub(crate) fn reaches(&self, pod: &Running) -> bool {
+        let Spec { selector, ports } = &self.spec;
+        let is_registered = |port: &ServicePort| match &port.target_port {
+            Some(IntOrString::String(name)) => pod.port_name.as_ref() == Some(name),
+            Some(IntOrString::Int(number)) => *number == i32::from(pod.port),
+            None => port.port == i32::from(pod.port),
+        };
+        !selector.is_empty()
+            && selector
+                .iter()
+                .all(|(key, value)| pod.labels.get(key) == Some(value))
+            && ports.iter().any(is_registered)
+            && self
+                .metadata
+                .annotations
+                .get(ALLOW_BYPASS)
+                .is_none_or(|value| value != "true")
+    }
+}
