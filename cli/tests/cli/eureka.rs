@@ -81,7 +81,12 @@ fn keepalive_asks_for_a_registration_only_if_the_registry_lacks_a_change() {
     (down["status"], down["lastDirtyTimestamp"]) = (json!("DOWN"), json!(100_001));
     register(&address, &down);
     assert_eq!(renew("host:1001", "DOWN", 100_001), 200);
-    assert_eq!(renew("host:1001", "UP", 100_002), 404);
+    assert_eq!(renew("host:1001", "UP", 100_000), 404);
+
+    let mut predecessor = instance("catalog", "v2", 1002);
+    (predecessor["status"], predecessor["lastUpdatedTimestamp"]) = (json!("DOWN"), json!(1));
+    register(&address, &predecessor);
+    assert_eq!(renew("host:1002", "UP", 100_000), 200);
 }
 
 #[test]
@@ -266,4 +271,27 @@ fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
         Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_fails"))
     });
     assert!(!shown.contains("secret"), "{shown}");
+}
+
+#[test]
+fn new_caller_does_not_count_for_one_that_has_lost_its_replica() {
+    let (mut registry, address) = two_releases();
+    let mut lost = Caller::default();
+    lost.poll(&address).unwrap();
+    registry.json(&["shift", "catalog", "v1=50", "v2=50"]);
+    wait_until("the ack", || {
+        lost.poll(&address).unwrap();
+        let status = registry.json(&["status", "catalog"]);
+        (status["stock_callers"][0]["revision"].as_u64() >= status["revision"].as_u64())
+            .then_some(())
+    });
+    registry.stop();
+    registry.kill_and_restart();
+    registry.json(&["switch", "catalog", "v2"]);
+    Caller::default().poll(registry.ready("eureka")).unwrap();
+    registry.until(&["status", "catalog"], |status| {
+        status["alarms"]
+            .to_string()
+            .contains("cannot be told from new ones")
+    });
 }

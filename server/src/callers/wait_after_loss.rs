@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1;
 use trimtab_registry::printable::quoted;
 
@@ -26,6 +27,10 @@ pub const XDS_RETURNS_WITHIN: Duration = Duration::from_secs(150);
 /// The same if its replica hangs, or its machine is gone. gRPC sends a ping after 5 minutes, and
 /// waits 20 seconds for the answer. Then it may try the same replica again. Measured: 350 seconds.
 pub const XDS_LEAVES_HUNG_WITHIN: Duration = Duration::from_secs(420);
+
+/// Maximum time for a Eureka caller to poll another replica. Any new caller would count for it, so
+/// commands wait that long.
+const EUREKA_RETURNS_WITHIN: Duration = Duration::from_secs(70);
 
 /// Maximum number of origins that one message names.
 const NAMED_MAX: usize = 5;
@@ -105,8 +110,15 @@ impl Loss {
         let may_stand_in =
             returned == Returned::ByTime && self.expected.has_xds_callers() && !self.is_over();
         let waits_for_xds = may_stand_in || absent.has_xds_callers();
+        let waits_for_eureka = matches!(self.cause, Cause::Stopped | Cause::Hung)
+            && self
+                .expected
+                .iter()
+                .any(|(_, origin, _)| &**origin == CALLER_KIND);
         let left = if waits_for_xds {
             self.counted_for()
+        } else if waits_for_eureka {
+            EUREKA_RETURNS_WITHIN.saturating_sub(self.age)
         } else {
             self.uncounted_for()
         };
@@ -122,7 +134,7 @@ impl Loss {
         };
         let callers = match named(&absent) {
             Some(named) => format!("Not connected again: {named}. They"),
-            None if may_stand_in => {
+            None if may_stand_in || waits_for_eureka => {
                 "Its xDS or Eureka callers cannot be told from new ones. They".to_owned()
             }
             None => "Its callers".to_owned(),

@@ -16,6 +16,7 @@ use trimtab_registry::state::Registry;
 use crate::lease::forward::{ForwardSender, Forwarded};
 use crate::lease::lessor_task::LessorTask;
 use crate::raft::handle::Handle;
+use crate::wall_clock;
 
 use self::draining::{Draining, GroupKey};
 use self::expired_instances::{ExpiredInstances, Registered};
@@ -237,7 +238,9 @@ impl KeepaliveStreams {
     pub fn applied(&self, registry: &Registry, events: &[Event]) {
         let mut has_notice = false;
         let mut streams = self.streams();
-        streams.takeovers.applied(Instant::now(), events);
+        streams
+            .takeovers
+            .applied(Instant::now(), wall_clock::now_ms(), events);
         streams.expired.applied(events);
         for event in events {
             match event {

@@ -162,8 +162,11 @@ impl Connector {
         let response = response.map_err(failed)?;
         match response.status() {
             StatusCode::OK => Ok((response.into_body(), guard)),
-            StatusCode::NOT_FOUND if endpoint.path.ends_with("/prometheus") => {
-                Err(ScrapeError::NotExposed)
+            // The management port of Spring Boot answers a missing path with 406.
+            StatusCode::NOT_FOUND | StatusCode::NOT_ACCEPTABLE
+                if endpoint.path.ends_with("/prometheus") =>
+            {
+                Err(ScrapeError::NotExposed(endpoint.path.clone()))
             }
             status => Err(ScrapeError::Status(status.as_u16())),
         }

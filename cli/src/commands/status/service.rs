@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
+use trimtab_proto::eureka;
 use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
 };
@@ -92,8 +93,17 @@ fn callers(status: &DescribeResponse) -> String {
             format_count(callers.into())
         ),
     };
+    let has_eureka = status
+        .stock_callers
+        .iter()
+        .any(|caller| caller.kind == eureka::CALLER_KIND);
+    let unreported = if has_eureka {
+        "note: Eureka callers report nothing. Their calls and failures are NOT counted here\n"
+    } else {
+        ""
+    };
     format!(
-        "{callers}; observed over {}\n",
+        "{callers}; observed over {}\n{unreported}",
         status.window().map_or(NOTHING.to_owned(), format_duration)
     )
 }

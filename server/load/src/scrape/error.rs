@@ -21,10 +21,10 @@ pub enum ScrapeError {
     #[error("it answers with the status {0}. Only 200 counts, and no redirect is followed")]
     Status(u16),
     #[error(
-        "it answers with the status 404. In Spring Boot, add the dependency micrometer-registry-prometheus, \
-         and add prometheus to management.endpoints.web.exposure.include"
+        "it does not serve {0}. In Spring Boot, add the dependency micrometer-registry-prometheus, \
+         and add prometheus to management.endpoints.web.exposure.include. For another path, set the metadata {KEY}"
     )]
-    NotExposed,
+    NotExposed(String),
     #[error("its response did not end in time")]
     Timeout,
     #[error("its response has more than 16 MiB")]

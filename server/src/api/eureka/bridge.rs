@@ -24,7 +24,7 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tower::BoxError;
 use tracing::warn;
@@ -41,6 +41,9 @@ const FORWARDED_KEY: &str = "trimtab.forwarded";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// After a restart, Eureka has its instances again within three of their keepalives.
+const REFILLS_WITHIN: Duration = Duration::from_secs(90);
 
 /// About 60,000 instances.
 const LIST_BYTES_MAX: usize = 64 << 20;
@@ -188,10 +191,11 @@ impl Bridge {
     }
 
     async fn keep_polling(&self) {
+        let mut complete = (0, Instant::now());
         loop {
             let write_error = self.write_error.swap(None).map(|error| error.to_string());
             let error = self
-                .poll()
+                .poll(&mut complete)
                 .await
                 .err()
                 .map(|error| error.to_string())
@@ -206,11 +210,22 @@ impl Bridge {
         }
     }
 
-    async fn poll(&self) -> Result<(), BoxError> {
+    /// `complete` has the size and the time of the last list that was used.
+    async fn poll(&self, complete: &mut (usize, Instant)) -> Result<(), BoxError> {
         let body = self.upstream.send(Method::GET, "", String::new()).await?;
         let body = body.ok_or("it answers with 404. The URL usually ends with /eureka")?;
         let (mut imported, mut up) = (Imported::new(), HashSet::new());
-        for mut info in long_work::run(true, || parse_list(&body))? {
+        let all = long_work::run(true, || parse_list(&body))?;
+        if all.len() * 2 < complete.0 && complete.1.elapsed() < REFILLS_WITHIN {
+            return Err(format!(
+                "it lists {} instances, and had {}. It may have restarted",
+                all.len(),
+                complete.0
+            )
+            .into());
+        }
+        *complete = (all.len(), Instant::now());
+        for mut info in all {
             let (Ok(service), InstanceStatus::Up) = (mapping::service(&info.app), info.status)
             else {
                 continue;

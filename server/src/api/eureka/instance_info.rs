@@ -24,6 +24,9 @@ pub struct InstanceInfo {
     #[serde(deserialize_with = "lenient")]
     pub(super) ip_addr: String,
     pub(super) status: InstanceStatus,
+    /// Actuator needs it when it reads its own instance.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub(super) overridden_status: Option<InstanceStatus>,
     pub(super) port: Port,
     pub(super) secure_port: Port,
     /// The names by which callers find it, separated by commas.

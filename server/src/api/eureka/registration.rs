@@ -27,6 +27,9 @@ use crate::replica::errors::{from_invalid, unexpected_outcome};
 /// Tells the drains of this API from those of operators.
 const DRAIN_REASON: &str = "its status was set by Eureka's API";
 
+/// Centuries. So the guess of a client without TLS loses against each other one.
+const PLAIN_TEXT_LATER_MS: u64 = 1 << 44;
+
 #[derive(Debug)]
 pub(super) struct Registrar {
     pub(super) context: Context,
@@ -81,13 +84,15 @@ impl Target<'_> {
         let stored = before
             .as_ref()
             .map(|before| mapping::to_info(&self.service, before));
+        let times = |info: &InstanceInfo| (info.last_updated_timestamp, info.last_dirty_timestamp);
+        let is_outdated = stored
+            .as_ref()
+            .is_some_and(|stored| times(stored) > times(info));
         let stored =
             stored.filter(|stored| stored.last_updated_timestamp == info.last_updated_timestamp);
-        if stored
-            .as_ref()
-            .is_some_and(|stored| stored.last_dirty_timestamp > info.last_dirty_timestamp)
-        {
-            // A replica that hung delivers an earlier request late.
+        // A replica that hung delivers a request late, or a process stops after its successor has
+        // started.
+        if is_outdated && (stored.is_some() || is_down(info.status)) {
             return Ok(());
         }
         let same_process = before.filter(|_| stored.is_some());
@@ -130,12 +135,11 @@ impl Target<'_> {
         context.require_caught_up()?;
         let instance = self.local().ok_or_else(|| self.unknown())?;
         self.check_owner(&instance)?;
+        let stored = mapping::to_info(&self.service, &instance);
         // A report of DOWN does not store its timestamp.
         let is_down = is_down(status) && instance.status() == instance::Status::Draining;
-        if !is_down
-            && last_dirty_timestamp
-                > mapping::to_info(&self.service, &instance).last_dirty_timestamp
-        {
+        let is_up_again = status == InstanceStatus::Up && stored.status == InstanceStatus::Down;
+        if is_up_again || (!is_down && last_dirty_timestamp > stored.last_dirty_timestamp) {
             return Err(self.unknown());
         }
         let renewed = context
@@ -199,9 +203,16 @@ impl Target<'_> {
     pub(super) fn get(&self) -> Result<InstanceInfo, Status> {
         self.context().require_caught_up()?;
         let instance = self.local().filter(|instance| is_of_eureka(instance));
-        instance
-            .map(|instance| mapping::to_info(&self.service, &instance))
-            .ok_or_else(|| self.unknown())
+        let instance = instance.ok_or_else(|| self.unknown())?;
+        let overridden = if instance.force_drained {
+            InstanceStatus::OutOfService
+        } else {
+            InstanceStatus::Unknown
+        };
+        Ok(InstanceInfo {
+            overridden_status: Some(overridden),
+            ..mapping::to_info(&self.service, &instance)
+        })
     }
 
     async fn check_registration(
@@ -210,7 +221,12 @@ impl Target<'_> {
         before: Option<&Instance>,
     ) -> Result<(), Status> {
         let (context, new) = (self.context(), &command.instance);
-        before.map(|before| self.check_owner(before)).transpose()?;
+        // A client without TLS must not keep an id from one with a certificate.
+        let protected =
+            before.filter(|before| self.client.identity().is_none() || !came_as_plain_text(before));
+        protected
+            .map(|before| self.check_owner(before))
+            .transpose()?;
         // The registry removes an instance whose address another one registers.
         let takes_address =
             |other: &Arc<Instance>| *other.address() == new.address && !came_as_plain_text(other);
@@ -273,6 +289,8 @@ impl Target<'_> {
         let since_ms = times
             .min()
             .map_or(self.context().now_ms(), i64::unsigned_abs);
+        let since_ms = since_ms.min(PLAIN_TEXT_LATER_MS)
+            + PLAIN_TEXT_LATER_MS * u64::from(self.is_plain_text());
         may_guess.then(|| KnownRoute::guess(command.instance.group.clone(), since_ms))
     }
 

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{map_request, map_response};
 use axum::response::Response;
@@ -12,9 +13,9 @@ use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use http::StatusCode;
-use http::header::{LOCATION, ORIGIN};
+use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
 use http::request::Parts;
+use http::{Method, StatusCode};
 use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -148,7 +149,10 @@ fn routes(api: Api) -> Router {
             )
             .route(
                 &format!("{apps}/{{app}}/{{id}}"),
-                get(instance).put(renew).delete(deregister),
+                put(renew)
+                    .route_layer(map_response(explain))
+                    .get(instance)
+                    .delete(deregister),
             )
             .route(
                 &format!("{apps}/{{app}}/{{id}}/status"),
@@ -173,11 +177,10 @@ async fn refuse_web_pages(request: Request) -> Result<Request, HttpError> {
 
 /// Spring logs neither the body nor the reason phrase of an error. But it logs a header `Location`
 /// that is no URI. Other clients ignore that header in an error.
-async fn explain(mut response: Response) -> Response {
-    let refusal = response
-        .extensions()
-        .get::<Status>()
-        .filter(|_| response.status().is_client_error());
+async fn explain(method: Method, mut response: Response) -> Response {
+    let refusal = response.extensions().get::<Status>().filter(|_| {
+        response.status().is_client_error() && response.status() != StatusCode::NOT_FOUND
+    });
     if let Some(Ok(value)) = refusal.map(|refusal| {
         format!(
             "Trimtab refuses the registration: {:.500}",
@@ -186,6 +189,11 @@ async fn explain(mut response: Response) -> Response {
         .try_into()
     }) {
         response.headers_mut().insert(LOCATION, value);
+        // Spring fails before that, if the body of a keepalive's response is no instance.
+        if method == Method::PUT {
+            response.headers_mut().remove(CONTENT_LENGTH);
+            *response.body_mut() = Body::empty();
+        }
     }
     response
 }

@@ -24,9 +24,12 @@ pub(super) struct Takeovers(VecDeque<(Instant, LeaseKey)>);
 
 impl Takeovers {
     /// Finds takeovers in applied events. A registration that takes over an id ends the old lease
-    /// just before its own lease begins.
-    pub(super) fn applied(&mut self, now: Instant, events: &[Event]) {
-        for pair in events.windows(2) {
+    /// just before its own lease begins. `now_ms` is the wall clock.
+    pub(super) fn applied(&mut self, now: Instant, now_ms: u64, events: &[Event]) {
+        // A replica that starts applies old registrations again.
+        let is_old = |event: &Event| matches!(event, Event::InstancesChanged(change) if Duration::from_millis(now_ms.saturating_sub(change.at_ms)) > REMEMBERED_FOR);
+        let first_recent = events.iter().rposition(is_old).unwrap_or(0);
+        for pair in events[first_recent..].windows(2) {
             if let [
                 Event::LeaseEnded { key: old },
                 Event::LeaseGranted { key, .. },
@@ -78,7 +81,7 @@ mod tests {
         let mut register = |seconds: u64, id: &str| {
             let events = catalog.register("v1", id, "127.0.0.1:4000", "z1", 100);
             let now = start + Duration::from_secs(seconds);
-            takeovers.applied(now, &events);
+            takeovers.applied(now, 0, &events);
             takeovers.contested(now, &Catalog::name())
         };
         for (seconds, id) in [(0, "a"), (0, "b"), (5, "a"), (10, "a"), (10, "b")] {
