@@ -57,7 +57,7 @@ struct Cli {
 enum Command {
     /// Run a replica of the registry
     #[command(after_help = serve::EXAMPLES)]
-    Serve(serve::ServeCommand),
+    Serve(Box<serve::ServeCommand>),
     /// Show alarms, and the intended and real share of calls of each group
     #[command(after_help = status::EXAMPLES)]
     Status(status::StatusArgs),

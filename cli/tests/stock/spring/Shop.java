@@ -5,6 +5,7 @@ import org.springframework.beans.factory.annotation.Value;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.cloud.client.loadbalancer.DeferringLoadBalancerInterceptor;
+import org.springframework.context.annotation.Bean;
 import org.springframework.http.ResponseEntity;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
@@ -25,6 +26,12 @@ public class Shop {
 
   Shop(DeferringLoadBalancerInterceptor balancer) {
     client = RestClient.builder().requestInterceptor(balancer).build();
+  }
+
+  /** The balancer's configuration `health-check` needs it. */
+  @Bean
+  static RestClient probes() {
+    return RestClient.create();
   }
 
   @GetMapping("/name")

@@ -136,7 +136,14 @@ fn step_begins_when_eureka_callers_follow() {
         .controller
         .await_callers(&world.log.registry, &[service]);
     world.run(90);
-    world.assert_says("Eureka callers");
+    let checkpoint = world.controller.checkpoint(world.log.rollout().id).unwrap();
+    assert!(
+        checkpoint
+            .waits_for
+            .unwrap()
+            .message
+            .contains("Eureka callers")
+    );
     world.controller.await_callers(&world.log.registry, &[]);
     assert!((595..=605).contains(&world.run_to_next_stage()));
 }
