@@ -16,6 +16,14 @@ use trimtab_tests::traffic::{Catalog, Traffic, get};
 use crate::instance::{Fault, Instance};
 use crate::survival::retry_safe;
 
+/// An ejection that does not end during a test, also on a slow machine.
+fn lasting() -> OutlierPolicy {
+    OutlierPolicy {
+        base_ejection: Duration::from_secs(600),
+        ..OutlierPolicy::default()
+    }
+}
+
 async fn set(cluster: &Cluster, outliers: OutlierPolicy) {
     obey(
         cluster,
@@ -63,6 +71,7 @@ async fn until_left_out(catalog: &Catalog, instance: &Instance) -> u64 {
 async fn an_instance_that_fails_five_calls_in_a_row_gets_no_more() {
     let cluster = Cluster::start(1).await;
     let instances = Instance::registered(&cluster, "v1", 5).await;
+    set(&cluster, lasting()).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
     let catalog = plain(&client).await;
     for item_id in 0..50 {
@@ -187,7 +196,7 @@ async fn no_call_fails_when_half_of_six_fail_and_half_may_be_ejected() {
     let instances = Instance::registered(&cluster, "v1", 6).await;
     let half = OutlierPolicy {
         max_ejected_percent: 50,
-        ..OutlierPolicy::default()
+        ..lasting()
     };
     set(&cluster, half).await;
     let client = Client::new(&cluster.endpoints()).unwrap();
