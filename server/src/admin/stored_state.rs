@@ -50,7 +50,16 @@ impl StoredState {
         };
         let age = |at_ms: u64| Duration::from_millis(now_ms.saturating_sub(at_ms));
         let changes = service.history();
-        let changes = changes.map(|change| (change.revision.0, age(change.at_ms)));
+        let changes = changes.map(|change| {
+            // A guess has the time of the first registration, and can be a minute later.
+            let is_guess = matches!(change.kind, ChangeKind::Recovered { cluster: 0, .. });
+            (
+                change.revision.0,
+                age(change
+                    .at_ms
+                    .saturating_add(if is_guess { 60_000 } else { 0 })),
+            )
+        });
         let gone = service.groups().filter(|group| group.left_at_ms > 0);
         let gone = gone.map(|group| (group.name.clone(), age(group.left_at_ms)));
         let retiring = service.groups().filter(|group| group.retiring);
