@@ -47,6 +47,17 @@ def installation(run):
     return f"installed in {seconds:.0f} s under restricted, a change succeeded, two renderings are equal"
 
 
+def wrong_values(run):
+    upgrade = "helm upgrade trimtab deploy/kubernetes/chart --namespace=trimtab --reuse-values --wait --timeout=40s --set".split()
+    refused = execute([*upgrade, "replicas.count=1"], may_fail=True)
+    require("this registry has 3 replicas" in refused.stderr, f"another count is not refused: {refused.stderr}")
+    stuck = execute([*upgrade, "sync.source=wrong"], may_fail=True)
+    require(stuck.returncode != 0 and "trimtab-sync" in stuck.stderr, f"a wrong source passes --wait: {stuck.stderr}")
+    execute("helm rollback trimtab --namespace=trimtab --wait".split())
+    stage.await_syncs()
+    return "another count is refused, and a wrong source fails the upgrade"
+
+
 def rolling_restart(run):
     def uids():
         return {pod["metadata"]["uid"] for pod in kubectl_json(f"get pods {stage.REPLICA_PODS}")["items"]}
