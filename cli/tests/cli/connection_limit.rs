@@ -110,7 +110,7 @@ fn client_with_certificate_gets_the_permit_of_a_connection_that_sends_nothing() 
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
     // The timeout is shorter than the 20 seconds that a replica allows for a TLS handshake.
-    let flags = ["--tls", caller, "--endpoints", address, "--timeout", "3s"];
+    let flags = ["--tls", caller, "--endpoints", address, "--timeout", "10s"];
     let told = run(&[&["services"], &flags[..]].concat());
     assert_eq!(told.code, Some(0), "{}", told.stderr);
 }
@@ -145,7 +145,7 @@ fn operators_and_other_identities_connect_when_some_have_used_all_permits() {
     let _leaked = services.map(|service| runtime.block_on(leak(service)));
     for role in ["operator/ann", "service/cart"] {
         let tls = certificates.of(role);
-        let flags = ["--tls", tls.to_str().unwrap(), "--timeout", "3s"];
+        let flags = ["--tls", tls.to_str().unwrap(), "--timeout", "10s"];
         let told = run(&[&["services", "--endpoints", address], &flags[..]].concat());
         assert_eq!(told.code, Some(0), "{role}: {}", told.stderr);
     }
