@@ -36,6 +36,14 @@ pub(crate) struct Scenario {
 /// Scenarios whose callers must keep a high rate. Each gets all cores.
 pub(crate) const ALONE: &[Scenario] = &[
     Scenario {
+        name: "go_and_java_lose_no_call",
+        play: go_and_java::without_tls,
+    },
+    Scenario {
+        name: "go_and_java_lose_no_call_with_tls",
+        play: go_and_java::with_tls,
+    },
+    Scenario {
         name: "conformance",
         play: conformance::play,
     },
@@ -64,10 +72,6 @@ pub(crate) const ALONE: &[Scenario] = &[
 /// Scenarios that wait more than they compute. They start in this order, so long ones come first.
 pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
-        name: "go_and_java_lose_no_call",
-        play: go_and_java::without_tls,
-    },
-    Scenario {
         name: "go_and_java_use_a_renewed_certificate",
         play: over_tls::renewal,
     },
@@ -94,10 +98,6 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "expired_certificate_fails_new_connections_of_stock_clients",
         play: over_tls::expiry,
-    },
-    Scenario {
-        name: "go_and_java_lose_no_call_with_tls",
-        play: go_and_java::with_tls,
     },
     Scenario {
         name: "java_that_is_slow_to_greet_connects",

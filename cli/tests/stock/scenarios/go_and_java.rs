@@ -1,5 +1,4 @@
-//! Go and Java lose no call while releases change. Their faults are races, so these scenarios share
-//! the cores with others.
+//! Go and Java lose no call while releases change. Their faults are races, so one core is kept busy.
 
 use std::path::Path;
 use std::time::Duration;
@@ -89,6 +88,10 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
     };
     let is_old = |call: &Call| call.is_to("v0");
     follow("the first route", &is_old);
+    // Only now: a JVM needs several seconds of CPU time for its first call.
+    let mut busy = command("sh");
+    busy.args(["-c", "while :; do :; done"]);
+    let _busy = Process::start("busy", busy, ground.directory, drop);
     for group in (1..=releases).map(|number| format!("v{number}")) {
         instances.extend(start_release(ground, &group, tls));
         let is_new = |call: &Call| call.is_to(&group);
