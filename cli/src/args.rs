@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
+pub(crate) use trimtab_admin::args::{duration, positive_duration};
 use trimtab_admin::change::ChangeOptions;
 use trimtab_client::registry::{DEFAULT_ENDPOINT, Replicas};
 use trimtab_client::{Client, Error};
@@ -353,20 +354,6 @@ pub(crate) fn service_groups(words: &[String]) -> Result<Vec<(&str, &str)>, CliE
             })
         })
         .collect()
-}
-
-/// Reads a duration such as "500ms", "30s" or "2m".
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|error| format!("{error}; write for example 500ms, 30s or 2m"))
-}
-
-/// Like [`duration`], but the duration must be more than 0.
-pub(crate) fn positive_duration(text: &str) -> Result<Duration, String> {
-    match duration(text)? {
-        Duration::ZERO => Err("it must be more than 0".into()),
-        positive => Ok(positive),
-    }
 }
 
 /// An empty value means the default, because compose files give unset variables an empty value.

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde::Serialize;
 use tokio::time::Instant;
 use trimtab_admin::change::{ChangeOptions, ServiceShift};
+use trimtab_admin::percent::Percent;
 use trimtab_client::Error;
 use trimtab_proto::v1::{
     AdjustInstanceResponse, RollbackResponse, Route, RouteChange, ShiftResponse, TeardownResponse,
@@ -14,7 +15,6 @@ use trimtab_proto::v1::{
 use crate::args::ChangeArgs;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::percent::Percent;
 use crate::output::table::{Cell, FAINT, GOOD, NOTICE, Table};
 use crate::output::{route, rules};
 use crate::replaced;

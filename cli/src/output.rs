@@ -4,7 +4,6 @@ pub(crate) mod alarm;
 pub(crate) mod format;
 pub(crate) mod instance;
 pub(crate) mod live;
-pub(crate) mod percent;
 pub(crate) mod queue;
 pub(crate) mod rollout;
 pub(crate) mod route;

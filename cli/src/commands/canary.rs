@@ -2,12 +2,12 @@
 
 use clap::Args;
 use trimtab_admin::change::{CanaryShare, ServiceShift, ShiftTarget};
+use trimtab_admin::percent::Percent;
 
 use crate::args::ChangeArgs;
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::percent::Percent;
 
 pub(crate) const EXAMPLES: &str = "\
 The other groups keep their proportions in the rest. With `even`, the shares follow the capacity of

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
+use trimtab_admin::percent::Percent;
 use trimtab_client::policy::{Balancing, FallbackPolicy, OutlierPolicy, Policy};
 use trimtab_proto::v1::{GetRouteResponse, Route, UnsupportedSetting};
 
@@ -13,7 +14,6 @@ use crate::args::{self, ChangeArgs};
 use crate::change;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::table::{Cell, FAINT, NOTICE, PLAIN, Table};
 

@@ -5,12 +5,12 @@ use std::str::FromStr;
 
 use clap::Args;
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
+use trimtab_admin::percent::{Percent, WHOLE};
 
 use crate::args::ChangeArgs;
 use crate::change;
 use crate::context::Context;
 use crate::error::{CliError, ExitCode};
-use crate::output::percent::{Percent, WHOLE};
 
 pub(crate) const EXAMPLES: &str = "\
 Groups that are not named get no calls. The change is atomic: every caller sees all of it or none.

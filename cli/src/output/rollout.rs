@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anstyle::Style;
+use trimtab_admin::percent::{Percent, WHOLE};
 use trimtab_proto::v1::{Rollout, RolloutCause, RolloutState};
 
 use crate::output::format::format_seconds;
-use crate::output::percent::{Percent, WHOLE};
 use crate::output::table::{BAD, GOOD, NOTICE, PLAIN};
 
 /// Whether the rollout is done, rolled back or taken over.

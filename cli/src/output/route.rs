@@ -3,10 +3,10 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use trimtab_admin::percent::Percent;
 use trimtab_client::policy::Policy;
 use trimtab_proto::v1::{Route, RouteChange};
 
-use crate::output::percent::Percent;
 use crate::output::rules;
 use crate::output::table::NOTHING;
 

@@ -32,7 +32,10 @@ mod sources;
 mod stubs;
 
 pub mod acks;
+#[cfg(feature = "args")]
+pub mod args;
 pub mod change;
+pub mod percent;
 pub mod rollout;
 pub mod snapshot;
 pub mod watch;

@@ -9,13 +9,13 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{CanaryShare, ShiftTarget};
+use trimtab_admin::percent::WHOLE;
 
 use super::processes::{Process, this_program};
 use super::report::Report;
 use super::scenario::{LOOK_INTERVAL, STEP_TIMEOUT, Scenario};
 use super::{NEW, OLD, SERVICE};
 use crate::error::{CliError, ExitCode};
-use crate::output::percent::WHOLE;
 
 /// The kinds of clients: this client library, gRPC for Python, and HTTP through Envoy.
 pub(super) const CLIENTS: [&str; 3] = ["crate", "grpcio", "envoy"];

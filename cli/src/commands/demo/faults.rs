@@ -4,8 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{Args, Parser};
-
-use crate::output::percent::{Percent, WHOLE};
+use trimtab_admin::percent::{Percent, WHOLE};
 
 /// Near `WHOLE` divided by the golden ratio, and without a common divisor. So its multiples are
 /// spread evenly in any short run.

@@ -3,6 +3,7 @@
 
 use tokio::time::{Instant, sleep};
 use trimtab_admin::change::{ServiceShift, ShiftTarget, Teardown};
+use trimtab_admin::percent::WHOLE;
 use trimtab_client::Error;
 use trimtab_proto::v1::{RolloutCause, RolloutState};
 
@@ -11,7 +12,6 @@ use super::scenario::{LOOK_INTERVAL, STEP_TIMEOUT, Scenario, options};
 use super::{BROKEN, INSTANCES, NEW, OLD, SERVICE, rollout};
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_duration;
-use crate::output::percent::WHOLE;
 use crate::output::rollout::summary;
 
 pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> {

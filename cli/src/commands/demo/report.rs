@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
+use trimtab_admin::percent::{Percent, WHOLE};
 
 use super::BROKEN;
 use super::binomial_test::is_plausible;
 use super::calls::Calls;
 use crate::output::format::format_count;
-use crate::output::percent::{Percent, WHOLE};
 use crate::output::table::{BAD, Cell, FAINT, GOOD, PLAIN, Table};
 
 /// A period in which all callers used one route.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::{Plan, RolloutKey, Start};
 use trimtab_proto::v1::{GroupRef, Rollout};
 
@@ -10,7 +11,6 @@ use super::scenario::{LOOK_INTERVAL, Scenario, options};
 use super::{PHASE, SERVICE};
 use crate::error::{CliError, ExitCode};
 use crate::output::format::format_seconds;
-use crate::output::percent::WHOLE;
 use crate::output::rollout::{has_ended, sentence};
 
 /// A rollout may take this long, plus the time of `CALLS_MAX` calls at the intended rate.

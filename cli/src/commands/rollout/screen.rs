@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
+use trimtab_admin::percent::{Percent, WHOLE};
 use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget};
 
 use crate::output::format::{author, format_age, format_seconds};
-use crate::output::percent::{Percent, WHOLE};
 use crate::output::rollout::{
     awaited_step, canaries, has_ended, release, sentence, service, style,
 };

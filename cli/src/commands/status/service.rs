@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::time::{Duration, SystemTime};
 
+use trimtab_admin::percent::Percent;
 use trimtab_proto::eureka;
 use trimtab_proto::v1::{
     DescribeResponse, DrainedInstance, GroupState, GroupStatus, InstanceDetail,
@@ -13,7 +14,6 @@ use super::{HIDDEN_AFTER, error_cell, rollout_line};
 use crate::output::alarm;
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
-use crate::output::percent::Percent;
 use crate::output::route;
 use crate::output::route::route_line;
 use crate::output::rules;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anstyle::Style;
+use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
     CheckAnswer, CheckFigure, CheckResult, FigureUnit, Rollout, RolloutTarget,
 };
 
 use crate::output::format::{format_count, format_duration};
-use crate::output::percent::Percent;
 use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
 
 /// Longer names of groups do not fit into the heading of a column.

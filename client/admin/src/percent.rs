@@ -4,20 +4,22 @@ use std::fmt;
 use std::str::FromStr;
 
 /// 100 percent in basis points.
-pub(crate) const WHOLE: u32 = 10_000;
+pub const WHOLE: u32 = 10_000;
 
 /// A share of a service's calls, 0 % to 100 %.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Percent {
+pub struct Percent {
     basis_points: u32,
 }
 
 impl Percent {
-    pub(crate) fn from_basis_points(basis_points: u32) -> Self {
+    /// Creates a share from parts per 10,000.
+    pub fn from_basis_points(basis_points: u32) -> Self {
         Self { basis_points }
     }
 
-    pub(crate) fn basis_points(self) -> u32 {
+    /// The share in parts per 10,000.
+    pub fn basis_points(self) -> u32 {
         self.basis_points
     }
 }

@@ -1,0 +1,128 @@
+//! The flags of a plan, for programs that use clap. Needs the feature `args`.
+
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use trimtab_proto::v1 as wire;
+
+use crate::percent::Percent;
+use crate::rollout::Plan;
+
+/// The plan flags of `trimtab rollout start`. None of them runs a command.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Plan")]
+pub struct PlanArgs {
+    /// The shares of the canary, rising and below 100% [default: 1%,5%,25%,50%,90%]
+    #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
+    steps: Vec<Percent>,
+
+    /// Minimum time of each step before the bake. Later steps take twice as long [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    step_time: Option<Duration>,
+
+    /// Minimum time of the bake [default: 10m]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    bake: Option<Duration>,
+
+    /// Pause when these steps have passed, until `trimtab rollout resume`
+    #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
+    pause_at: Vec<Percent>,
+
+    /// How much slower than the control the canary may be in the bake [default: 20%]
+    #[arg(long, value_name = "PERCENT", value_parser = slowdown)]
+    max_slowdown: Option<u32>,
+
+    /// What happens if a step does not pass in time, for example because the canary is too slow
+    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfHeld::Hold)]
+    if_held: IfHeld,
+
+    /// What happens if callers report too few calls. With `continue`, steps pass by time
+    #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfNoData::Hold)]
+    if_no_data: IfNoData,
+
+    /// Never roll back or step back automatically: hold the rollout, and show the verdict
+    #[arg(long)]
+    report_only: bool,
+
+    /// Checks that do not count, such as latency or statuses. `trimtab rollout status` lists them
+    #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
+    ignore: Vec<String>,
+
+    /// A counter in the instances' metrics that must not rise, such as
+    /// 'orders_total{result="declined"}'. Can be given several times
+    #[arg(long = "counter", value_name = "SELECTOR")]
+    counters: Vec<String>,
+
+    /// The service also gets calls that ignore the weights. They raise no alarm, and refuse no
+    /// teardown
+    #[arg(long)]
+    allow_bypass: bool,
+
+    /// Tear down the old groups this long after the release is shipped, once they are idle and the
+    /// service has no alarm [default: they stay]
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration, overrides_with = "teardown_after")]
+    teardown_after: Option<Duration>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum IfHeld {
+    Hold,
+    Rollback,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum IfNoData {
+    Hold,
+    Continue,
+}
+
+impl PlanArgs {
+    /// The plan, without the check of a deploy job.
+    pub fn plan(&self) -> Plan {
+        let basis_points = |share: &Percent| share.basis_points();
+        Plan {
+            steps_basis_points: self.steps.iter().map(basis_points).collect(),
+            step_time: self.step_time,
+            bake: self.bake,
+            pause_at_basis_points: self.pause_at.iter().map(basis_points).collect(),
+            pause_for_checks: false,
+            max_slowdown_percent: self.max_slowdown,
+            if_held: match self.if_held {
+                IfHeld::Hold => wire::IfHeld::Hold,
+                IfHeld::Rollback => wire::IfHeld::Rollback,
+            },
+            if_no_data: match self.if_no_data {
+                IfNoData::Hold => wire::IfNoData::Hold,
+                IfNoData::Continue => wire::IfNoData::Continue,
+            },
+            report_only: self.report_only,
+            counters: self.counters.clone(),
+            allow_bypass: self.allow_bypass,
+            ignore: self.ignore.clone(),
+            check_timeout: None,
+            teardown_after: self.teardown_after,
+        }
+    }
+}
+
+/// The percent sign is required, because "2" can also mean twice as slow.
+fn slowdown(text: &str) -> Result<u32, String> {
+    let percent = text
+        .strip_suffix('%')
+        .and_then(|number| number.parse().ok());
+    percent.ok_or_else(|| "write whole percent, for example 20%, or 100% for twice as slow".into())
+}
+
+/// Reads a duration such as "500ms", "30s" or "2m".
+pub fn duration(text: &str) -> Result<Duration, String> {
+    humantime::parse_duration(text)
+        .map_err(|error| format!("{error}; write for example 500ms, 30s or 2m"))
+}
+
+/// Like [`duration`], but the duration must be more than 0.
+pub fn positive_duration(text: &str) -> Result<Duration, String> {
+    match duration(text)? {
+        Duration::ZERO => Err("it must be more than 0".into()),
+        positive => Ok(positive),
+    }
+}
