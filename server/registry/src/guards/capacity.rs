@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::model::command::{ServiceShift, Share, Target};
 use crate::model::group::Tally;
+use crate::model::instance::DeclaredStatus;
 use crate::model::name::GroupName;
 use crate::model::rejection::{Needed, Rejection, TooFewReady};
 use crate::model::route::{Route, WHOLE};
@@ -36,9 +37,9 @@ impl<'a> CapacityGuard<'a> {
             .sum();
         let carrying = match current.weights.only() {
             Some(_) => ready,
-            None => service
-                .baseline
-                .map_or(ready, |baseline| ready.min(baseline)),
+            None => service.baseline.map_or(ready, |baseline| {
+                ready.min(service.after_scale_down(baseline))
+            }),
         };
         Self {
             service,
@@ -123,6 +124,28 @@ impl<'a> CapacityGuard<'a> {
 }
 
 impl Service {
+    /// An earlier capacity, or the lower one to which the service was scaled since.
+    ///
+    /// That is known if one workload runs all groups, as a Rollout of Argo does. Such a workload
+    /// has one size. Otherwise a smaller group may have lost instances that the load still needs.
+    pub(crate) fn after_scale_down(&self, earlier: u64) -> u64 {
+        let (mut workload, mut sizes) = (None, BTreeMap::<_, u64>::new());
+        for instance in self
+            .instances()
+            .filter(|instance| instance.declared_status != DeclaredStatus::Draining)
+        {
+            let origin = instance
+                .origin()
+                .filter(|origin| !origin.workload.as_str().is_empty());
+            if origin.is_none_or(|origin| *workload.get_or_insert(origin) != origin) {
+                return earlier;
+            }
+            *sizes.entry(instance.group()).or_default() += u64::from(instance.capacity());
+        }
+        let size = sizes.values().max().filter(|_| sizes.len() > 1);
+        size.map_or(earlier, |size| earlier.min(*size))
+    }
+
     /// Groups that have less than three quarters of the ready capacity that their share needs.
     /// Groups without ready capacity are left out.
     pub fn too_small_groups(&self) -> Vec<TooFewReady> {

@@ -86,7 +86,8 @@ impl Service {
     /// # Errors
     /// They have less, or none.
     pub fn check_control(&self, canary: &Canary) -> Result<(), Finding> {
-        let (ready, before) = (self.capacity_of(&canary.controls), canary.control_capacity);
+        let ready = self.capacity_of(&canary.controls);
+        let before = self.after_scale_down(canary.control_capacity);
         if ready > 0 && ready >= before - before / 4 {
             return Ok(());
         }

@@ -9,6 +9,7 @@ use crate::apply::routing::unique;
 use crate::apply::shift::check_groups;
 use crate::model::answered_request::{AnsweredRequest, Asked};
 use crate::model::command::{NewCanary, StartRollout, Target};
+use crate::model::event::Event;
 use crate::model::limits::OPEN_ROLLOUTS_MAX;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal};
@@ -71,6 +72,8 @@ impl Registry {
 
     fn start(&mut self, at: Position, asked: &StartRollout) -> Result<Done, Rejection> {
         let change = &asked.change;
+        let retried = asked.canaries.iter().filter(|_| change.retry);
+        let returned = Vec::from_iter(retried.filter_map(|canary| self.end_teardown(at, canary)));
         for canary in &asked.canaries {
             let (service, _) = self.current(&canary.service, None)?;
             check_groups(
@@ -119,7 +122,20 @@ impl Registry {
             Ok(()) if !done.outcome.changes.is_empty() => {}
             Ok(()) => done.append(self.go_to_step(at, &mut rollout, 0, change)?),
         }
+        for event in returned {
+            if !done.events.contains(&event) {
+                done.events.push(event);
+            }
+        }
         Ok(self.finish(at, rollout, done))
+    }
+
+    /// After a revert, the Pods of a torn-down group can still run.
+    fn end_teardown(&mut self, at: Position, canary: &NewCanary) -> Option<Event> {
+        let service = self.service_mut(&canary.service)?;
+        *service = service.without_teardown(&[&canary.group])?;
+        service.revision = at.revision();
+        service.changed()
     }
 
     /// Rolls back the live rollouts of the services, if the request allows it.
