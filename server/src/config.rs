@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use trimtab_registry::source::SourceName;
 use trimtab_tls::credentials::GRACE_MAX;
 use trimtab_tls::roles::parse_identity;
 use trimtab_tls::{Credentials, Identity, RoleMapping};
@@ -242,6 +243,7 @@ impl ServeArgs {
                 ("--role-mapping", self.role_mapping.is_some()),
                 ("--expired-grace", self.expired_grace.is_some()),
                 ("--revoked", self.revoked.is_some()),
+                ("--deploying-sources", self.deploying_sources.is_some()),
                 ("--allow-anonymous", self.allow_anonymous),
                 ("--allow-plain-text", self.allow_plain_text),
             ];
@@ -292,7 +294,12 @@ impl ServeArgs {
             let rule = "it is the identity of this replica, so clients would refuse it; use an --id and a certificate that were never used";
             return Err(invalid("--revoked", own.to_string(), rule));
         }
+        let sources = self.deploying_sources.iter().flatten().map(|name| {
+            SourceName::parse(name)
+                .map_err(|error| invalid("--deploying-sources", name.clone(), error.to_string()))
+        });
         Ok(Some(TlsSettings {
+            deploying_sources: sources.collect::<Result<_, _>>()?,
             revoked,
             credentials,
             roles,

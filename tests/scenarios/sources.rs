@@ -2,8 +2,12 @@
 
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
+use trimtab_proto::v1::routing_client::RoutingClient;
+use trimtab_proto::v1::service_shift::Target;
 use trimtab_proto::v1::sync_request::Request;
-use trimtab_proto::v1::{AlarmKind, SourceInstance, SourceServices};
+use trimtab_proto::v1::{
+    AlarmKind, Rules, ServiceShift, ShiftRequest, SourceInstance, SourceServices,
+};
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
 use trimtab_tests::source::{SourceStream, pod};
@@ -142,4 +146,58 @@ async fn source_acts_only_for_itself_and_its_instances_get_the_identity_of_their
     let details = described.expect("described").instances;
     let identity = &details[0].instance().tls_identity;
     assert_eq!(identity, "spiffe://trimtab/service/catalog");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deploying_source_changes_only_services_whose_instances_are_all_its_own() {
+    let cluster = Cluster::start_secure(1).await;
+    let connect = |source: &str| cluster.channel_as(1, &format!("source/{source}"));
+    let mut other = active(&cluster, |_| connect("a")).await;
+    let mut own = SourceStream::open(connect("deploying"), "deploying", "first")
+        .await
+        .expect("open");
+    assert!(own.heartbeat().await.expect("answered"));
+    let pods = [pod("v1", "a"), pod("v2", "b")];
+    other.sync("other", &pods).await.expect("committed");
+    for (service, pods) in [
+        ("own", &pods[..]),
+        ("leased", &pods),
+        ("empty", &pods),
+        ("empty", &[]),
+    ] {
+        own.sync(service, pods).await.expect("committed");
+    }
+    cluster.register(1, "leased", "v1", "machine").await;
+
+    let shift = async |source, service: &str, rules| {
+        let shift = ServiceShift {
+            service: service.to_owned(),
+            target: Some(Target::SwitchTo("v2".to_owned())),
+            rules,
+            ..ServiceShift::default()
+        };
+        RoutingClient::new(connect(source))
+            .shift(ShiftRequest {
+                shifts: vec![shift],
+                options: None,
+            })
+            .await
+    };
+    for (source, service, rules, why) in [
+        ("a", "other", None, "--deploying-sources a"),
+        ("deploying", "other", None, "another source"),
+        ("deploying", "leased", None, "with a lease"),
+        ("deploying", "empty", None, "no instances"),
+        (
+            "deploying",
+            "own",
+            Some(Rules::default()),
+            "only run rollouts",
+        ),
+    ] {
+        let refusal = shift(source, service, rules).await.expect_err(why);
+        assert_eq!(refusal.code(), Code::PermissionDenied);
+        assert!(refusal.message().contains(why), "{refusal}");
+    }
+    shift("deploying", "own", None).await.expect("switched");
 }

@@ -79,7 +79,7 @@ impl Certificates {
         Credentials::load(&self.of(role), GRACE_MAX).expect("valid files")
     }
 
-    /// Returns the TLS settings of a replica.
+    /// Returns the TLS settings of a replica. The source `deploying` may ship releases.
     ///
     /// # Panics
     /// As [`Certificates::of`].
@@ -88,6 +88,7 @@ impl Certificates {
         let roles = RoleMapping::new(credentials.current().identity(), &[]);
         Arc::new(TlsSettings {
             revoked: HashSet::new(),
+            deploying_sources: vec!["deploying".parse().expect("a name")],
             credentials,
             roles: roles.expect("no mappings"),
             max_grace: GRACE_MAX,

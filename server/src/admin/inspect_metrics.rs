@@ -29,7 +29,7 @@ impl Admin {
     ) -> Result<InspectMetricsResponse, Status> {
         let name = ServiceName::parse(&request.service).map_err(from_invalid)?;
         let counters = Selector::parse_all(&request.counters).map_err(from_invalid)?;
-        client.require_deployer_of(&name)?;
+        client.require_deployer_of(&self.context.handle.registry(), &name)?;
         self.context.handle.operator_read_barrier().await?;
         let (registry, wanted) = (self.context.handle.registry(), &request.instance_id);
         let service = registry

@@ -1,4 +1,4 @@
-//! The client of a change, and the check that a deployer changes only its own services.
+//! The client of a change, and the check that a deployer or a source changes only its own services.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ use crate::replica::errors::from_rejection;
 #[derive(Debug, Default)]
 pub(crate) struct Principal {
     identity: Identity,
-    /// Set if the client is a deployer.
+    /// Set if the client is a deployer, or a source that may deploy.
     deployer: Option<Arc<ClientConnection>>,
 }
 
@@ -27,17 +27,22 @@ impl Principal {
     /// The client that sent a request.
     pub(crate) fn of(extensions: &http::Extensions) -> Result<Principal, Status> {
         let client = ClientConnection::of(extensions)?;
+        let is_limited = client.deployed_services().is_some() || client.deploying_source.is_some();
         Ok(Principal {
             identity: client.proven()?,
-            deployer: client.deployed_services().is_some().then_some(client),
+            deployer: is_limited.then_some(client),
         })
     }
 
     /// Refuses a deployer of other services.
-    pub(super) fn require_deployer_of(&self, service: &ServiceName) -> Result<(), Status> {
+    pub(super) fn require_deployer_of(
+        &self,
+        registry: &Registry,
+        service: &ServiceName,
+    ) -> Result<(), Status> {
         self.deployer
             .iter()
-            .try_for_each(|deployer| deployer.require_deployer_of(service, ""))
+            .try_for_each(|deployer| require_owner(deployer, registry, service, ""))
     }
 
     /// What its certificate proved, for the history.
@@ -69,12 +74,19 @@ fn authorize(
     registry: &Registry,
     command: &mut Command,
 ) -> Result<(), Status> {
-    let alone = |service: &ServiceName| deployer.require_deployer_of(service, "");
+    if deployer.deploying_source.is_some() && !is_for_sources(command) {
+        let message = format!(
+            "{} may only run rollouts, switches and teardowns",
+            deployer.name()
+        );
+        return Err(deployer.refusal("Change", None, message));
+    }
+    let alone = |service: &ServiceName| require_owner(deployer, registry, service, "");
     let with_rollout = |service: &ServiceName, rollout: Option<&Arc<Rollout>>| {
         alone(service)?;
         let why = format!(", which is in one rollout with {service}");
         let mut canaries = rollout.into_iter().flat_map(|rollout| &rollout.canaries);
-        canaries.try_for_each(|canary| deployer.require_deployer_of(&canary.service, &why))
+        canaries.try_for_each(|canary| require_owner(deployer, registry, &canary.service, &why))
     };
     // A change of weights ends a live rollout for all its services, and may roll them back.
     let weights = |service: &ServiceName| with_rollout(service, registry.rollouts().live(service));
@@ -110,6 +122,51 @@ fn authorize(
             deployer.name()
         ))),
     }
+}
+
+fn is_for_sources(command: &Command) -> bool {
+    match command {
+        Command::Shift(asked) => asked.shifts.iter().all(|shift| {
+            matches!(shift.target, Target::SwitchTo(_))
+                && shift.policy.is_none()
+                && shift.rules.is_none()
+        }),
+        Command::StartRollout(_) | Command::SteerRollout(_) | Command::Teardown(_) => true,
+        _ => false,
+    }
+}
+
+/// `why` continues the message of a refusal.
+fn require_owner(
+    client: &ClientConnection,
+    registry: &Registry,
+    name: &ServiceName,
+    why: &str,
+) -> Result<(), Status> {
+    let Some(source) = &client.deploying_source else {
+        return client.require_deployer_of(name, why);
+    };
+    let instances = || {
+        registry
+            .service(name)
+            .into_iter()
+            .flat_map(|service| service.instances())
+    };
+    let problem = if registry
+        .allowed_in(name)
+        .iter()
+        .any(|from| from.source != *source)
+    {
+        "it allows another source"
+    } else if instances().any(|instance| instance.origin().is_none()) {
+        "it has instances with a lease"
+    } else if instances().next().is_none() {
+        "it has no instances"
+    } else {
+        return Ok(());
+    };
+    let message = format!("source {source} may not change {name}{why}: {problem}");
+    Err(client.refusal("Change", Some(name.as_str()), message))
 }
 
 /// Keeps a request from steering a rollout that starts after the check.

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use trimtab_registry::name::{InstanceId, ServiceName};
 use trimtab_registry::printable::chosen_name;
+use trimtab_registry::source::SourceName;
 use trimtab_registry::text;
 use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::credentials::{self, Loaded};
@@ -44,6 +45,8 @@ pub struct ClientConnection {
     /// `None`: as `certificate`.
     chain: Option<CertificateChain>,
     pub subject: Subject,
+    /// Its source, if that is one of `--deploying-sources`.
+    pub(crate) deploying_source: Option<SourceName>,
     /// In seconds since 1970, as all times here.
     accepted_at: u64,
     /// When the client must leave the connection. `u64::MAX`: no limit.
@@ -70,6 +73,7 @@ impl ClientConnection {
             certificate: None,
             chain: None,
             subject: Subject::PlainText,
+            deploying_source: None,
             accepted_at: credentials::now(),
             ends_at: AtomicU64::new(u64::MAX),
             audit: Audit::default(),
@@ -106,7 +110,10 @@ impl ClientConnection {
         let ends_at = certificate.as_ref();
         let ends_at =
             ends_at.map(|certificate| renewed_by(certificate, credentials::now(), tls.max_grace));
+        let is_own =
+            |source: &&SourceName| subject == Subject::Role(Role::Source(source.as_str().into()));
         ClientConnection {
+            deploying_source: tls.deploying_sources.iter().find(is_own).cloned(),
             certificate,
             chain,
             subject,
@@ -245,7 +252,8 @@ impl ClientConnection {
             _ => format!("request {request}"),
         });
         let is_expired = self.is_expired();
-        if allows(&self.subject, access, is_expired) {
+        let is_granted = access == Access::Deploy && self.deploying_source.is_some();
+        if allows(&self.subject, access, is_expired) || is_granted && !is_expired {
             if matches!(access, Access::Deploy | Access::Backup | Access::Operate) {
                 self.write_request(request, None, false);
             }
@@ -260,9 +268,13 @@ impl ClientConnection {
             request,
             None,
             match (&self.subject, is_expired) {
-                (Subject::Role(role), true) if allows(&self.subject, access, false) => format!(
+                (Subject::Role(role), true) if is_granted || allows(&self.subject, access, false) => format!(
                     "{request} ({action}) is refused: the certificate of {name} has expired. To make a new one: {}",
                     issue_command(role)
+                ),
+                (Subject::Role(Role::Source(source)), _) if access == Access::Deploy => format!(
+                    "{request} ({action}) is refused: {name} has the role source/{source}, and this needs {}. For Argo Rollouts, start the replicas with --deploying-sources {source}",
+                    access.needed_role()
                 ),
                 (Subject::Role(role), _) => format!(
                     "{request} ({action}) is refused: {name} has the role {role}, and this needs {}. Use another certificate: --tls DIR",

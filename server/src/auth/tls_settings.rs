@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tonic::transport::{Channel, Endpoint};
+use trimtab_registry::source::SourceName;
 use trimtab_tls::connect::Connector;
 use trimtab_tls::{Credentials, Expected, Identity, RoleMapping};
 
@@ -17,6 +18,8 @@ pub struct TlsSettings {
     pub roles: RoleMapping,
     /// Identities that are refused, whatever the registry says.
     pub revoked: HashSet<Identity>,
+    /// The sources that may ship releases of their own services.
+    pub deploying_sources: Vec<SourceName>,
     /// How long an expired certificate is still accepted for some requests.
     pub max_grace: Duration,
     /// Whether connections without TLS are accepted, with all rights. Only while a cluster moves to

@@ -151,6 +151,15 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub revoked: Option<Vec<String>>,
+    /// Let these sources run rollouts, switches and teardowns, for Argo Rollouts. Only of services
+    /// whose instances are all theirs
+    #[arg(
+        long,
+        env = "TRIMTAB_DEPLOYING_SOURCES",
+        value_name = "NAME,...",
+        value_delimiter = ','
+    )]
+    pub deploying_sources: Option<Vec<String>>,
     /// Write a JSON line to this file for each change, and for requests that a role may not send
     /// [default: off]
     #[arg(long, env = "TRIMTAB_AUDIT", value_name = "FILE")]
@@ -204,6 +213,7 @@ impl ServeArgs {
             role_mapping: self.role_mapping.or(file.role_mapping),
             expired_grace: self.expired_grace.or(file.expired_grace),
             revoked: self.revoked.or(file.revoked),
+            deploying_sources: self.deploying_sources.or(file.deploying_sources),
             audit: self.audit.or(file.audit),
             webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
             webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
