@@ -2,6 +2,7 @@
 //! registry.
 
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -66,6 +67,9 @@ struct BootstrapArgs {
     /// The zone it runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
     zone: String,
+    /// Write the configuration to this file [default: stdout]
+    #[arg(long, value_name = "FILE")]
+    out: Option<PathBuf>,
     #[command(flatten)]
     envoy: EnvoyArgs,
 }
@@ -131,7 +135,16 @@ pub(crate) async fn run(
         context.output.note(&format!("call it as xds:///{service}"));
     }
     // Clients read JSON, so the output is JSON in any format.
-    context.output.text(&format!("{bootstrap:#}\n"))
+    let text = format!("{bootstrap:#}\n");
+    let Some(path) = &args.out else {
+        return context.output.text(&text);
+    };
+    std::fs::write(path, text).map_err(|error| {
+        CliError::new(
+            ExitCode::Failed,
+            format!("cannot write {}: {error}", path.display()),
+        )
+    })
 }
 
 /// An address in the format of Envoy.

@@ -124,6 +124,10 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: edge_hosts::play,
     },
     Scenario {
+        name: "gateway_serves_only_its_namespace",
+        play: edge_hosts::gateway,
+    },
+    Scenario {
         name: "edge_passes_ordinary_http",
         play: plain_http::play,
     },

@@ -129,6 +129,7 @@ impl ApplyListener for EventDispatcher {
     fn applied(&mut self, registry: &Registry, events: &[Event]) {
         let is_of_cluster = |event: &Event| matches!(event, Event::ClusterChanged(_));
         if events.iter().any(is_of_cluster) {
+            self.views.publish_namespaces(registry);
             self.refuse_revoked(registry);
         }
         self.lessor.lock().applied(events);

@@ -14,6 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::source::SourceNamespace;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
@@ -32,8 +33,10 @@ pub struct Views {
     /// Services whose callers are being woken. Each is in the list once.
     to_wake: Mutex<VecDeque<Arc<WatchedService>>>,
     has_to_wake: Notify,
-    /// Changes when a service begins or ends.
+    /// Changes when a service begins, ends, or allows other namespaces.
     service_list: watch::Sender<u64>,
+    /// The namespaces that each service allows. No list is empty.
+    namespaces: DashMap<ServiceName, Vec<SourceNamespace>>,
 }
 
 /// One service, or one watched name of a group: its latest view and its callers.
@@ -65,6 +68,7 @@ impl Views {
             to_wake: Mutex::default(),
             has_to_wake: Notify::new(),
             service_list: watch::Sender::new(0),
+            namespaces: DashMap::new(),
         })
     }
 
@@ -183,7 +187,7 @@ impl Views {
         existing.map(|entry| entry.key().clone()).collect()
     }
 
-    /// Changes when a service begins or ends.
+    /// Changes when a service begins, ends, or allows other namespaces.
     pub fn service_list(&self) -> watch::Receiver<u64> {
         self.service_list.subscribe()
     }
@@ -221,6 +225,7 @@ impl Views {
         let revision = registry.applied().index;
         let mut groups = Vec::new();
         for service in changed {
+            self.set_namespaces(service, registry.allowed_in(service));
             let before = self.services.get(service).map(|watched| watched.latest());
             match registry.view(service) {
                 Some(view) => self.put(service, view),
@@ -238,6 +243,31 @@ impl Views {
                 watched.group_changes.fetch_add(1, Ordering::Release);
                 self.wake(watched);
             }
+        }
+    }
+
+    /// Whether a service may have instances in this namespace.
+    pub fn allows(&self, service: &ServiceName, namespace: &SourceNamespace) -> bool {
+        self.namespaces
+            .get(service)
+            .is_some_and(|allowed| allowed.contains(namespace))
+    }
+
+    /// Publishes the namespaces of all services. An operator's decision about one changes no view.
+    pub fn publish_namespaces(&self, registry: &Registry) {
+        for (service, allowed) in registry.allowed() {
+            self.set_namespaces(service, allowed);
+        }
+    }
+
+    fn set_namespaces(&self, service: &ServiceName, allowed: &[SourceNamespace]) {
+        let before = match allowed {
+            [] => self.namespaces.remove(service).map(|(_, before)| before),
+            _ => self.namespaces.insert(service.clone(), allowed.to_vec()),
+        };
+        if before.unwrap_or_default() != allowed {
+            self.service_list
+                .send_modify(|count| *count = count.wrapping_add(1));
         }
     }
 

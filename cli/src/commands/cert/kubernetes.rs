@@ -28,6 +28,10 @@ pub(super) struct KubernetesArgs {
     #[arg(long, default_value = "kubernetes", value_parser = parse_label, value_name = "NAME")]
     source: String,
 
+    /// The namespaces with a gateway. Each gets the Secret NAME-gateway
+    #[arg(long, value_parser = parse_label, value_delimiter = ',', value_name = "NAMESPACE,...")]
+    gateways: Vec<String>,
+
     /// The DNS domain of the Kubernetes cluster
     #[arg(long, default_value = "cluster.local", value_parser = parse_host, value_name = "DOMAIN")]
     cluster_domain: String,
@@ -78,10 +82,14 @@ pub(super) fn run(args: &KubernetesArgs, output: Output) -> Result<(), CliError>
     let operator = issue(Role::Operator(user_name().into()), &[])?;
     operator.write(&yours).map_err(not_written(&yours))?;
 
-    let items = [
-        secret(args, "replica", &replica),
-        secret(args, "sync", &sync),
+    let mut items = vec![
+        secret(args, &args.namespace, "replica", &replica),
+        secret(args, &args.namespace, "sync", &sync),
     ];
+    for namespace in &args.gateways {
+        let role = Role::Reader(Some(format!("gateway.{namespace}").into()));
+        items.push(secret(args, namespace, "gateway", &issue(role, &[])?));
+    }
     let list = json!({ "apiVersion": "v1", "kind": "List", "items": items });
     output.result(&list, |list| format!("{list:#}\n"))?;
     let origin = if is_new {
@@ -122,12 +130,12 @@ fn replica_hosts(args: &KubernetesArgs) -> Vec<String> {
     with_common_hosts(&hosts)
 }
 
-fn secret(args: &KubernetesArgs, suffix: &str, issued: &Issued) -> Value {
+fn secret(args: &KubernetesArgs, namespace: &str, suffix: &str, issued: &Issued) -> Value {
     json!({
         "apiVersion": "v1",
         "kind": "Secret",
         "type": "kubernetes.io/tls",
-        "metadata": { "name": format!("{}-{suffix}", args.name), "namespace": args.namespace },
+        "metadata": { "name": format!("{}-{suffix}", args.name), "namespace": namespace },
         "stringData": BTreeMap::from(issued.files()),
     })
 }

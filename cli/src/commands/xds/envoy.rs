@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use trimtab_server::api::xds::call_stats::config::{self as call_stats, extension};
-use trimtab_server::api::xds::edge_config::{EdgeConfig, Sticky};
+use trimtab_server::api::xds::edge_config::{EdgeConfig, SourceNamespace, Sticky};
 use trimtab_server::api::xds::resources::{EDGE_LISTENER, edge_filter};
 
 use super::servers::Servers;
@@ -32,6 +32,11 @@ pub(super) struct EnvoyArgs {
     /// catalog.trimtab)
     #[arg(long, value_name = "IP:PORT")]
     listen: Option<SocketAddr>,
+    /// Be the gateway of a Kubernetes namespace: route only to its services, also by the DNS names
+    /// of their Services
+    #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = namespace, requires = "listen")]
+    #[arg(conflicts_with_all = ["services", "group_names", "static_listener", "sticky_header", "sticky_cookie"])]
+    gateway: Option<String>,
     /// Let the Host GROUP.SERVICE reach that group, also a dark one. Not for the internet
     #[arg(long)]
     group_names: bool,
@@ -85,7 +90,11 @@ pub(super) fn bootstrap(
         "api_type": "GRPC",
         "transport_api_version": "V3",
         "set_node_on_first_message_only": true,
-        "grpc_services": [{ "envoy_grpc": { "cluster_name": REGISTRY } }],
+        "grpc_services": [{ "envoy_grpc": {
+            "cluster_name": REGISTRY,
+            // By default, Envoy returns up to 30 seconds after the registry.
+            "retry_policy": { "retry_back_off": { "base_interval": "0.5s", "max_interval": "4s" } },
+        } }],
     });
     let by_ads = json!({ "resource_api_version": "V3", "ads": {} });
     let wanted = metadata(services, args)?;
@@ -171,13 +180,14 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         .map(|(service, time)| (service.as_deref().unwrap_or("*"), time.as_secs_f64()));
     let mut metadata = json!({
         "services": services,
+        "namespace": args.gateway,
         "listen": args.listen.filter(|_| !args.static_listener),
         "exports_calls": args.listen.is_some(),
         "no_methods": args.no_methods,
         "group_names": args.group_names,
         "hosts": hosts,
         "response_timeouts": BTreeMap::from_iter(timeouts),
-        "keep_bucket_header": args.keep_bucket_header,
+        "keep_bucket_header": args.keep_bucket_header || args.gateway.is_some(),
         "sticky_header": args.sticky_header,
         "sticky_cookie": args.sticky_cookie,
         "trusted_proxies": args.trusted_proxies,
@@ -229,6 +239,11 @@ fn of_service<T>(
         Some((service, value)) => Ok((Some(name(service)?), parse(value)?)),
         None => Ok((None, parse(text)?)),
     }
+}
+
+fn namespace(text: &str) -> Result<String, &'static str> {
+    let parsed = SourceNamespace::parse(text).map(|namespace| namespace.to_string());
+    parsed.ok_or("must be SOURCE/NAMESPACE, for example kubernetes/shop")
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {

@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use trimtab_tests::eventually::wait_until;
+
 use crate::callers::{Edge, plain};
 use crate::installs::Installs;
 use crate::stage::Stage;
@@ -35,4 +37,39 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
             [&closed, &open, &own].map(|edge| plain::get(edge.address(), host, &[]).outcome());
         assert_eq!(outcomes, [without, with, with], "{host}");
     }
+}
+
+pub(crate) fn gateway(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    stage.add("v1", "a");
+    let ground = stage.ground(installs);
+    let decide = |verb, namespace| {
+        ground
+            .registry
+            .print(&["source", verb, "catalog", namespace])
+    };
+    decide("allow", "west/catalog");
+    let flags = ["--gateway=east/catalog", "--host=catalog=www.example.com"];
+    let gateway = Edge::start_with(&ground, "gateway", &flags);
+    let get = |host| plain::get(gateway.address(), host, &[]).outcome();
+    let wait_for =
+        |outcome: &str| wait_until(outcome, || (get("catalog") == outcome).then_some(()));
+    assert_eq!([get("catalog"), get("www.example.com")], ["404"; 2]);
+
+    decide("allow", "east/catalog");
+    wait_for("v1");
+    for host in [
+        "catalog.catalog",
+        "catalog.catalog.svc:80",
+        "catalog.catalog.svc.cluster.local.",
+        "www.example.com",
+    ] {
+        assert_eq!(get(host), "v1", "{host}");
+    }
+    for host in ["v1.catalog", "catalog.other.svc", "127.0.0.1"] {
+        assert_eq!(get(host), "404", "{host}");
+    }
+
+    decide("deny", "east/catalog");
+    wait_for("404");
 }

@@ -1,4 +1,5 @@
-//! Go and Java lose no call while releases change. Their faults are races, so one core is kept busy.
+//! Go and Java lose no call while releases change. Their faults are races, so one core is kept
+//! busy.
 
 use std::path::Path;
 use std::time::Duration;

@@ -52,6 +52,17 @@ pub struct SourceNamespace {
     pub namespace: Namespace,
 }
 
+impl SourceNamespace {
+    /// Parses `SOURCE/NAMESPACE`. `None` if a part is missing or invalid.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (source, namespace) = text.split_once('/')?;
+        Some(Self {
+            source: SourceName::parse(source).ok()?,
+            namespace: Namespace::parse(namespace).ok()?,
+        })
+    }
+}
+
 impl fmt::Display for SourceNamespace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.source, self.namespace)

@@ -72,7 +72,7 @@ fn bypass(view: &ServiceView) -> Option<Alarm> {
         Some(format!("the Service {name} in {from} selects Pods of several groups. Its calls ignore the weights, and also reach a dark or rolled-back release"))
     })?;
     Some(Alarm {
-        advice: "Add trimtab/group to its selector. If that is intended, give it the annotation trimtab/allow-bypass=true".to_owned(),
+        advice: "Point it at the gateway, or select only one group. If that is intended, give it the annotation trimtab/allow-bypass=true".to_owned(),
         ..alarm(AlarmKind::WeightsBypassed, message)
     })
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use prost_types::Value;
 use prost_types::value::Kind;
 use trimtab_registry::name::ServiceName;
+pub use trimtab_registry::source::SourceNamespace;
 
 use crate::api::xds::error::XdsError;
 use crate::api::xds::names::SERVICES_MAX;
@@ -21,6 +22,8 @@ const NAME_RULE: &str = "must be 1 to 253 of [A-Za-z0-9._-]";
 pub struct EdgeConfig {
     /// `services`: the services to route to. Empty: all.
     pub services: BTreeSet<ServiceName>,
+    /// `namespace`: makes the Envoy a gateway, which routes only to the services of this namespace.
+    pub namespace: Option<SourceNamespace>,
     /// `listen`: the address of a listener that is served by LDS.
     pub listen: Option<SocketAddr>,
     /// `group_names`: whether the host `GROUP.SERVICE` reaches that group.
@@ -79,7 +82,14 @@ impl EdgeConfig {
             let rule = "must not be set together with trimtab.sticky_header";
             return Err(XdsError::metadata("trimtab.sticky_cookie", rule));
         }
+        let namespace = field(
+            fields,
+            "trimtab.namespace",
+            "must be SOURCE/NAMESPACE",
+            |value| SourceNamespace::parse(text(value)?),
+        )?;
         Ok(EdgeConfig {
+            namespace,
             services: services.unwrap_or_default(),
             listen,
             has_group_names: is_set("trimtab.group_names")?,

@@ -254,7 +254,15 @@ impl Session {
     fn read_changes(&mut self, context: &mut Context<'_>) -> Result<(), XdsError> {
         let service_list = self.service_list.as_mut().map(Pin::new);
         if service_list.is_some_and(|list| list.poll_next(context).is_ready()) {
-            self.stream.set_registered(self.shared.views.services())?;
+            let views = &self.shared.views;
+            let namespace = self
+                .stream
+                .client()
+                .and_then(|client| client.edge.namespace.as_ref());
+            let is_served = |service: &_| namespace.is_none_or(|own| views.allows(service, own));
+            let (served, others) = views.services().into_iter().partition(is_served);
+            self.stream.exclude(&others);
+            self.stream.set_registered(served)?;
             self.count_subscriptions()?;
             self.run_actions();
             // The list may have changed again.

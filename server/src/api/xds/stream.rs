@@ -119,6 +119,15 @@ impl Stream {
         self.client.as_ref().is_some_and(names_none) && self.wants_edge()
     }
 
+    /// Drops the routes to services of other namespaces. Call [`Stream::set_registered`] next.
+    pub fn exclude(&mut self, services: &BTreeSet<ServiceName>) {
+        if !self.registered.is_disjoint(services) {
+            self.registered
+                .retain(|service| !services.contains(service));
+            self.subscriptions[Type::Route as usize].is_due = true;
+        }
+    }
+
     /// Sets the registered services.
     pub fn set_registered(&mut self, services: BTreeSet<ServiceName>) -> Result<(), XdsError> {
         // Keep services that have just ended until their clusters are no longer used.

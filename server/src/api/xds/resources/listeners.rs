@@ -83,6 +83,12 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
         "filters.http.router.v3.Router",
         json!({}),
     ));
+    if edge.namespace.is_some() {
+        // Callers leave a Pod that terminates only when they connect again. The chart's preStop
+        // sleep is longer.
+        manager["common_http_protocol_options"]["max_connection_duration"] = json!("20s");
+        manager["http1_safe_max_connection_duration"] = json!(true);
+    }
     manager["http_filters"] = json!(filters);
     manager["xff_num_trusted_hops"] = json!(edge.trusted_proxies);
     manager["stat_prefix"] = json!(EDGE_ROUTE);

@@ -1,5 +1,7 @@
 //! Builds routes (RDS).
 
+mod gateway;
+
 use std::collections::BTreeSet;
 
 use http::StatusCode;
@@ -50,8 +52,9 @@ pub fn route(host: Host<'_>, edge: Option<&EdgeConfig>) -> Resource {
 
 /// The route of an Envoy at the edge.
 pub fn edge_route(hosts: &[Host<'_>], edge: &EdgeConfig) -> Resource {
-    let virtual_hosts = match hosts {
-        [host] if edge.services.len() == 1 => only_service(*host, edge),
+    let virtual_hosts = match (hosts, &edge.namespace) {
+        (_, Some(from)) => gateway::virtual_hosts(hosts, &from.namespace, edge),
+        ([host], None) if edge.services.len() == 1 => only_service(*host, edge),
         _ => {
             let services = hosts.iter().map(|host| public_host(*host, edge));
             let groups = hosts.iter().flat_map(|host| group_hosts(*host, edge));
@@ -79,11 +82,12 @@ fn only_service(host: Host<'_>, edge: &EdgeConfig) -> Vec<VirtualHost> {
             .into_iter()
             .flat_map(|domain| [format!("{domain}."), domain])
             .collect(),
-        routes: vec![refusal(
+        routes: vec![direct_response(
             matchers::any_request(),
             StatusCode::NOT_FOUND,
             reason,
         )],
+        ..VirtualHost::default()
     };
     let others = group_hosts(host, edge).chain([unknown]);
     [service].into_iter().chain(others).collect()
@@ -145,6 +149,7 @@ fn virtual_host(name: &str, routes: Vec<Route>) -> VirtualHost {
         name: name.to_owned(),
         domains: vec![name.to_owned(), format!("{name}{DOMAIN}")],
         routes,
+        ..VirtualHost::default()
     }
 }
 
@@ -154,7 +159,7 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
         ..StringMatcher::default()
     });
     let has_looped = matchers::header(HOP_HEADER, has_looped);
-    let end_of_loop = refusal(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
+    let end_of_loop = direct_response(has_looped, StatusCode::LOOP_DETECTED, "too many proxies\n");
     // Envoy rejects duplicate domains, which the services `v2.a` and `a` could cause.
     let mut known = BTreeSet::new();
     for host in &mut hosts {
@@ -187,7 +192,7 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
     }
 }
 
-fn refusal(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {
+fn direct_response(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {
     Route {
         r#match: Some(matcher),
         name: String::new(),
