@@ -1,5 +1,6 @@
 //! The client of the Kubernetes API, and its time limits.
 
+pub(crate) mod events;
 pub(crate) mod watch;
 pub(crate) mod writes;
 mod zones;
@@ -11,7 +12,7 @@ use kube::{Client, Config};
 
 /// The duration of one watch request. The apiserver checks the rights only when a request begins.
 /// A watch without events also shows only by its end that the apiserver still answers.
-const WATCH_SECONDS: u32 = 15;
+pub(crate) const WATCH_SECONDS: u32 = 15;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS as u64 + 5);
 
@@ -33,7 +34,7 @@ pub(crate) async fn client() -> Result<Client, Box<dyn Error>> {
 }
 
 /// The message of the apiserver, or else the innermost cause.
-fn describe(error: &(dyn Error + 'static)) -> String {
+pub(crate) fn describe(error: &(dyn Error + 'static)) -> String {
     match (error.downcast_ref(), error.source()) {
         (Some(kube::Error::Api(status)), _) => match status.message.as_str() {
             "" => format!(

@@ -24,6 +24,9 @@ Annotations of a Pod:
   trimtab/protocol     http1 or http2
   trimtab/serves-tls   true: the Pod serves TLS with the role service/SERVICE [default: false]
 
+Annotation of a Rollout:
+  trimtab/rollout      The plan flags of `trimtab rollout start`. May be empty
+
 Give each Pod the readiness gate trimtab/registered and a preStop sleep of 5 seconds. Then a rolling
 update loses no call. `kubectl describe pod` shows why a Pod is not registered.
 
@@ -32,7 +35,7 @@ cannot reach the apiserver removes no instance.
 
 The apiserver is that of KUBECONFIG or ~/.kube/config, or else that of the Pod's service account.
 The sync must be allowed to list and watch pods, patch pods/status, list services, create and patch
-events, and get nodes.
+events, and get nodes. --argo-rollouts needs to get, list and watch rollouts, and patch their status.
 Log lines go to stderr. TRIMTAB_LOG selects them, for example trimtab_kubernetes=debug.
 
 Example:
@@ -82,6 +85,11 @@ pub(crate) struct Args {
     /// Directory with tls.crt, tls.key and ca.crt, of the role source/NAME
     #[arg(long, env = TLS_VARIABLE, hide_env_values = true, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
+
+    /// Judge the releases of Argo Rollouts. Each template of a Rollout is then a group. The
+    /// replicas need --deploying-sources
+    #[arg(long, env = "TRIMTAB_ARGO_ROLLOUTS", hide_env_values = true)]
+    pub(crate) argo_rollouts: bool,
 
     /// Accept TCP connections here once the registry has accepted this process, for a readiness
     /// probe

@@ -52,6 +52,8 @@ pub(crate) enum Update {
 #[derive(Debug)]
 pub(crate) struct Inventory {
     namespaces: BTreeMap<String, Namespace>,
+    /// Whether each template of a Rollout is a group.
+    pub(crate) groups_by_template: bool,
     /// The last result of [`Inventory::sets`].
     sets: BTreeMap<String, Set>,
 }
@@ -72,6 +74,7 @@ impl Inventory {
                 .into_iter()
                 .map(|name| (name, Namespace::default()))
                 .collect(),
+            groups_by_template: false,
             sets: BTreeMap::new(),
         }
     }
@@ -85,7 +88,12 @@ impl Inventory {
         else {
             return;
         };
-        let by_name = |summary: Summary| (summary.pod.name.clone(), summary);
+        let by_name = |mut summary: Summary| {
+            if let Some(running) = summary.running.as_mut().filter(|_| self.groups_by_template) {
+                running.group_by_template();
+            }
+            (summary.pod.name.clone(), summary)
+        };
         match update {
             Update::Listed(all) => {
                 *pods = all.into_iter().map(by_name).collect();

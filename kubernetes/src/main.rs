@@ -6,10 +6,13 @@
 //!                              └─────────────┴─► apiserver::writes
 //! ```
 //!
+//! `argo` also reads the inventory. It makes the routes follow the Rollouts of Argo.
+//!
 //! `pod`, `inventory`, `session` and `known` do no I/O. The other modules run as separate tasks and
 //! share only their newest values. So a slow apiserver delays no heartbeat.
 
 mod apiserver;
+mod argo;
 mod args;
 mod inventory;
 mod known;
@@ -72,7 +75,8 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
         "starting"
     );
 
-    let inventory = Inventory::new(args.namespaces);
+    let mut inventory = Inventory::new(args.namespaces.clone());
+    inventory.groups_by_template = args.argo_rollouts;
     let (sets, newest_sets) = watch::channel(Err(inventory.problem().unwrap_or_default()));
     let mut tasks = JoinSet::new();
     let [warnings, gates, refusals] = std::array::from_fn(|_| {
@@ -80,6 +84,19 @@ async fn run(args: Args) -> Result<(), Box<dyn Error>> {
         tasks.spawn(apiserver::writes::write_each(client.clone(), wanted));
         sender
     });
+    if args.argo_rollouts {
+        let controller = Arc::new(argo::Controller {
+            client: client.clone(),
+            admin: registry.admin(),
+            source: args.source,
+            sets: newest_sets.clone(),
+            is_active: registry.is_active.subscribe(),
+            written: Default::default(),
+        });
+        for namespace in args.namespaces {
+            tasks.spawn(Arc::clone(&controller).run(namespace));
+        }
+    }
     tasks.spawn(apiserver::watch::follow(client, inventory, sets, warnings));
     let probe = probe::serve(args.ready_address, Arc::clone(&registry.accepted));
     tasks.spawn(registry.sync(newest_sets, gates, refusals));

@@ -24,8 +24,14 @@ const NAME_BYTES_MAX: usize = 253;
 /// The number of characters of the UID in an instance id.
 const UID_CHARACTERS: usize = 8;
 
-/// Of a Deployment, and of a StatefulSet or DaemonSet.
-const TEMPLATE_LABELS: [&str; 2] = ["pod-template-hash", "controller-revision-hash"];
+const ROLLOUT_LABEL: &str = "rollouts-pod-template-hash";
+
+/// Of a Rollout, of a Deployment, and of a StatefulSet or DaemonSet.
+const TEMPLATE_LABELS: [&str; 3] = [
+    ROLLOUT_LABEL,
+    "pod-template-hash",
+    "controller-revision-hash",
+];
 
 /// Identifies a Pod. A later Pod can have the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -152,6 +158,16 @@ impl Running {
         })
     }
 
+    /// Makes the hash of its template the default group, if it belongs to a Rollout.
+    pub(crate) fn group_by_template(&mut self) {
+        if let (Some(hash), Some(instance)) =
+            (self.labels.get(ROLLOUT_LABEL), &mut self.instance.instance)
+            && !self.labels.contains_key(settings::GROUP)
+        {
+            instance.group.clone_from(hash);
+        }
+    }
+
     pub(crate) fn group(&self) -> &str {
         self.instance
             .instance
@@ -233,12 +249,16 @@ fn instance_id(pod: &PodRef) -> String {
 fn workload(pod: &Pod) -> Option<String> {
     let mut owners = pod.owner_references().iter();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
-    let deployment = pod
-        .labels()
-        .get("pod-template-hash")
-        .and_then(|hash| owner.name.strip_suffix(hash.as_str())?.strip_suffix('-'));
-    let (kind, name) = match deployment {
-        Some(name) if owner.kind == "ReplicaSet" => ("deployment".to_owned(), name),
+    let parents = [
+        ("rollout", ROLLOUT_LABEL),
+        ("deployment", "pod-template-hash"),
+    ];
+    let parent = parents.into_iter().find_map(|(kind, label)| {
+        let name = owner.name.strip_suffix(pod.labels().get(label)?.as_str())?;
+        Some((kind.to_owned(), name.strip_suffix('-')?))
+    });
+    let (kind, name) = match parent {
+        Some(parent) if owner.kind == "ReplicaSet" => parent,
         _ => (owner.kind.to_ascii_lowercase(), owner.name.as_str()),
     };
     // The apiserver accepts any text here, and operators copy it into a shell.

@@ -8,6 +8,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep_until;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
+use trimtab_admin::AdminClient;
 use trimtab_client::registry::{MESSAGE_BYTES_MAX, ReplicaChannel, Replicas, Retry};
 use trimtab_proto::v1::sources_client::SourcesClient;
 use trimtab_proto::v1::sync_request::Request;
@@ -41,6 +42,8 @@ pub(crate) struct Registry {
     known: Known,
     /// Notified when the leader accepts a stream.
     pub(crate) accepted: Arc<Notify>,
+    /// Whether this process is the active one of its source.
+    pub(crate) is_active: watch::Sender<bool>,
 }
 
 /// A stream that the leader has accepted.
@@ -71,9 +74,14 @@ impl Registry {
             },
             known: Known::default(),
             accepted: Arc::default(),
+            is_active: watch::Sender::new(false),
         };
         registry.use_newest_certificate();
         Ok(registry)
+    }
+
+    pub(crate) fn admin(&self) -> AdminClient {
+        AdminClient::new(self.replicas.clone())
     }
 
     /// Replaces all connections, because each keeps the certificate that it began with.
@@ -104,6 +112,7 @@ impl Registry {
                     self.accepted.notify_one();
                     let reason = self.exchange(stream, &mut sets, &writes).await;
                     tracing::warn!("the stream to the registry ended: {reason}");
+                    self.is_active.send_replace(false);
                     writes.clear();
                     self.replicas.fail_over(connection);
                 }
@@ -135,7 +144,12 @@ impl Registry {
             if let Some(response) = response.take() {
                 heard = now;
                 match stream.session.receive(response, &mut self.known, now) {
-                    Ok(outcome) => writes.apply(outcome),
+                    Ok(outcome) => {
+                        if let Outcome::Active(is_active) = outcome {
+                            self.is_active.send_replace(is_active);
+                        }
+                        writes.apply(outcome);
+                    }
                     Err(UnexpectedResponse) => return "a response fits no request".to_owned(),
                 }
             }

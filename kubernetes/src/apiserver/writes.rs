@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
+use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
-use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
-use kube::{Api, Client, ResourceExt};
+use kube::api::{Patch, PatchParams};
+use kube::{Api, Client};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use crate::apiserver::describe;
+use crate::apiserver::events::{self, Event, REPEAT_AFTER};
 use crate::pod::health::GATE;
 use crate::pod::object::Pod;
 use crate::pod::{PodRef, Warning};
@@ -23,9 +24,6 @@ const WRITES_AT_ONCE: usize = 8;
 /// The bounds of the pause after a failed write. It doubles with each failure.
 const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
-
-/// The apiserver deletes an Event an hour after its last change.
-const REPEAT_AFTER: Duration = Duration::from_secs(30 * 60);
 
 /// The writes that should be done. The keys let the sender replace a part of them.
 pub(crate) type Wanted = BTreeMap<String, Vec<Write>>;
@@ -73,7 +71,7 @@ pub(crate) async fn write_each(client: Client, mut wanted: watch::Receiver<Wante
 async fn attempt(client: Client, write: Write, last_pause: Option<Duration>) -> (Write, Progress) {
     let result = match &write {
         Write::OpenGate(pod) => open_gate(client, pod).await,
-        Write::Warn(pod, warning) => create_event(client, pod, warning).await,
+        Write::Warn(pod, warning) => warn(client, pod, warning).await,
     };
     let error = match result {
         Ok(()) => return (write, Progress::Done { at: Instant::now() }),
@@ -111,47 +109,18 @@ async fn open_gate(client: Client, pod: &PodRef) -> kube::Result<()> {
     Ok(())
 }
 
-async fn create_event(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<()> {
+async fn warn(client: Client, pod: &PodRef, warning: &Warning) -> kube::Result<()> {
+    let object = ObjectReference {
+        api_version: Some("v1".to_owned()),
+        kind: Some("Pod".to_owned()),
+        namespace: Some(pod.namespace.clone()),
+        name: Some(pod.name.clone()),
+        uid: Some(pod.uid.clone()),
+        ..ObjectReference::default()
+    };
     let Warning { reason, message } = warning;
-    let now = Time(Timestamp::now());
-    let event = Event {
-        metadata: ObjectMeta {
-            // Each process selects the same name, so the apiserver refuses a second Event.
-            name: Some(format!("{}.{}", pod.uid, reason.to_ascii_lowercase())),
-            ..ObjectMeta::default()
-        },
-        involved_object: ObjectReference {
-            api_version: Some("v1".to_owned()),
-            kind: Some("Pod".to_owned()),
-            namespace: Some(pod.namespace.clone()),
-            name: Some(pod.name.clone()),
-            uid: Some(pod.uid.clone()),
-            ..ObjectReference::default()
-        },
-        type_: Some("Warning".to_owned()),
-        reason: Some((*reason).to_owned()),
-        message: Some(message.clone()),
-        source: Some(EventSource {
-            component: Some(env!("CARGO_PKG_NAME").to_owned()),
-            host: None,
-        }),
-        count: Some(1),
-        first_timestamp: Some(now.clone()),
-        last_timestamp: Some(now),
-        ..Event::default()
-    };
-    let events = Api::<Event>::namespaced(client, &pod.namespace);
-    match events.create(&PostParams::default(), &event).await {
-        Err(kube::Error::Api(status)) if status.is_already_exists() => {
-            let patch =
-                Patch::Merge(json!({ "message": message, "lastTimestamp": event.last_timestamp }));
-            return events
-                .patch(&event.name_any(), &PatchParams::default(), &patch)
-                .await
-                .map(drop);
-        }
-        created => created?,
-    };
-    tracing::warn!(%pod, "{message}");
+    if events::write(client, object, &Event::warning(reason, message)).await? {
+        tracing::warn!(%pod, "{message}");
+    }
     Ok(())
 }

@@ -35,7 +35,7 @@ pub(super) fn bypasses<'a>(
 pub(super) fn warnings<'a>(pods: &Pods<'a>, services: &'a [Service]) -> Vec<(&'a PodRef, Warning)> {
     let bypassed = bypasses(pods, services).into_iter().map(|(pod, service)| {
         let message = format!("The Service {service} selects Pods of several groups. Its calls ignore the weights, and also \
-             reach a dark or rolled-back release. Add trimtab/group to its selector");
+             reach a dark or rolled-back release. Point it at the gateway, or select only one group");
         (pod, Warning { reason: "WeightsBypassed", message })
     });
     let replacing = replacements(pods).map(|pod| {

@@ -11,7 +11,7 @@ use crate::pod::object::{Container, Pod};
 
 /// The label that selects the Pods to register.
 pub(crate) const SERVICE: &str = "trimtab/service";
-const GROUP: &str = "trimtab/group";
+pub(super) const GROUP: &str = "trimtab/group";
 const PORT: &str = "trimtab/port";
 const CAPACITY: &str = "trimtab/capacity";
 const PROTOCOL: &str = "trimtab/protocol";

@@ -103,7 +103,7 @@ impl ControlPlane {
         let arguments = format!(
             "template trimtab --namespace {NAMESPACE} --kube-version 1.34.0 \
              --set sync.namespaces={{{NAMESPACE},{NAMESPACE}-other}} \
-             --show-only templates/sync-rights.yaml"
+             --set sync.argoRollouts=true --show-only templates/sync-rights.yaml"
         );
         let mut helm = self.tool("helm", &arguments);
         helm.arg(Path::new(ROOT).join("deploy/kubernetes/chart"));
@@ -144,8 +144,14 @@ impl ControlPlane {
 
     /// Gives the sync the chart's rights in `NAMESPACE` and `NAMESPACE-other`.
     pub(crate) fn grant_rights(&self, namespace: &str) {
-        let apply = self.tool("kubectl", "apply --server-side --validate=false -f -");
-        run(apply, &self.rights.replace(NAMESPACE, namespace));
+        self.apply(&self.rights.replace(NAMESPACE, namespace));
+    }
+
+    pub(crate) fn apply(&self, manifests: &str) {
+        run(
+            self.tool("kubectl", "apply --server-side --validate=false -f -"),
+            manifests,
+        );
     }
 
     /// Runs kubectl with all rights. Spaces separate the arguments.

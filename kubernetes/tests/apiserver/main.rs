@@ -12,6 +12,7 @@
     reason = "a test fails by panicking, and tells how it went"
 )]
 
+mod argo;
 mod control_plane;
 mod failures;
 mod link;
@@ -40,6 +41,7 @@ macro_rules! scenarios {
 }
 
 const SCENARIOS: &[(&str, Scenario)] = scenarios![
+    argo::rollout_is_judged_once_for_each_pause,
     registration::instance_follows_the_life_of_its_pod,
     registration::invalid_and_refused_pods_get_one_event_and_others_sync,
     registration::pod_with_extreme_fields_stops_nothing,

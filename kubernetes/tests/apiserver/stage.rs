@@ -75,13 +75,23 @@ impl<'a> Stage<'a> {
     }
 
     pub(crate) fn start_sync_of(&self, host: &str, namespaces: &str) -> Process {
+        self.start(host, SOURCE, &["--namespaces", namespaces])
+    }
+
+    /// Starts a sync that follows Rollouts, as the source that may do that.
+    pub(crate) fn start_sync_for_argo(&self, host: &str) -> Process {
+        let namespaces = format!("--namespaces={0},{0}-other", self.name);
+        self.start(host, "deploying", &[&namespaces, "--argo-rollouts"])
+    }
+
+    fn start(&self, host: &str, source: &str, flags: &[&str]) -> Process {
         let name = self.name;
         let mut sync = command(env!("CARGO_BIN_EXE_trimtab-kubernetes"));
-        sync.args(["--source", SOURCE])
-            .args(["--namespaces", namespaces])
+        sync.args(["--source", source])
+            .args(flags)
             .args(["--endpoints", &self.registry.endpoints()])
             .arg("--tls")
-            .arg(self.registry.certificates().of(&format!("source/{SOURCE}")))
+            .arg(self.registry.certificates().of(&format!("source/{source}")))
             .env("KUBECONFIG", &self.kubeconfig)
             .env("HOSTNAME", host)
             .env("TRIMTAB_LOG", "warn,trimtab_kubernetes=debug");

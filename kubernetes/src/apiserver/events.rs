@@ -1,0 +1,87 @@
+//! Writes Events. All processes select the same names, so no Event exists twice.
+
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{self, EventSource, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
+use kube::{Api, Client};
+use serde_json::json;
+
+/// The apiserver deletes an Event an hour after its last change.
+pub(crate) const REPEAT_AFTER: Duration = Duration::from_secs(30 * 60);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Event {
+    pub(crate) is_warning: bool,
+    /// One word.
+    pub(crate) reason: &'static str,
+    /// An object has one Event for each key. A new message replaces the old one.
+    pub(crate) key: String,
+    pub(crate) message: String,
+}
+
+impl Event {
+    pub(crate) fn normal(reason: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            is_warning: false,
+            reason,
+            key: reason.to_ascii_lowercase(),
+            message: message.into(),
+        }
+    }
+
+    pub(crate) fn warning(reason: &'static str, message: impl Into<String>) -> Self {
+        Self {
+            is_warning: true,
+            ..Self::normal(reason, message)
+        }
+    }
+}
+
+/// Creates or updates an Event. Returns whether it is new.
+pub(crate) async fn write(
+    client: Client,
+    object: ObjectReference,
+    event: &Event,
+) -> kube::Result<bool> {
+    let events = Api::namespaced(client, object.namespace.as_deref().unwrap_or_default());
+    let name = format!(
+        "{}.{}",
+        object.uid.as_deref().unwrap_or_default(),
+        event.key
+    );
+    let now = Time(Timestamp::now());
+    let kind = if event.is_warning {
+        "Warning"
+    } else {
+        "Normal"
+    };
+    let new = v1::Event {
+        metadata: ObjectMeta {
+            name: Some(name.clone()),
+            ..ObjectMeta::default()
+        },
+        involved_object: object,
+        type_: Some(kind.to_owned()),
+        reason: Some(event.reason.to_owned()),
+        message: Some(event.message.clone()),
+        source: Some(EventSource {
+            component: Some(env!("CARGO_PKG_NAME").to_owned()),
+            host: None,
+        }),
+        count: Some(1),
+        first_timestamp: Some(now.clone()),
+        last_timestamp: Some(now.clone()),
+        ..v1::Event::default()
+    };
+    match events.create(&PostParams::default(), &new).await {
+        Err(kube::Error::Api(status)) if status.is_already_exists() => {
+            let patch = Patch::Merge(json!({ "message": event.message, "lastTimestamp": now }));
+            events.patch(&name, &PatchParams::default(), &patch).await?;
+            Ok(false)
+        }
+        created => created.map(|_| true),
+    }
+}

@@ -1,0 +1,181 @@
+//! Judges releases for Argo Rollouts. Argo owns the Pods, and the registry owns the calls.
+//!
+//! Argo starts all new Pods, and pauses. The sync starts a rollout, and later resumes or aborts the
+//! Rollout. `rules` decides that from the current state alone, so a process can end at any moment.
+
+mod actions;
+mod events;
+mod object;
+mod releases;
+mod rules;
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::StreamExt;
+use kube::runtime::controller::{self, Action as Requeue};
+use kube::runtime::watcher;
+use kube::{Api, Client, Resource, ResourceExt};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use trimtab_admin::AdminClient;
+use trimtab_proto::v1::Rollout;
+
+use crate::apiserver::events::{Event, REPEAT_AFTER};
+use crate::apiserver::{self, WATCH_SECONDS, describe};
+use crate::argo::object::{ArgoRollout, resource};
+use crate::argo::releases::Releases;
+use crate::argo::rules::{Decision, ServiceState};
+use crate::inventory::Sets;
+
+/// How often the registry is read during a release, and otherwise. A change of the Rollout is
+/// handled at once.
+const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The Rollouts of one namespace that are handled at the same time.
+const CONCURRENCY: u16 = 8;
+
+pub(crate) struct Controller {
+    pub(crate) client: Client,
+    pub(crate) admin: AdminClient,
+    pub(crate) source: String,
+    pub(crate) sets: watch::Receiver<Sets>,
+    pub(crate) is_active: watch::Receiver<bool>,
+    /// The last message of each Event, by UID and key. It only saves requests.
+    pub(crate) written: Mutex<HashMap<String, (String, Instant)>>,
+}
+
+impl Controller {
+    /// Follows the Rollouts of a namespace. Never returns. Without Argo's CRD, it waits for that.
+    pub(crate) async fn run(self: Arc<Self>, namespace: String) {
+        let config = watcher::Config::default().timeout(WATCH_SECONDS);
+        let reconcile = |argo: Arc<ArgoRollout>, this: Arc<Self>| async move {
+            Ok::<_, Infallible>(Requeue::requeue(this.reconcile(&argo).await))
+        };
+        let mut results =
+            controller::Controller::new_with(self.api(&namespace), config, resource())
+                .with_config(controller::Config::default().concurrency(CONCURRENCY))
+                .run(reconcile, |_, never, _| match *never {}, self)
+                .boxed();
+        while let Some(result) = results.next().await {
+            if let Err(controller::Error::QueueError(error)) = result {
+                tracing::warn!(%namespace, "cannot watch the Rollouts of Argo: {}", describe(&error));
+            }
+        }
+    }
+
+    fn api(&self, namespace: &str) -> Api<ArgoRollout> {
+        Api::namespaced_with(self.client.clone(), namespace, &resource())
+    }
+
+    /// Returns the time until the next call.
+    async fn reconcile(&self, argo: &ArgoRollout) -> Duration {
+        let releases = match &*self.sets.borrow() {
+            Ok(snapshot) if *self.is_active.borrow() => Releases::of(argo, &self.source, snapshot),
+            _ => return BUSY_INTERVAL,
+        };
+        let releases = match releases {
+            Ok(releases) => releases,
+            Err(event) => {
+                self.write(argo, Vec::from_iter(event)).await;
+                return BUSY_INTERVAL;
+            }
+        };
+        let Some(service) = self.read(&releases).await else {
+            return BUSY_INTERVAL;
+        };
+        let Decision { action, mut events } = rules::decide(&releases, &service);
+        if let Some(action) = action {
+            match self.act(argo, &releases, &service, &action).await {
+                Ok(true) => events.extend(events::after(&action, &releases, &service)),
+                Ok(false) => {}
+                Err(error) => events.push(Event::warning(
+                    "Blocked",
+                    format!("Cannot {action} yet: {error}"),
+                )),
+            }
+        }
+        events.extend(object::warnings(argo));
+        self.write(argo, events).await;
+        if releases.pause.is_none() && service.has_all_calls(&releases.stable.group) {
+            IDLE_INTERVAL
+        } else {
+            BUSY_INTERVAL
+        }
+    }
+
+    /// `None`: the service is not registered yet, or the registry has no current answer.
+    async fn read(&self, releases: &Releases) -> Option<ServiceState> {
+        let name = &releases.service;
+        let log = |error: &_| tracing::debug!(service = %name, "cannot read the service: {error}");
+        // This read comes first, because it waits until the replica has all changes.
+        let list = self
+            .admin
+            .list_rollouts(Some(name))
+            .await
+            .inspect_err(log)
+            .ok()?;
+        let status = self.admin.describe(name).await.inspect_err(log).ok()?;
+        let is_behind = list
+            .rollouts
+            .iter()
+            .any(|rollout| rollout.route_revision > status.route_revision);
+        let state = |rollout: &Rollout| (rollout.id, rollout.state);
+        let has_moved = status
+            .rollout
+            .as_ref()
+            .is_some_and(|later| Some(state(later)) != list.rollouts.first().map(state));
+        if has_moved || list.possibly_stale || status.possibly_stale || is_behind {
+            return None;
+        }
+        let mut service = ServiceState {
+            status,
+            rollouts: list.rollouts,
+            route_age: Duration::ZERO,
+        };
+        if releases.pause.is_some() && service.has_all_calls(&releases.new.group) {
+            let history = self.admin.history(name, None).await.inspect_err(log).ok()?;
+            let changed = history.changes.iter().find(|change| change.after.is_some());
+            let age =
+                changed.and_then(|change| SystemTime::now().duration_since(change.at()?).ok());
+            service.route_age = age.unwrap_or_default();
+        }
+        Some(service)
+    }
+
+    async fn write(&self, argo: &ArgoRollout, events: Vec<Event>) {
+        self.written
+            .lock()
+            .retain(|_, (_, at)| at.elapsed() < REPEAT_AFTER);
+        for event in events {
+            let key = format!("{}.{}", argo.uid().unwrap_or_default(), event.key);
+            if self
+                .written
+                .lock()
+                .get(&key)
+                .is_some_and(|(message, _)| *message == event.message)
+            {
+                continue;
+            }
+            match apiserver::events::write(
+                self.client.clone(),
+                argo.object_ref(&resource()),
+                &event,
+            )
+            .await
+            {
+                Ok(_) => drop(
+                    self.written
+                        .lock()
+                        .insert(key, (event.message, Instant::now())),
+                ),
+                Err(error) => {
+                    tracing::warn!(rollout = %argo.name_any(), "cannot write an Event: {}", describe(&error))
+                }
+            }
+        }
+    }
+}

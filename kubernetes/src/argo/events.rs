@@ -1,0 +1,131 @@
+//! The Events of a Rollout: its steps, its verdict, and what a person must do (pure).
+
+use std::time::Duration;
+
+use trimtab_admin::percent::Percent;
+use trimtab_proto::v1::{GroupState, RolloutCause, RolloutState};
+
+use crate::apiserver::events::Event;
+use crate::argo::releases::Releases;
+use crate::argo::rules::{Action, ServiceState, is_live};
+
+/// The current step of the rollout of the new release, or its verdict.
+pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event> {
+    let (rollout, canary) = service
+        .newest()
+        .filter(|(_, canary)| *canary == argo.new.group)?;
+    let is_of_pause = argo.pause.as_ref() == Some(&rollout.reason);
+    // The verdict of an earlier attempt says nothing about a retry.
+    if !(is_live(rollout) || is_of_pause || argo.is_aborted || service.shipped().is_some()) {
+        return None;
+    }
+    let (name, why) = (&argo.service, &rollout.message);
+    let (steps, step) = (
+        &rollout.plan().steps_basis_points,
+        rollout.step.map_or(0, |step| step as usize + 1),
+    );
+    let share = step.checked_sub(1).and_then(|index| steps.get(index));
+    let share = Percent::from_basis_points(share.copied().unwrap_or_default());
+    let commands = |verb| {
+        format!(
+            "To continue: trimtab rollout {verb} {name} {canary}. To go back: trimtab rollback {name} {canary}"
+        )
+    };
+    let mut event = match rollout.state() {
+        RolloutState::Starting | RolloutState::Unspecified => Event::normal(
+            "Starting",
+            format!("{canary} waits for its first step. {why}"),
+        ),
+        RolloutState::Progressing => Event::normal(
+            "Step",
+            format!(
+                "Step {step} of {}: {canary} gets {share} of the calls",
+                steps.len()
+            ),
+        ),
+        RolloutState::Paused => Event::normal(
+            "Paused",
+            format!(
+                "{canary} is paused at {share}: {why}. {}",
+                commands("resume")
+            ),
+        ),
+        RolloutState::Held => Event::warning(
+            "Held",
+            format!(
+                "{canary} is held at {share}: {why}. {}",
+                commands("promote")
+            ),
+        ),
+        RolloutState::Done if service.shipped().is_none() => return None,
+        RolloutState::Done if rollout.cause() == RolloutCause::Operator => {
+            Event::warning("NotJudged", format!("Not judged: {canary} was {why}"))
+        }
+        RolloutState::Done => Event::normal("Shipped", format!("{canary} has all calls: {why}")),
+        RolloutState::RolledBack => {
+            Event::warning("RolledBack", format!("{canary} gets no calls: {why}"))
+        }
+        RolloutState::TakenOver => {
+            Event::warning("TakenOver", format!("{canary} is no longer judged: {why}"))
+        }
+    };
+    event.key += &format!(".{}.{step}", rollout.id);
+    Some(event)
+}
+
+/// What an action has done, unless [`progress`] shows it.
+pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> Option<Event> {
+    let (stable, new) = (&argo.stable.group, &argo.new.group);
+    let has_calls = format!("{stable} has all calls, because it is the stable release of Argo");
+    let mut event = match (action, before.group(stable).map(|group| group.state())) {
+        (Action::SwitchToStable, Some(GroupState::RolledBack)) => Event::warning(
+            "NotJudged",
+            format!("{has_calls}. It was rolled back before"),
+        ),
+        (Action::SwitchToStable, _)
+            if before.newest().is_none_or(|(rollout, _)| {
+                rollout
+                    .targets
+                    .iter()
+                    .all(|target| !target.controls.contains(stable))
+            }) =>
+        {
+            Event::warning("NotJudged", format!("Not judged: {has_calls}"))
+        }
+        (Action::SwitchToStable | Action::RollBack(_), _) => Event::normal("Switched", has_calls),
+        (Action::ResumeArgo, _) if before.shipped().is_none() => Event::warning(
+            "NotJudged",
+            format!("Not judged: {new} has got all calls without a rollout"),
+        ),
+        _ => return None,
+    };
+    event.key += &format!(".{}", before.status.route_revision);
+    Some(event)
+}
+
+pub(super) fn invalid_plan(error: &str) -> Event {
+    let message = format!(
+        "The annotation trimtab/rollout is invalid: {error}. It takes the plan flags of `trimtab \
+         rollout start`. No rollout starts until it is valid"
+    );
+    Event::warning("InvalidPlan", message)
+}
+
+pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {
+    let (name, stable, new) = (&argo.service, &argo.stable.group, &argo.new.group);
+    let message = format!(
+        "{why}. To finish: trimtab switch {name} {new} && trimtab teardown {name} {stable} --wait. \
+         To go back: trimtab rollback {name} {new}"
+    );
+    Event::warning("NeedsDecision", message)
+}
+
+pub(super) fn switched_by_hand(argo: &Releases, service: &ServiceState, delay: Duration) -> Event {
+    let (new, seconds) = (&argo.new.group, delay.as_secs());
+    let message =
+        format!("{new} has all calls. The old release is torn down {seconds} s after that change");
+    match service.shipped() {
+        Some(_) => Event::normal("TeardownPlanned", message),
+        None => Event::warning("NotJudged", format!("Not judged: {message}")),
+    }
+}

@@ -1,0 +1,108 @@
+//! The fields of a Rollout that the sync reads. They are untrusted input.
+
+use std::time::Duration;
+
+use clap::Parser;
+use kube::core::{ApiResource, GroupVersionKind, Object};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use trimtab_admin::args::PlanArgs;
+use trimtab_admin::rollout::Plan;
+
+use crate::apiserver::events::Event;
+
+/// The annotation that asks for a verdict. Its value has the flags of the plan.
+pub(super) const ANNOTATION: &str = "trimtab/rollout";
+
+/// The default time for which the old Pods stay after the new ones have got all calls.
+pub(super) const TEARDOWN_AFTER: Duration = Duration::from_secs(10 * 60);
+
+pub(super) type ArgoRollout = Object<Spec, Status>;
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Spec {
+    pub(super) replicas: Option<i64>,
+    strategy: Value,
+    rollback_window: Option<Value>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Status {
+    #[serde(rename = "stableRS")]
+    pub(super) stable_hash: String,
+    #[serde(rename = "currentPodHash")]
+    pub(super) new_hash: String,
+    pub(super) abort: bool,
+    pause_conditions: Vec<PauseCondition>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PauseCondition {
+    reason: String,
+    start_time: String,
+}
+
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+struct Flags {
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+pub(super) fn resource() -> ApiResource {
+    ApiResource::from_gvk(&GroupVersionKind::gvk("argoproj.io", "v1alpha1", "Rollout"))
+}
+
+impl Status {
+    /// The start of the pause in which Argo waits for a verdict.
+    pub(super) fn waits_since(&self) -> Option<&str> {
+        let pause = self
+            .pause_conditions
+            .iter()
+            .find(|pause| pause.reason == "CanaryPauseStep")?;
+        (!self.abort && self.new_hash != self.stable_hash).then_some(&pause.start_time)
+    }
+}
+
+impl Spec {
+    /// The plan of the annotation, or what is wrong with it.
+    pub(super) fn plan(&self, annotation: &str) -> Result<Plan, String> {
+        let words = shlex::split(annotation).ok_or("a quote is not closed")?;
+        let flags = Flags::try_parse_from(words).map_err(|error| {
+            let text = error.to_string();
+            let first_line = text
+                .trim_start_matches("error: ")
+                .chars()
+                .take_while(|c| *c != '\n');
+            // An annotation can have 256 KiB.
+            String::from_iter(first_line.take(256))
+        })?;
+        let mut plan = flags.plan.plan();
+        plan.teardown_after.get_or_insert(TEARDOWN_AFTER);
+        // That Service sends its calls to the old release until Argo resumes.
+        plan.allow_bypass |= self.strategy["canary"]["stableService"].is_string();
+        Ok(plan)
+    }
+}
+
+/// The settings with which a release can get calls without a verdict.
+pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
+    let (canary, mut warnings) = (&argo.spec.strategy["canary"], Vec::new());
+    let steps = json!([{ "setCanaryScale": { "weight": 100 } }, { "pause": {} }]);
+    if canary["steps"] != steps || canary["trafficRouting"] != json!({}) {
+        let message = format!(
+            "With this strategy Argo can ship without a verdict, or stop Pods that get calls. \
+             Use canary, with trafficRouting: {{}} and steps: {steps}"
+        );
+        warnings.push(Event::warning("UnsupportedStrategy", message));
+    }
+    if argo.spec.rollback_window.is_some() {
+        let message = "With rollbackWindow, an earlier image gets all calls without a verdict, \
+                       also one that was rolled back. Remove that field";
+        warnings.push(Event::warning("RollbackWindow", message));
+    }
+    warnings
+}

@@ -1,0 +1,263 @@
+//! Decides the next action for one Rollout (pure).
+
+use std::fmt;
+use std::time::Duration;
+
+use trimtab_admin::percent::WHOLE;
+use trimtab_admin::rollout::Plan;
+use trimtab_proto::v1::{
+    DescribeResponse, GroupState, GroupStatus, InstanceStatus, Rollout, RolloutCause, RolloutState,
+    Severity,
+};
+
+use crate::apiserver::events::Event;
+use crate::argo::events;
+use crate::argo::object::TEARDOWN_AFTER;
+use crate::argo::releases::{Releases, not_followed};
+
+/// What the registry knows about a service.
+#[derive(Debug, Default)]
+pub(super) struct ServiceState {
+    pub(super) status: DescribeResponse,
+    /// The newest first.
+    pub(super) rollouts: Vec<Rollout>,
+    /// The time since the last change of the route. Only known while Argo waits, and the new
+    /// release has all calls.
+    pub(super) route_age: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Decision {
+    pub(super) action: Option<Action>,
+    /// What is true now, also if the action fails.
+    pub(super) events: Vec<Event>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Action {
+    Start(Box<Plan>),
+    /// With the id of the rollout.
+    Promote(u64),
+    RollBack(u64),
+    SwitchToStable,
+    TearDownStable,
+    ResumeArgo,
+    AbortArgo,
+}
+
+/// An action, nothing to do, or what a person must do.
+type Next = Result<Option<Action>, Event>;
+
+pub(super) fn decide(argo: &Releases, service: &ServiceState) -> Decision {
+    if let Some(problem) = other_owner(argo, service) {
+        return Decision {
+            action: None,
+            events: vec![not_followed(&problem)],
+        };
+    }
+    let mut events = Vec::from_iter(events::progress(argo, service));
+    events.extend(
+        argo.plan
+            .as_ref()
+            .err()
+            .map(|error| events::invalid_plan(error)),
+    );
+    let action = next(argo, service).map_err(|event| events.push(event));
+    Decision {
+        action: action.unwrap_or_default(),
+        events,
+    }
+}
+
+/// Any Pod can have the label of any service. So a label gives a Rollout no right.
+fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
+    let (name, own) = (&argo.service, &argo.origin);
+    if service.status.instances.is_empty() {
+        return Some(format!(
+            "{name} has no instances. The Events of the Pods say why"
+        ));
+    }
+    service
+        .status
+        .instances
+        .iter()
+        .find_map(|detail| match &detail.origin {
+            None => Some(format!("{name} also has instances that are no Pods")),
+            Some(other) if (&other.source, &other.namespace) != (&own.source, &own.namespace) => {
+                Some(format!(
+                    "{name} has instances in {}/{}",
+                    other.source, other.namespace
+                ))
+            }
+            Some(other) if other != own && other.workload.starts_with("rollout/") => {
+                Some(format!("{name} also has Pods of {}", other.workload))
+            }
+            Some(_) => None,
+        })
+}
+
+fn next(argo: &Releases, service: &ServiceState) -> Next {
+    let (stable, new) = (argo.stable.group.as_str(), argo.new.group.as_str());
+    let is_wanted = |group: &str| group == stable || group == new && !argo.is_aborted;
+    if let Some((rollout, canary)) = service.newest() {
+        let is_shipped = rollout.state() == RolloutState::Done && service.has_all_calls(canary);
+        let returns_to_stable = rollout
+            .targets
+            .iter()
+            .all(|target| target.can_roll_back && target.controls == [stable]);
+        if is_live(rollout) && canary == stable {
+            return Ok(Some(Action::Promote(rollout.id)));
+        }
+        // Unlike a switch, a rollback also keeps the group from being a fallback.
+        if !is_wanted(canary) && (is_live(rollout) || is_shipped) && returns_to_stable {
+            return Ok(Some(Action::RollBack(rollout.id)));
+        }
+        if is_live(rollout) {
+            return Ok(switch(argo, service).filter(|_| !is_wanted(canary)));
+        }
+    }
+    if service
+        .status
+        .route()
+        .weights
+        .iter()
+        .any(|weight| !is_wanted(&weight.group))
+    {
+        return Ok(switch(argo, service));
+    }
+    let Some(pause) = &argo.pause else {
+        return Ok(None);
+    };
+    if service.has_all_calls(new) {
+        finish(argo, service)
+    } else if !service
+        .rollouts
+        .iter()
+        .any(|rollout| rollout.reason == *pause)
+    {
+        Ok(argo.plan.clone().ok().map(Box::new).map(Action::Start))
+    } else if service.weight(new) == 0 {
+        Ok(Some(Action::AbortArgo))
+    } else {
+        Err(events::needs_decision(
+            argo,
+            "The weights were set by hand, so nothing is judged",
+        ))
+    }
+}
+
+/// The switch to the stable release, once that can take the calls.
+fn switch(argo: &Releases, service: &ServiceState) -> Option<Action> {
+    let group = service.group(&argo.stable.group)?;
+    // The registry drains the instances of a torn-down group, and the switch ends that.
+    let ready = match group.state() {
+        GroupState::Retiring => argo.stable.ready,
+        _ => group.ready as usize,
+    };
+    // While a Deployment still serves, the first Pod of its Rollout must not get all calls.
+    let is_adopting = service.status.instances.iter().any(|detail| {
+        detail.origin.as_ref() != Some(&argo.origin)
+            && detail.instance.as_ref().is_some_and(|instance| {
+                instance.status() == InstanceStatus::Ready && service.weight(&instance.group) > 0
+            })
+    });
+    (ready > 0 && (!is_adopting || ready >= argo.replicas)).then_some(Action::SwitchToStable)
+}
+
+/// The new release has all calls. Argo waits until the old one is torn down, so a rollback finds
+/// all its Pods.
+fn finish(argo: &Releases, service: &ServiceState) -> Next {
+    match service.group(&argo.stable.group) {
+        Some(group) if group.state() != GroupState::Retiring => {}
+        None if argo.stable.ready > 0 => return Ok(None),
+        _ => return Ok(Some(Action::ResumeArgo)),
+    }
+    if let Some(shipped) = service.shipped() {
+        if shipped.teardown_in.is_some() {
+            return Ok(None);
+        }
+        if shipped.plan().teardown_after.is_some() && shipped.cause() != RolloutCause::Operator {
+            return Err(events::needs_decision(
+                argo,
+                "The rollout has cancelled the teardown of the old release",
+            ));
+        }
+    }
+    let planned = argo.plan.as_ref().ok().and_then(|plan| plan.teardown_after);
+    let delay = planned.unwrap_or(TEARDOWN_AFTER);
+    if service.route_age < delay {
+        return Err(events::switched_by_hand(argo, service, delay));
+    }
+    match service
+        .status
+        .alarms
+        .iter()
+        .find(|alarm| alarm.severity() != Severity::Warning)
+    {
+        Some(alarm) => Err(events::needs_decision(
+            argo,
+            &format!("The service has an alarm: {}", alarm.message),
+        )),
+        None => Ok(Some(Action::TearDownStable)),
+    }
+}
+
+pub(super) fn is_live(rollout: &Rollout) -> bool {
+    !matches!(
+        rollout.state(),
+        RolloutState::Done | RolloutState::RolledBack | RolloutState::TakenOver
+    )
+}
+
+impl ServiceState {
+    /// The newest rollout, and its canary.
+    pub(super) fn newest(&self) -> Option<(&Rollout, &str)> {
+        let rollout = self.rollouts.first()?;
+        let target = rollout
+            .targets
+            .iter()
+            .find(|target| target.service == self.status.service)?;
+        Some((rollout, &target.canary))
+    }
+
+    /// The rollout that has given its canary all calls, if that still has them.
+    pub(super) fn shipped(&self) -> Option<&Rollout> {
+        let (rollout, canary) = self.newest()?;
+        (rollout.state() == RolloutState::Done && self.has_all_calls(canary)).then_some(rollout)
+    }
+
+    pub(super) fn group(&self, name: &str) -> Option<&GroupStatus> {
+        self.status.groups.iter().find(|group| group.name == name)
+    }
+
+    fn weight(&self, group: &str) -> u32 {
+        let found = self
+            .status
+            .route()
+            .weights
+            .iter()
+            .find(|weight| weight.group == group);
+        found.map_or(0, |weight| weight.basis_points)
+    }
+
+    pub(super) fn has_all_calls(&self, group: &str) -> bool {
+        self.weight(group) == WHOLE
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Action::Start(_) => "start the rollout",
+            Action::Promote(_) => "promote the rollout",
+            Action::RollBack(_) => "roll back",
+            Action::SwitchToStable => "switch to the stable release",
+            Action::TearDownStable => "tear down the old release",
+            Action::ResumeArgo => "resume the Rollout",
+            Action::AbortArgo => "abort the Rollout",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

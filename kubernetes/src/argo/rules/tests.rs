@@ -1,0 +1,250 @@
+use serde_json::json;
+use trimtab_proto::v1::{
+    Alarm, GroupWeight, Instance, InstanceDetail, InstanceOrigin, RolloutPlan, RolloutTarget, Route,
+};
+
+use super::*;
+use crate::argo::object::Spec;
+use crate::argo::releases::Release;
+
+const PAUSE: &str = "this pause";
+const ID: u64 = 7;
+
+/// Argo waits with three ready Pods of `old` and of `new`.
+struct Case {
+    argo: Releases,
+    service: ServiceState,
+}
+
+fn release(group: &str) -> Release {
+    Release {
+        group: group.to_owned(),
+        ready: 3,
+    }
+}
+
+/// `new` has this percentage of the calls.
+fn at(percent: u32) -> Case {
+    let origin = InstanceOrigin {
+        source: "east".to_owned(),
+        namespace: "shop".to_owned(),
+        workload: "rollout/catalog".to_owned(),
+    };
+    let mut service = ServiceState::default();
+    let mut route = Route::default();
+    for (group, percent) in [("old", 100 - percent), ("new", percent)] {
+        let (group, status) = (group.to_owned(), InstanceStatus::Ready.into());
+        route.weights.extend((percent > 0).then(|| GroupWeight {
+            group: group.clone(),
+            basis_points: percent * 100,
+        }));
+        service.status.groups.push(GroupStatus {
+            name: group.clone(),
+            ready: 3,
+            ..GroupStatus::default()
+        });
+        service.status.instances.push(InstanceDetail {
+            instance: Some(Instance {
+                group,
+                status,
+                ..Instance::default()
+            }),
+            origin: Some(origin.clone()),
+            ..InstanceDetail::default()
+        });
+    }
+    service.status.route = Some(route);
+    let argo = Releases {
+        service: "catalog".to_owned(),
+        origin,
+        stable: release("old"),
+        new: release("new"),
+        replicas: 3,
+        is_aborted: false,
+        pause: Some(PAUSE.to_owned()),
+        plan: Ok(Plan::default()),
+    };
+    Case { argo, service }
+}
+
+impl Case {
+    fn with(mut self, state: RolloutState) -> Self {
+        let target = RolloutTarget {
+            canary: "new".to_owned(),
+            controls: vec!["old".to_owned()],
+            can_roll_back: true,
+            ..RolloutTarget::default()
+        };
+        let plan = RolloutPlan {
+            teardown_after: Some(Default::default()),
+            ..RolloutPlan::default()
+        };
+        self.service.rollouts = vec![Rollout {
+            id: ID,
+            state: state.into(),
+            reason: PAUSE.to_owned(),
+            targets: vec![target],
+            plan: Some(plan),
+            teardown_in: (state == RolloutState::Done).then(Default::default),
+            ..Rollout::default()
+        }];
+        self
+    }
+
+    /// Argo no longer waits, and has these releases.
+    fn moved_to(mut self, stable: &str, new: &str) -> Self {
+        (self.argo.stable, self.argo.new, self.argo.pause) = (release(stable), release(new), None);
+        self
+    }
+
+    #[track_caller]
+    fn expect(&self, action: Option<Action>, reasons: &[&str]) {
+        let decision = decide(&self.argo, &self.service);
+        assert_eq!(decision.action, action);
+        assert_eq!(
+            Vec::from_iter(decision.events.iter().map(|event| event.reason)),
+            reasons
+        );
+    }
+}
+
+#[test]
+fn good_release_resumes_argo_only_after_the_teardown() {
+    at(0).moved_to("old", "new").expect(None, &[]);
+    at(0).expect(Some(Action::Start(Box::default())), &[]);
+    at(0)
+        .with(RolloutState::Starting)
+        .expect(None, &["Starting"]);
+    at(50)
+        .with(RolloutState::Progressing)
+        .expect(None, &["Step"]);
+    at(50).with(RolloutState::Held).expect(None, &["Held"]);
+    let mut case = at(100).with(RolloutState::Done);
+    case.service.route_age = Duration::MAX;
+    case.expect(None, &["Shipped"]);
+    case.service.status.groups[0].set_state(GroupState::Retiring);
+    case.expect(Some(Action::ResumeArgo), &["Shipped"]);
+    case.moved_to("new", "new").expect(None, &["Shipped"]);
+}
+
+#[test]
+fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
+    let mut case = at(0).with(RolloutState::RolledBack);
+    case.expect(Some(Action::AbortArgo), &["RolledBack"]);
+    case.argo.pause = Some("a later pause".to_owned());
+    case.expect(Some(Action::Start(Box::default())), &[]);
+}
+
+#[test]
+fn calls_follow_an_abort_a_revert_a_third_image_and_a_promotion() {
+    for (percent, state, reason) in [
+        (50, RolloutState::Progressing, "Step"),
+        (100, RolloutState::Done, "Shipped"),
+    ] {
+        let case = |new| at(percent).with(state).moved_to("old", new);
+        case("old").expect(Some(Action::RollBack(ID)), &[]);
+        case("third").expect(Some(Action::RollBack(ID)), &[]);
+        let mut aborted = case("new");
+        aborted.argo.is_aborted = true;
+        aborted.expect(Some(Action::RollBack(ID)), &[reason]);
+    }
+    at(50)
+        .with(RolloutState::Held)
+        .moved_to("new", "new")
+        .expect(Some(Action::Promote(ID)), &["Held"]);
+}
+
+#[test]
+fn calls_return_only_to_ready_pods_even_after_their_teardown() {
+    let mut case = at(100).with(RolloutState::Done).moved_to("old", "third");
+    case.service.rollouts[0].targets[0].can_roll_back = false;
+    case.service.status.groups[0].ready = 0;
+    case.expect(None, &[]);
+    case.service.status.groups[0].set_state(GroupState::Retiring);
+    case.expect(Some(Action::SwitchToStable), &[]);
+    case.argo.stable.ready = 0;
+    case.expect(None, &[]);
+}
+
+#[test]
+fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
+    let mut case = at(0).moved_to("new", "new");
+    case.service.status.instances[0]
+        .origin
+        .as_mut()
+        .unwrap()
+        .workload = "deployment/catalog".to_owned();
+    case.expect(Some(Action::SwitchToStable), &[]);
+    case.service.status.groups[1].ready = 2;
+    case.expect(None, &[]);
+    case.service.status.instances.remove(0);
+    case.expect(Some(Action::SwitchToStable), &[]);
+}
+
+#[test]
+fn switch_by_hand_is_finished_later_unless_there_is_a_doubt() {
+    let mut case = at(100);
+    case.expect(None, &["NotJudged"]);
+    case.service.route_age = TEARDOWN_AFTER;
+    case.expect(Some(Action::TearDownStable), &[]);
+    case.service.status.alarms.push(Alarm {
+        severity: Severity::Critical.into(),
+        ..Alarm::default()
+    });
+    case.expect(None, &["NeedsDecision"]);
+
+    case.service.status.alarms.clear();
+    let mut case = case.with(RolloutState::Done);
+    case.service.rollouts[0].teardown_in = None;
+    case.expect(None, &["Shipped", "NeedsDecision"]);
+    at(30)
+        .with(RolloutState::TakenOver)
+        .expect(None, &["TakenOver", "NeedsDecision"]);
+}
+
+#[test]
+fn service_with_instances_of_others_is_not_steered() {
+    let own = at(0).argo.origin;
+    let other = || "rollout/other".to_owned();
+    for origin in [
+        None,
+        Some(InstanceOrigin {
+            source: other(),
+            ..own.clone()
+        }),
+        Some(InstanceOrigin {
+            namespace: other(),
+            ..own.clone()
+        }),
+        Some(InstanceOrigin {
+            workload: other(),
+            ..own
+        }),
+    ] {
+        let mut case = at(0);
+        case.service.status.instances[0].origin = origin;
+        case.expect(None, &["NotFollowed"]);
+    }
+}
+
+#[test]
+fn annotation_takes_only_the_flags_of_a_plan() {
+    let spec: Spec =
+        serde_json::from_value(json!({ "strategy": { "canary": { "stableService": "a" } } }))
+            .unwrap();
+    let plan = spec
+        .plan(r#"--steps 10%,50% --counter 'a{b="c d"}'"#)
+        .unwrap();
+    assert_eq!(plan.counters, [r#"a{b="c d"}"#]);
+    assert_eq!(
+        (plan.allow_bypass, plan.teardown_after),
+        (true, Some(TEARDOWN_AFTER))
+    );
+    for wrong in ["--check ./run", "--help", "--bake soon", "cart=v1", "'"] {
+        let mut case = at(0);
+        case.argo.plan = spec.plan(wrong);
+        case.expect(None, &["InvalidPlan"]);
+        case.with(RolloutState::RolledBack)
+            .expect(Some(Action::AbortArgo), &["RolledBack", "InvalidPlan"]);
+    }
+}

@@ -1,0 +1,150 @@
+//! The sync follows a Rollout. The scenario writes its status, as the controller of Argo does.
+
+use serde_json::{Value, json};
+use trimtab_admin::change::ChangeOptions;
+use trimtab_admin::rollout::Steering;
+use trimtab_proto::v1::RolloutAction;
+use trimtab_tests::eventually::wait_until;
+
+use crate::control_plane::ControlPlane;
+use crate::pods::Pods;
+use crate::stage::{Stage, wait_for};
+
+const PLAN: &str = "--steps 50% --step-time 1s --bake 1s --if-no-data continue --teardown-after 1s";
+
+pub(crate) async fn rollout_is_judged_once_for_each_pause(plane: &ControlPlane) {
+    let stage = Stage::new(plane, "argo", 1).await;
+    let mut sync = stage.start_sync_for_argo("without-crd");
+    for name in ["old-1", "old-2", "new-1", "new-2"] {
+        run(&stage.pods, name).await;
+        stage.pods.wait_for_gate(name).await;
+    }
+    stage
+        .wait_for_log("without-crd", "cannot watch the Rollouts")
+        .await;
+    install_crd(plane);
+    let wait_for_status = async |what: &str, is: fn(&Value) -> bool| {
+        let read = async || {
+            serde_json::from_str(
+                &plane.kubectl("get rollout catalog -n argo -o jsonpath={.status}"),
+            )
+            .expect("JSON")
+        };
+        wait_for(what, read, is).await;
+    };
+
+    // Another namespace has a Rollout with the same service and the same hashes.
+    run(&stage.other_pods, "new-1").await;
+    annotate(plane, "argo-other", PLAN);
+    pause(plane, "argo-other", ["new", "new"], 0);
+    stage
+        .other_pods
+        .wait_for_event("has instances in deploying/argo")
+        .await;
+
+    annotate(plane, "argo", "--check reboot");
+    pause(plane, "argo", ["old", "new"], 1);
+    stage.pods.wait_for_event("InvalidPlan").await;
+    annotate(plane, "argo", "--steps 10%");
+    stage.pods.wait_for_event("new gets 10% of the calls").await;
+    sync.kill();
+    let (operator, options) = (stage.registry.operator(), ChangeOptions::default());
+    let steer = async |action| {
+        operator
+            .steer_rollout(&Steering::new("catalog", action), &options)
+            .await
+    };
+    steer(RolloutAction::Abort).await.expect("aborted");
+    let _sync = stage.start_sync_for_argo("second");
+    wait_for_status("the abort", |status| status["abort"] == true).await;
+    stage
+        .pods
+        .wait_for_event("Warning RolledBack: new gets no calls")
+        .await;
+
+    // A retry, during which both releases are scaled down.
+    annotate(plane, "argo", &format!("{PLAN} --pause-at 50%"));
+    pause(plane, "argo", ["old", "new"], 2);
+    stage
+        .pods
+        .wait_for_event("trimtab rollout resume catalog new")
+        .await;
+    for name in ["old-2", "new-2"] {
+        stage.pods.delete(name, 0).await;
+    }
+    stage
+        .wait_for_instances("catalog", &["new-1 Ready", "old-1 Ready"])
+        .await;
+    steer(RolloutAction::Resume).await.expect("resumed");
+    wait_for_status("the resume", |status| status["pauseConditions"].is_null()).await;
+    stage
+        .wait_for_instances("catalog", &["new-1 Ready", "old-1 Draining"])
+        .await;
+
+    // A revert, while the torn-down Pods still run.
+    pause(plane, "argo", ["new", "old"], 3);
+    stage.pods.wait_for_event("old is paused at 50%").await;
+    assert_eq!(
+        operator
+            .list_rollouts(None)
+            .await
+            .expect("listed")
+            .rollouts
+            .len(),
+        3
+    );
+}
+
+/// `name` is `HASH-NUMBER`.
+async fn run(pods: &Pods, name: &str) {
+    let (hash, _) = name.split_once('-').expect("a hash");
+    let mut pod = pods.manifest(name, "catalog", hash);
+    pod["metadata"]["labels"] =
+        json!({ "trimtab/service": "catalog", "rollouts-pod-template-hash": hash });
+    pod["metadata"]["ownerReferences"][0]["name"] = json!(format!("catalog-{hash}"));
+    pods.create(pod, true).await;
+}
+
+/// It has no schema. The acceptance suite uses the CRD of Argo.
+fn install_crd(plane: &ControlPlane) {
+    let schema = json!({ "type": "object", "x-kubernetes-preserve-unknown-fields": true });
+    let crd = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": { "name": "rollouts.argoproj.io" },
+        "spec": {
+            "group": "argoproj.io", "scope": "Namespaced",
+            "names": { "kind": "Rollout", "plural": "rollouts" },
+            "versions": [{
+                "name": "v1alpha1", "served": true, "storage": true,
+                "subresources": { "status": {} }, "schema": { "openAPIV3Schema": schema },
+            }],
+        },
+    });
+    plane.apply(&crd.to_string());
+    wait_until("the CRD", || {
+        plane
+            .kubectl("api-resources -o name")
+            .contains("rollouts")
+            .then_some(())
+    });
+}
+
+fn annotate(plane: &ControlPlane, namespace: &str, plan: &str) {
+    let annotations = json!({ "trimtab/rollout": plan });
+    let rollout = json!({
+        "apiVersion": "argoproj.io/v1alpha1", "kind": "Rollout", "spec": { "replicas": 2 },
+        "metadata": { "name": "catalog", "namespace": namespace, "annotations": annotations },
+    });
+    plane.apply(&rollout.to_string());
+}
+
+fn pause(plane: &ControlPlane, namespace: &str, [stable, new]: [&str; 2], second: u8) {
+    let time = format!("2026-01-01T00:00:{second:02}Z");
+    let patch = json!({ "status": {
+        "stableRS": stable, "currentPodHash": new, "abort": false,
+        "pauseConditions": [{ "reason": "CanaryPauseStep", "startTime": time }],
+    } });
+    plane.kubectl(&format!(
+        "patch rollout catalog -n {namespace} --subresource status --type merge -p {patch}"
+    ));
+}
