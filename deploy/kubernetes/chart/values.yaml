@@ -63,6 +63,8 @@ sync:
   source: kubernetes
   # Only Pods of these namespaces become instances. The namespaces must exist. Each gets a ConfigMap for callers.
   namespaces: [default]
+  # true: Trimtab judges the releases of Argo Rollouts. The sync may then move the calls of its own services.
+  argoRollouts: false
   resources:
     requests: { cpu: 20m, memory: 64Mi }
     limits: { memory: 512Mi }
@@ -75,8 +77,31 @@ sync:
   tolerations: []
   priorityClassName: ""
 
+# An Envoy for plain HTTP. A Service points to it with the selector `trimtab/gateway: RELEASE` and `targetPort: gateway`.
+gateway:
+  # Each of these gets a gateway. They must be in sync.namespaces.
+  namespaces: []
+  # The hosts of an ingress, such as { host: shop.example.com, namespace: shop, service: cart }.
+  hosts: []
+  replicas: 2
+  image: envoyproxy/envoy:distroless-v1.40.0
+  # The worker threads of each Pod.
+  concurrency: 2
+  # How long a Pod serves after it was told to stop. At least 30. Calls and streams that last longer are cut.
+  drainSeconds: 30
+  # More flags of `trimtab xds bootstrap`, such as --response-timeout=30s.
+  bootstrapArgs: []
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+    limits: { memory: 512Mi }
+  podLabels: {}
+  podAnnotations: {}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
+
 certManager:
-  # false: the Secrets RELEASE-replica and RELEASE-sync must exist. `trimtab cert kubernetes` prints them.
+  # false: the Secrets RELEASE-replica, RELEASE-sync and RELEASE-gateway must exist. `trimtab cert kubernetes` prints them.
   enabled: false
   # Empty: the chart makes a CA of its own. Or an issuer that signs URIs and fills ca.crt, such as
   # { kind: ClusterIssuer, name: corp }. Each user of that issuer can get every role.

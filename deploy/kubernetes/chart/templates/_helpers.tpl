@@ -61,7 +61,7 @@ imagePullSecrets:
 {{/* The fields that all containers have. Takes (list $ VALUES_OF_THE_COMPONENT). */}}
 {{- define "trimtab.container" -}}
 {{- $image := (first .).Values.image -}}
-image: "{{ $image.repository }}:{{ $image.tag | default (first .).Chart.AppVersion }}"
+image: {{ (last .).image | default (print $image.repository ":" ($image.tag | default (first .).Chart.AppVersion)) | quote }}
 imagePullPolicy: {{ $image.pullPolicy }}
 resources: {{ toJson (last .).resources }}
 terminationMessagePolicy: FallbackToLogsOnError

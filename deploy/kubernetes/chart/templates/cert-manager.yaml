@@ -35,13 +35,21 @@ metadata:
 spec: { ca: { secretName: {{ $name }}-ca } }
 {{- end }}
 {{- $roles := dict "replica" "replica" "sync" (print "source/" .Values.sync.source) "operator" "operator/admin" }}
-{{- range $owner, $role := $roles }}
+{{- range .Values.gateway.namespaces }}
+{{- if not (hasSuffix "ClusterIssuer" (get $.Values.certManager.issuerRef "kind")) }}
+{{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer" }}
+{{- end }}
+{{- $_ := set $roles (print "gateway/" .) (print "reader/gateway." .) }}
+{{- end }}
+{{- range $key, $role := $roles }}
+{{- $parts := split "/" $key }}
+{{- $owner := $parts._0 }}
 ---
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   name: {{ $name }}-{{ $owner }}
-  namespace: {{ quote $namespace }}
+  namespace: {{ $parts._1 | default $namespace | quote }}
   labels: {{- $labels | nindent 4 }}
 spec:
   secretName: {{ $name }}-{{ $owner }}

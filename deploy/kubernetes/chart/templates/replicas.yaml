@@ -56,6 +56,9 @@ spec:
                 {{- range .Values.console.hosts }},{{ . }}{{ end }}
             - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
+            {{- if .Values.sync.argoRollouts }}
+            - { name: TRIMTAB_DEPLOYING_SOURCES, value: {{ quote .Values.sync.source }} }
+            {{- end }}
             {{- range $values.env }}
             - {{ toJson . }}
             {{- end }}

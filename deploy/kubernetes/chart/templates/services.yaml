@@ -27,3 +27,16 @@ spec:
   selector: {{- include "trimtab.selector" $component | nindent 4 }}
   ports:
     - { name: grpc, port: 7070, appProtocol: tls }
+---
+# For gateways. A replica opens this port when it has caught up, which is long before its Pod is Ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ .Release.Name }}-xds
+  namespace: {{ .Release.Namespace | quote }}
+  labels: {{- include "trimtab.labels" $component | nindent 4 }}
+spec:
+  publishNotReadyAddresses: true
+  selector: {{- include "trimtab.selector" $component | nindent 4 }}
+  ports:
+    - { name: xds, port: 7080, appProtocol: tls }

@@ -41,6 +41,11 @@ rules:
   - { apiGroups: [""], resources: [events], verbs: [create, patch] }
   # To find a Service whose calls ignore the weights.
   - { apiGroups: [""], resources: [services], verbs: [list] }
+  {{- if $.Values.sync.argoRollouts }}
+  # To resume and to abort. These rights cannot change an image.
+  - { apiGroups: [argoproj.io], resources: [rollouts], verbs: [get, list, watch] }
+  - { apiGroups: [argoproj.io], resources: [rollouts/status], verbs: [patch] }
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -32,6 +32,9 @@ spec:
             - { name: TRIMTAB_ENDPOINTS, value: {{ include "trimtab.endpoints" . | quote }} }
             - { name: TRIMTAB_READY_ADDRESS, value: "0.0.0.0:7091" }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
+            {{- if .Values.sync.argoRollouts }}
+            - { name: TRIMTAB_ARGO_ROLLOUTS, value: "true" }
+            {{- end }}
             {{- range $values.env }}
             - {{ toJson . }}
             {{- end }}

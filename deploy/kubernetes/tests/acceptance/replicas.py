@@ -32,7 +32,7 @@ def installation(run):
     first, second = (execute("helm template trimtab deploy/kubernetes/chart".split()).stdout for _ in range(2))
     require(first == second, "two runs of helm template differ")
 
-    follow_guide("Reach the registry", "Register Pods", "Call a service")
+    follow_guide("Reach the registry", "Start the first release", "Call a service")
     calls = [json.loads(line) for line in kubectl("--namespace shop logs deployment/storefront").stdout.splitlines()]
     require(
         calls and not any(call["error"] for call in calls), "the caller of the example has no calls, or failed ones"
@@ -128,7 +128,7 @@ def all_volumes_lost(run):
     until("the instances return", lambda: stage.instances("catalog") == before, 300, 1)
     seconds = time.monotonic() - began
     require(not volumes & claims(), "a replica kept its volume")
-    until("both callers use the new registry", lambda: trimtab_json("status catalog")["callers_confirmed"] == 2, 180)
+    until("both callers and gateways use the new registry", lambda: trimtab_json("status catalog")["callers_confirmed"] == 4, 180)
     run.traffic.from_now().require_only("v1")
     calls.require_only("v1")
     require(stage.group_state("v0") == "dark", f"v0 is {stage.group_state('v0')}")

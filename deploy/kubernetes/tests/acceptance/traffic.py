@@ -1,4 +1,4 @@
-"""Two callers of the service catalog: the client crate, and grpcio by xDS."""
+"""Steady callers. By default, the client crate and grpcio call the service catalog."""
 
 import json
 import os
@@ -17,15 +17,21 @@ CALLERS = {
 }
 
 
+def is_bad(release):
+    """`three` is the bad release of docs/kubernetes.md."""
+    return (release or "").startswith(("bad", "three"))
+
+
 class Traffic:
-    def __init__(self):
+    def __init__(self, callers=CALLERS, rate=RATE):
+        self.callers, self.rate = callers, rate
         # The ended calls of each caller, in the order in which they began. A call that hangs holds back the later ones.
-        self.calls = {name: [] for name in CALLERS}
+        self.calls = {name: [] for name in callers}
         self.began = None
 
     def start(self, variables):
         self.began = time.time()
-        for name, command in CALLERS.items():
+        for name, command in self.callers.items():
             process = start(name, command, env=os.environ | variables)
             threading.Thread(target=self.read, args=[process, self.calls[name]], daemon=True).start()
         until("the first calls", lambda: all(self.calls.values()))
@@ -76,16 +82,16 @@ class Period:
             require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
 
     def require_no_failure(self):
-        """Returns the figures."""
+        """Returns the figures. Only the answers of a bad release may be errors."""
         figures, errors = [], []
         for name, calls in self.calls().items():
-            failed = [call for call in calls if call["error"]]
+            failed = [call for call in calls if call["error"] and not is_bad(call["release"])]
             figures.append(f"{name} {len(failed)} of {len(calls):,}")
             errors += [
                 f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}"
                 for call in failed[:1]
             ]
-            expected = RATE * (time.time() - max(self.began, self.traffic.began))
+            expected = self.traffic.rate * (time.time() - max(self.began, self.traffic.began))
             if len(calls) < expected / 2:
                 errors.append(f"{name} should have made {expected:.0f} calls")
         summary = f"failed calls: {', '.join(figures)}"

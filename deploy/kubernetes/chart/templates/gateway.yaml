@@ -1,0 +1,99 @@
+{{- $component := list . "gateway" }}
+{{- $values := .Values.gateway }}
+{{- $name := print .Release.Name "-gateway" }}
+{{- $labels := include "trimtab.labels" $component }}
+{{- range $values.hosts }}
+{{- if not (has .namespace $values.namespaces) }}
+{{- fail (printf "gateway.hosts has %s in namespace %s. Add that to gateway.namespaces" .host .namespace) }}
+{{- end }}
+{{- end }}
+{{- range $namespace := $values.namespaces }}
+{{- if not (has $namespace $.Values.sync.namespaces) }}
+{{- fail (printf "gateway.namespaces has %s. Add it to sync.namespaces" $namespace) }}
+{{- end }}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+  # Services of the team point here. A rollback of the chart must not end their calls.
+  annotations: { helm.sh/resource-policy: keep }
+spec:
+  replicas: {{ $values.replicas }}
+  # An old Pod stops only when a new one has routes.
+  strategy: { rollingUpdate: { maxUnavailable: 0, maxSurge: 100% } }
+  selector:
+    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+  template:
+    metadata:
+      labels: {{ merge (dict "trimtab/gateway" $.Release.Name) (fromYaml $labels) $values.podLabels | toJson }}
+      {{- with $values.podAnnotations }}
+      annotations: {{ toJson . }}
+      {{- end }}
+    spec:
+      {{- include "trimtab.pod" (list $ $values) | nindent 6 }}
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: {{ add $values.drainSeconds 5 }}
+      affinity:
+        podAntiAffinity: {{- include "trimtab.spreading" $component | nindent 10 }}
+      initContainers:
+        - name: bootstrap
+          {{- include "trimtab.container" (list $ (omit $values "image")) | nindent 10 }}
+          args:
+            - xds
+            - bootstrap
+            - --for=envoy
+            - --gateway={{ $.Values.sync.source }}/{{ $namespace }}
+            - --listen=0.0.0.0:8080
+            # It keeps the X-Forwarded-Proto of an ingress, as a Service does.
+            - --trusted-proxies=1
+            - --servers={{ $.Release.Name }}-xds.{{ include "trimtab.domain" $ }}:7080
+            - --tls=/etc/trimtab/tls
+            - --secrets=/run/envoy
+            - --out=/run/envoy/bootstrap.json
+            {{- range $values.hosts }}
+            {{- if eq .namespace $namespace }}
+            - --host={{ .service }}={{ .host }}
+            {{- end }}
+            {{- end }}
+            {{- range $values.bootstrapArgs }}
+            - {{ quote . }}
+            {{- end }}
+          volumeMounts: &mounts
+            - { name: tls, mountPath: /etc/trimtab/tls, readOnly: true }
+            - { name: config, mountPath: /run/envoy }
+      containers:
+        - name: envoy
+          {{- include "trimtab.container" (list $ $values) | nindent 10 }}
+          command: [/usr/local/bin/envoy]
+          args:
+            - --config-path
+            - /run/envoy/bootstrap.json
+            - --disable-hot-restart
+            - --concurrency
+            - {{ quote $values.concurrency }}
+            - --log-level
+            - warning
+          ports: [{ name: gateway, containerPort: 8080 }]
+          # Ready: it has routes. It keeps them while the registry is away.
+          readinessProbe: { httpGet: { port: gateway, path: /trimtab/ready }, periodSeconds: 2, timeoutSeconds: 3 }
+          # Envoy asks each caller to connect again after 20 s.
+          lifecycle: { preStop: { sleep: { seconds: {{ $values.drainSeconds }} } } }
+          volumeMounts: *mounts
+      volumes:
+        - { name: tls, secret: { secretName: {{ $name }}, defaultMode: 0440 } }
+        - { name: config, emptyDir: {} }
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "trimtab.selector" $component | nindent 6 }}
+{{- end }}

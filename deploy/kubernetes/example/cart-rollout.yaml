@@ -1,0 +1,19 @@
+# Takes over the Pods of the Deployment in cart.yaml. Each change of that template is then a judged release.
+apiVersion: argoproj.io/v1alpha1
+kind: Rollout
+metadata:
+  name: cart
+  namespace: shop
+  # Short steps, for the example. In production, leave the value empty.
+  annotations: { trimtab/rollout: "--steps 10%,50% --step-time 10s --bake 30s --teardown-after 30s" }
+spec:
+  replicas: 3
+  workloadRef: { apiVersion: apps/v1, kind: Deployment, name: cart, scaleDown: onsuccess }
+  # For Pods that never become ready.
+  progressDeadlineAbort: true
+  strategy:
+    canary:
+      trafficRouting: {}
+      steps:
+        - setCanaryScale: { weight: 100 }
+        - pause: {}

@@ -1,0 +1,120 @@
+"""The checks with the controller of Argo Rollouts. Each begins and ends with `run.stable` as the only release with calls."""
+
+import random
+import signal
+import threading
+import time
+from contextlib import suppress
+
+import cart
+import stage
+from commands import Failed, kubectl, require, trimtab, trimtab_json, until
+
+
+def ship_and_revert(run):
+    for version in [cart.new_version(), run.stable]:
+        name = cart.commit(version)
+        cart.await_share(name, 50)
+        cart.await_end(run, "Healthy", version)
+    cart.await_pods(3)
+    return "both were judged, and the old Pods are gone"
+
+
+def late_rollback(run):
+    cart.at_all_calls(run)
+    trimtab("rollback cart")
+    cart.await_end(run, "Degraded", run.stable)
+    cart.await_pods(3)
+    cart.at_all_calls(run)
+    with stage.syncs_stopped():
+        trimtab("rollback cart")
+        cart.require_only(run, run.stable)
+        require(len(cart.pods()) == 6, "Argo has removed Pods")
+    cart.await_end(run, "Degraded", run.stable)
+    return "at 100%, with and without a sync"
+
+
+def commands_of_argo(run):
+    version, name = cart.at_all_calls(run)
+    cart.patch_status(abort=True)
+    cart.await_end(run, "Degraded", run.stable)
+    cart.patch_status(abort=False)
+    cart.await_share(name, 50)
+    cart.await_share(name, 100)
+    cart.patch_status(pauseConditions=None)
+    cart.await_end(run, "Healthy", version)
+    cart.at_all_calls(run)
+    cart.commit(run.stable)
+    cart.await_end(run, "Healthy", run.stable)
+    return "abort, retry, promote and a revert, each at 100%"
+
+
+def third_image(run):
+    cart.at_all_calls(run)
+    version = cart.new_version()
+    name = cart.commit(version, "--pause-at 50%")
+    cart.await_share(name, 50)
+    cart.await_share(cart.status()["stableRS"], 50)
+    cart.patch_status(promoteFull=True)
+    cart.await_end(run, "Healthy", version)
+    cart.await_event(f"Not judged: {name}")
+    return "it was compared with the stable release, and then promoted in Argo"
+
+
+def restart_and_autoscaler(run):
+    _, name = cart.at_all_calls(run)
+    selection = "--namespace shop --selector app=cart"
+    before, now = stage.pod_names(selection), time.strftime("%FT%TZ", time.gmtime())
+    cart.shop(f"""patch rollout cart --type merge --patch '{{"spec": {{"restartAt": "{now}"}}}}'""")
+    until("all Pods are replaced", lambda: not before & stage.pod_names(selection), 400, 2)
+    # The cluster has no metrics, so the autoscaler acts by its minimum.
+    cart.shop("autoscale rollout cart --min 5 --max 8")
+    run.cleanup.callback(cart.shop, "scale rollout cart --replicas 3")
+    run.cleanup.callback(cart.shop, "delete horizontalpodautoscaler cart")
+    groups = [name, cart.status()["stableRS"]]
+    until("both releases have 5 Pods", lambda: all(cart.group(each)["ready"] == 5 for each in groups), interval=2)
+    trimtab("rollback cart")
+    cart.await_end(run, "Degraded", run.stable)
+    return "at 100%, both releases were restarted and scaled to 5 Pods; then a rollback"
+
+
+def scale_down(run):
+    version = cart.new_version()
+    name = cart.commit(version, "--pause-at 50% --teardown-after 1s")
+    cart.await_share(name, 50)
+    run.cleanup.callback(cart.shop, "scale rollout cart --replicas 3")
+    cart.shop("scale rollout cart --replicas 2")
+    cart.await_pods(4)
+    cart.await_event(f"trimtab rollout resume cart {name}")
+    trimtab("rollout resume cart")
+    cart.await_end(run, "Healthy", version)
+    return "from 3 to 2 Pods at 50%, and it shipped"
+
+
+def killed_syncs(run):
+    def kill():
+        while not done.wait(random.uniform(2, 25)):
+            with suppress(Failed):
+                pod = stage.source()["active"]
+                stage.send_signal(pod, signal.SIGKILL)
+                kills.append(pod)
+                # The kubelet would wait longer before each restart.
+                kubectl(f"--namespace trimtab delete pod {pod} --wait=false")
+
+    done, kills, names = threading.Event(), [], []
+    killer = threading.Thread(target=kill)
+    killer.start()
+    for undo in [stage.await_syncs, killer.join, done.set]:
+        run.cleanup.callback(undo)
+    for kind in random.sample(["good", "bad"] * 5, 10):
+        version = cart.new_version(kind)
+        names.append(cart.commit(version))
+        until("its rollout starts", lambda: starts(names[-1]), 240, 2)
+        cart.await_end(run, *(("Healthy", version) if kind == "good" else ("Degraded", run.stable)))
+    counts = list(map(starts, names))
+    require(counts == [1] * 10 and len(kills) >= 10, f"starts of each release: {counts}; {len(kills)} kills")
+    return f"5 good and 5 bad releases ended right, with one rollout each; {len(kills)} kills"
+
+
+def starts(name):
+    return sum(change["subject"] == f"{name} starting" for change in trimtab_json("history cart")["changes"])

@@ -1,0 +1,88 @@
+"""Reads and changes the service cart of docs/kubernetes.md: a Rollout behind the gateway."""
+
+import itertools
+import json
+import time
+
+from commands import kubectl, kubectl_json, require, trimtab_json, until
+
+# These checks are about what follows a verdict. So a release needs no proof, and a busy machine holds none.
+PLAN = "--steps 50% --step-time 2s --bake 10s --if-no-data continue --ignore latency,service"
+NUMBERS = itertools.count(1)
+
+
+def shop(line, **options):
+    return kubectl(f"--namespace shop {line}", **options)
+
+
+def status():
+    return kubectl_json("--namespace shop get rollout cart")["status"]
+
+
+def patch_status(**fields):
+    """As the command line of Argo does."""
+    shop(f"patch rollout cart --subresource status --type merge --patch '{json.dumps({'status': fields})}'")
+
+
+def pods():
+    return kubectl_json("--namespace shop get pods --selector app=cart")["items"]
+
+
+def events():
+    """Those of the sync, each as `REASON: MESSAGE`."""
+    selector = "involvedObject.kind=Rollout,source=trimtab-kubernetes"
+    found = kubectl_json(f"--namespace shop get events --field-selector {selector}")["items"]
+    return [f"{event['reason']}: {event['message']}" for event in found]
+
+
+def await_event(text):
+    until(f"the Event {text}", lambda: any(text in event for event in events()), 60, 1)
+
+
+def group(name):
+    return next((each for each in trimtab_json("status cart")["groups"] if each["name"] == name), {})
+
+
+def await_share(name, percent):
+    until(f"{name} has {percent}%", lambda: group(name).get("intended_basis_points") == percent * 100, 240, 1)
+
+
+def new_version(kind="good"):
+    return f"{kind}{next(NUMBERS)}"
+
+
+def commit(version, flags="--teardown-after 1s"):
+    """Changes the template. Returns the group of the new Pods."""
+    before = status()["currentPodHash"]
+    shop(f"annotate rollout cart --overwrite trimtab/rollout='{PLAN} {flags}'")
+    shop(f"set env deployment/cart VERSION={version} FAILS={'50%' if version.startswith('bad') else '0%'}")
+    until("Argo sees the commit", lambda: status()["currentPodHash"] != before, interval=1)
+    return status()["currentPodHash"]
+
+
+def at_all_calls(run):
+    """Ships a new version, and keeps the old Pods. Returns the version and its group."""
+    version = new_version()
+    name = commit(version, "--teardown-after 1h")
+    await_share(name, 100)
+    require_only(run, version)
+    require(status()["phase"] == "Paused", "Argo has not waited for the teardown")
+    return version, name
+
+
+def require_only(run, version):
+    # The gateways get a route a moment after it is committed.
+    time.sleep(2)
+    run.cart_traffic.from_now().require_only(version, 30)
+
+
+def await_end(run, phase, version):
+    """Waits until Argo has this phase. `version` must then be stable, and have all calls."""
+    until(f"the phase {phase}", lambda: status()["phase"] == phase, 300, 2)
+    await_share(status()["stableRS"], 100)
+    require_only(run, version)
+    run.stable = version
+
+
+def await_pods(count):
+    until(f"cart has {count} Pods", lambda: len(pods()) == count, interval=2)
