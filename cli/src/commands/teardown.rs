@@ -257,6 +257,13 @@ fn is_of_eureka(detail: &InstanceDetail) -> bool {
 fn delete_commands(remaining: &[InstanceDetail]) -> String {
     let origins = remaining.iter().filter_map(|detail| detail.origin.as_ref());
     let lines = origins.map(|origin| {
+        // A Rollout also runs the release that gets the calls.
+        if origin.workload.starts_with("rollout/") {
+            return format!(
+                "\n  # no command: Argo removes these Pods. Keep {}",
+                origin.workload
+            );
+        }
         format!(
             "\n  kubectl delete {} --namespace {}    # source {}",
             origin.workload, origin.namespace, origin.source

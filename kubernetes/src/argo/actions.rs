@@ -78,6 +78,7 @@ impl Controller {
                 self.admin.start_rollout(&start, &options).await.map(drop)
             }
             Action::Promote(id) => steer(*id, RolloutAction::PromoteAll, "promoted in Argo").await,
+            Action::Pause(id) => steer(*id, RolloutAction::Pause, "spec.paused is set").await,
             Action::RollBack(id) => {
                 steer(*id, RolloutAction::Abort, "Argo has aborted or replaced it").await
             }

@@ -53,7 +53,7 @@ pub(super) fn progress(argo: &Releases, service: &ServiceState) -> Option<Event>
         RolloutState::Held => Event::warning(
             "Held",
             format!(
-                "{canary} is held at {share}: {why}. {}",
+                "{canary} is held at {share}: {why}. {}. For another plan, change the annotation, then abort and retry in Argo",
                 commands("promote")
             ),
         ),
@@ -109,6 +109,29 @@ pub(super) fn invalid_plan(error: &str) -> Event {
          rollout start`. No rollout starts until it is valid"
     );
     Event::warning("InvalidPlan", message)
+}
+
+pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> Event {
+    let (name, stable, new) = (&argo.service, &argo.stable.group, &argo.new.group);
+    let waits = format!(
+        "The stable release {stable} gets all calls when {needed} of its Pods are ready. It has {ready}"
+    );
+    match argo.pause {
+        Some(_) => Event::warning(
+            "StableNotReady",
+            format!("{waits}. To ship without a verdict: trimtab switch {name} {new}"),
+        ),
+        None => Event::normal("Waiting", waits),
+    }
+}
+
+pub(super) fn rolled_back_early(argo: &Releases) -> Event {
+    let (name, new) = (&argo.service, &argo.new.group);
+    let message = format!(
+        "{new} was rolled back by hand. Revert the commit. Or judge it: \
+         trimtab rollout start {name} {new} --retry"
+    );
+    Event::warning("NeedsDecision", message)
 }
 
 pub(super) fn needs_decision(argo: &Releases, why: &str) -> Event {

@@ -23,6 +23,7 @@ pub(super) type ArgoRollout = Object<Spec, Status>;
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Spec {
     pub(super) replicas: Option<i64>,
+    pub(super) paused: bool,
     strategy: Value,
     rollback_window: Option<Value>,
 }
@@ -35,6 +36,7 @@ pub(super) struct Status {
     #[serde(rename = "currentPodHash")]
     pub(super) new_hash: String,
     pub(super) abort: bool,
+    current_step_index: i64,
     pause_conditions: Vec<PauseCondition>,
 }
 
@@ -68,6 +70,16 @@ impl Status {
 }
 
 impl Spec {
+    /// Whether Argo has made all steps, and only waits for the new Pods.
+    pub(super) fn is_finishing(&self, status: &Status) -> bool {
+        let steps = self.strategy["canary"]["steps"]
+            .as_array()
+            .map_or(0, Vec::len);
+        status.current_step_index >= steps.max(1) as i64
+            && !status.abort
+            && status.new_hash != status.stable_hash
+    }
+
     /// The plan of the annotation, or what is wrong with it.
     pub(super) fn plan(&self, annotation: &str) -> Result<Plan, String> {
         let words = shlex::split(annotation).ok_or("a quote is not closed")?;

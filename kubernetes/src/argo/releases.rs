@@ -22,6 +22,9 @@ pub(super) struct Releases {
     pub(super) new: Release,
     pub(super) replicas: usize,
     pub(super) is_aborted: bool,
+    pub(super) is_paused_by_user: bool,
+    /// The pause is over, and `new` is not stable yet.
+    pub(super) is_finishing: bool,
     /// Names the pause in which Argo waits for a verdict. It becomes the reason of the rollout.
     pub(super) pause: Option<String>,
     pub(super) plan: Result<Plan, String>,
@@ -101,6 +104,8 @@ impl Releases {
                 .try_into()
                 .unwrap_or_default(),
             is_aborted: status.abort,
+            is_paused_by_user: argo.spec.paused,
+            is_finishing: argo.spec.is_finishing(status),
             pause,
             plan: argo.spec.plan(annotation),
         })
@@ -145,6 +150,8 @@ fn pods_of<'a>(
 pub(super) fn not_followed(problem: &str) -> Event {
     Event::warning(
         "NotFollowed",
-        format!("Trimtab moves no calls for this Rollout: {problem}"),
+        format!(
+            "The calls do not follow this Rollout: {problem}. A rollout that has started continues, see `trimtab rollout status`"
+        ),
     )
 }

@@ -6,8 +6,7 @@ use std::time::Duration;
 use trimtab_admin::percent::WHOLE;
 use trimtab_admin::rollout::Plan;
 use trimtab_proto::v1::{
-    DescribeResponse, GroupState, GroupStatus, InstanceStatus, Rollout, RolloutCause, RolloutState,
-    Severity,
+    DescribeResponse, GroupState, GroupStatus, Rollout, RolloutCause, RolloutState, Severity,
 };
 
 use crate::apiserver::events::Event;
@@ -38,6 +37,7 @@ pub(super) enum Action {
     Start(Box<Plan>),
     /// With the id of the rollout.
     Promote(u64),
+    Pause(u64),
     RollBack(u64),
     SwitchToStable,
     TearDownStable,
@@ -112,8 +112,15 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
         if !is_wanted(canary) && (is_live(rollout) || is_shipped) && returns_to_stable {
             return Ok(Some(Action::RollBack(rollout.id)));
         }
+        if is_live(rollout) && !is_wanted(canary) {
+            return switch(argo, service);
+        }
         if is_live(rollout) {
-            return Ok(switch(argo, service).filter(|_| !is_wanted(canary)));
+            let must_pause = argo.is_paused_by_user && rollout.state() != RolloutState::Paused;
+            return Ok(must_pause.then_some(Action::Pause(rollout.id)));
+        }
+        if argo.is_finishing && canary == new && service.is_rolled_back(new) {
+            return Ok(Some(Action::AbortArgo));
         }
     }
     if service
@@ -123,9 +130,9 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
         .iter()
         .any(|weight| !is_wanted(&weight.group))
     {
-        return Ok(switch(argo, service));
+        return switch(argo, service);
     }
-    let Some(pause) = &argo.pause else {
+    let Some(pause) = argo.pause.as_ref().filter(|_| !argo.is_paused_by_user) else {
         return Ok(None);
     };
     if service.has_all_calls(new) {
@@ -135,7 +142,7 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
         .iter()
         .any(|rollout| rollout.reason == *pause)
     {
-        Ok(argo.plan.clone().ok().map(Box::new).map(Action::Start))
+        start(argo, service)
     } else if service.weight(new) == 0 {
         Ok(Some(Action::AbortArgo))
     } else {
@@ -146,22 +153,34 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
     }
 }
 
-/// The switch to the stable release, once that can take the calls.
-fn switch(argo: &Releases, service: &ServiceState) -> Option<Action> {
-    let group = service.group(&argo.stable.group)?;
-    // The registry drains the instances of a torn-down group, and the switch ends that.
-    let ready = match group.state() {
-        GroupState::Retiring => argo.stable.ready,
-        _ => group.ready as usize,
+fn start(argo: &Releases, service: &ServiceState) -> Next {
+    let mut judged = service.rollouts.iter().flat_map(|rollout| &rollout.targets);
+    if service.is_rolled_back(&argo.new.group)
+        && !judged.any(|target| target.canary == argo.new.group)
+    {
+        return Err(events::rolled_back_early(argo));
+    }
+    Ok(argo.plan.clone().ok().map(Box::new).map(Action::Start))
+}
+
+/// The switch to the stable release, once that has all its Pods, or as many as serve now.
+fn switch(argo: &Releases, service: &ServiceState) -> Next {
+    let ready = match service.group(&argo.stable.group) {
+        // The registry drains the instances of a torn-down group, and the switch ends that.
+        Some(group) if group.state() == GroupState::Retiring => argo.stable.ready,
+        group => group.map_or(0, |group| group.ready as usize),
     };
-    // While a Deployment still serves, the first Pod of its Rollout must not get all calls.
-    let is_adopting = service.status.instances.iter().any(|detail| {
-        detail.origin.as_ref() != Some(&argo.origin)
-            && detail.instance.as_ref().is_some_and(|instance| {
-                instance.status() == InstanceStatus::Ready && service.weight(&instance.group) > 0
-            })
-    });
-    (ready > 0 && (!is_adopting || ready >= argo.replicas)).then_some(Action::SwitchToStable)
+    let serving = service
+        .status
+        .groups
+        .iter()
+        .filter(|group| service.weight(&group.name) > 0);
+    let serving = serving.map(|group| group.ready as usize).max();
+    let needed = argo.replicas.min(serving.unwrap_or_default()).max(1);
+    if ready < needed {
+        return Err(events::stable_not_ready(argo, ready, needed));
+    }
+    Ok(Some(Action::SwitchToStable))
 }
 
 /// The new release has all calls. Argo waits until the old one is torn down, so a rollback finds
@@ -230,6 +249,11 @@ impl ServiceState {
         self.status.groups.iter().find(|group| group.name == name)
     }
 
+    fn is_rolled_back(&self, name: &str) -> bool {
+        self.group(name)
+            .is_some_and(|group| group.state() == GroupState::RolledBack)
+    }
+
     fn weight(&self, group: &str) -> u32 {
         let found = self
             .status
@@ -250,6 +274,7 @@ impl fmt::Display for Action {
         f.write_str(match self {
             Action::Start(_) => "start the rollout",
             Action::Promote(_) => "promote the rollout",
+            Action::Pause(_) => "pause the rollout",
             Action::RollBack(_) => "roll back",
             Action::SwitchToStable => "switch to the stable release",
             Action::TearDownStable => "tear down the old release",

@@ -37,7 +37,7 @@ spec: { ca: { secretName: {{ $name }}-ca } }
 {{- $roles := dict "replica" "replica" "sync" (print "source/" .Values.sync.source) "operator" "operator/admin" }}
 {{- range .Values.gateway.namespaces }}
 {{- if not (hasSuffix "ClusterIssuer" (get $.Values.certManager.issuerRef "kind")) }}
-{{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer" }}
+{{- fail "a gateway needs its Secret in its own namespace. Set certManager.issuerRef to a ClusterIssuer with an approver policy" }}
 {{- end }}
 {{- $_ := set $roles (print "gateway/" .) (print "reader/gateway." .) }}
 {{- end }}

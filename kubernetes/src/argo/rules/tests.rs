@@ -1,6 +1,9 @@
+//! Tests of the rules, one state at a time.
+
 use serde_json::json;
 use trimtab_proto::v1::{
-    Alarm, GroupWeight, Instance, InstanceDetail, InstanceOrigin, RolloutPlan, RolloutTarget, Route,
+    Alarm, GroupWeight, Instance, InstanceDetail, InstanceOrigin, InstanceStatus, RolloutPlan,
+    RolloutTarget, Route,
 };
 
 use super::*;
@@ -61,6 +64,8 @@ fn at(percent: u32) -> Case {
         new: release("new"),
         replicas: 3,
         is_aborted: false,
+        is_paused_by_user: false,
+        is_finishing: false,
         pause: Some(PAUSE.to_owned()),
         plan: Ok(Plan::default()),
     };
@@ -158,12 +163,13 @@ fn calls_follow_an_abort_a_revert_a_third_image_and_a_promotion() {
 fn calls_return_only_to_ready_pods_even_after_their_teardown() {
     let mut case = at(100).with(RolloutState::Done).moved_to("old", "third");
     case.service.rollouts[0].targets[0].can_roll_back = false;
-    case.service.status.groups[0].ready = 0;
-    case.expect(None, &[]);
+    case.service.status.groups[0].ready = 1;
+    case.expect(None, &["Waiting"]);
     case.service.status.groups[0].set_state(GroupState::Retiring);
     case.expect(Some(Action::SwitchToStable), &[]);
     case.argo.stable.ready = 0;
-    case.expect(None, &[]);
+    case.argo.pause = Some(PAUSE.to_owned());
+    case.expect(None, &["StableNotReady"]);
 }
 
 #[test]
@@ -176,8 +182,8 @@ fn deployment_keeps_its_calls_until_all_pods_of_the_rollout_are_ready() {
         .workload = "deployment/catalog".to_owned();
     case.expect(Some(Action::SwitchToStable), &[]);
     case.service.status.groups[1].ready = 2;
-    case.expect(None, &[]);
-    case.service.status.instances.remove(0);
+    case.expect(None, &["Waiting"]);
+    case.service.status.groups[0].ready = 0;
     case.expect(Some(Action::SwitchToStable), &[]);
 }
 
@@ -247,4 +253,25 @@ fn annotation_takes_only_the_flags_of_a_plan() {
         case.with(RolloutState::RolledBack)
             .expect(Some(Action::AbortArgo), &["RolledBack", "InvalidPlan"]);
     }
+}
+
+#[test]
+fn rollback_before_or_after_the_pause_is_kept() {
+    let mut case = at(0);
+    case.service.status.groups[1].set_state(GroupState::RolledBack);
+    case.expect(None, &["NeedsDecision"]);
+    let mut case = case.with(RolloutState::RolledBack).moved_to("old", "new");
+    case.expect(None, &[]);
+    case.argo.is_finishing = true;
+    case.expect(Some(Action::AbortArgo), &[]);
+}
+
+#[test]
+fn pause_of_a_user_starts_no_step() {
+    let mut case = at(0);
+    case.argo.is_paused_by_user = true;
+    case.expect(None, &[]);
+    let case = case.with(RolloutState::Progressing);
+    case.expect(Some(Action::Pause(ID)), &["Step"]);
+    case.with(RolloutState::Paused).expect(None, &["Paused"]);
 }

@@ -17,6 +17,7 @@ use crate::model::outcome::Outcome;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::Position;
 use crate::model::service::{NewRoute, Service};
+use crate::model::source::Origin;
 use crate::model::state::Registry;
 
 const WORKLOADS_NAMED_MAX: usize = 5;
@@ -182,7 +183,15 @@ fn left_to_sources(service: &Service, group: &GroupName) -> Option<String> {
     let instances = instances.filter(|instance| instance.group() == group);
     let origins: BTreeSet<_> = instances.filter_map(|instance| instance.origin()).collect();
     let named = origins.iter().take(WORKLOADS_NAMED_MAX);
-    let mut named: Vec<String> = named.map(ToString::to_string).collect();
+    let name = |origin: &&Origin| {
+        let mut others = service.instances().filter(|other| other.group() != group);
+        if others.any(|other| other.origin() == Some(origin)) {
+            format!("only this group of {origin}, which also runs another one")
+        } else {
+            origin.to_string()
+        }
+    };
+    let mut named: Vec<String> = named.map(name).collect();
     if origins.len() > named.len() {
         named.push(format!("{} more", origins.len() - named.len()));
     }
