@@ -15,6 +15,7 @@ use trimtab_tls::roles::parse_identity;
 use trimtab_tls::{Credentials, Identity, RoleMapping};
 
 pub use self::args::ServeArgs;
+use self::console::ConsoleSettings;
 use self::eureka::EurekaSettings;
 use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
@@ -24,6 +25,7 @@ use crate::raft::membership::VOTERS_MAX;
 
 pub mod addresses;
 mod args;
+pub mod console;
 pub mod error;
 pub mod eureka;
 
@@ -71,6 +73,8 @@ pub struct Config {
     pub eureka: EurekaSettings,
     /// Further names that the HTTP port accepts in the header `Host`.
     pub http_hosts: Vec<String>,
+    /// What the console shows beside the data.
+    pub console: ConsoleSettings,
     /// Founders of the cluster and their addresses, this replica included. After the cluster was
     /// created, the log defines the members, and this map only gives their current addresses.
     pub members: BTreeMap<u64, String>,
@@ -182,6 +186,10 @@ impl ServeArgs {
             listeners,
             eureka: eureka.check(self.eureka.is_some(), tls.is_some())?,
             http_hosts,
+            console: ConsoleSettings::new(
+                self.cluster_name,
+                &self.console_link.unwrap_or_default(),
+            )?,
             members,
             join,
             data_dir: self.data_dir.unwrap_or_else(default_dir),
@@ -356,6 +364,7 @@ impl Config {
             listeners: Listeners::default(),
             eureka: EurekaSettings::default(),
             http_hosts: Vec::new(),
+            console: ConsoleSettings::default(),
             members: BTreeMap::from([(1, listen.to_string())]),
             join: Vec::new(),
             data_dir,

@@ -400,7 +400,7 @@ impl Node {
         if let Some(eureka) = eureka {
             tasks.spawn(eureka.run(acceptor.clone(), context.clone()));
         }
-        let api = routes::api(context.clone(), admin.clone());
+        let api = routes::api(context.clone(), admin.clone(), config.console);
         if let Some(http) = http {
             let metrics = Metrics {
                 context: context.clone(),

@@ -1,8 +1,11 @@
 //! The role of an identity. It decides what its owner may do.
 
+mod groups;
+
 use std::fmt;
 use std::sync::Arc;
 
+use self::groups::GroupMapping;
 use crate::certificate::Identity;
 
 /// The trust domain of the identities that `trimtab cert` issues.
@@ -28,6 +31,8 @@ pub enum Role {
     Backup(Arc<str>),
     /// The sync of the source with this name. It sets the instances of that source.
     Source(Arc<str>),
+    /// A proxy that logs users in. It has no rights itself: each request has the role of its user.
+    Proxy(Arc<str>),
     /// May only read. The name tells readers apart, so that one can be revoked.
     Reader(Option<Arc<str>>),
 }
@@ -37,6 +42,7 @@ pub enum Role {
 #[derive(Clone, Debug, Default)]
 pub struct RoleMapping {
     mappings: Vec<Mapping>,
+    groups: Vec<GroupMapping>,
     /// The trust domain of the replicas.
     trust_domain: Option<Arc<str>>,
     /// Whether `replica/ID`, `service/NAME` and `operator/NAME` of this domain are roles. A company
@@ -59,8 +65,15 @@ impl RoleMapping {
     /// `own` is the identity of this process. Each of `mappings` is ROLE=PATTERN, for example
     /// `service/{name}=spiffe://corp/ns/*/sa/{name}`.
     pub fn new(own: &Identity, mappings: &[String]) -> Result<RoleMapping, MappingError> {
-        let mappings = mappings.iter().map(|mapping| Mapping::parse(mapping));
+        let groups = mappings
+            .iter()
+            .filter_map(|mapping| GroupMapping::parse(mapping));
+        let mappings = mappings
+            .iter()
+            .filter(|mapping| GroupMapping::parse(mapping).is_none())
+            .map(|mapping| Mapping::parse(mapping));
         Ok(RoleMapping {
+            groups: groups.collect::<Result<_, _>>()?,
             mappings: mappings.collect::<Result<_, _>>()?,
             trust_domain: own.trust_domain().map(Into::into),
             has_builtin_roles: builtin_role(own).is_some(),
@@ -110,11 +123,11 @@ fn builtin_role(identity: &Identity) -> Option<Role> {
 
 impl Role {
     /// Reads `replica/ID`, `replica`, `service/NAME`, `operator/NAME`, `source/NAME`,
-    /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `reader/NAME` or `reader`.
+    /// `deployer/SERVICE[/SERVICE...]`, `backup/NAME`, `proxy/NAME`, `reader/NAME` or `reader`.
     pub fn parse(text: &str) -> Result<Role, MappingError> {
         let wrong = || {
             MappingError(format!(
-                "{text:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, source/kubernetes or replica/1"
+                "{text:?} is not a role; write service/catalog, deployer/cart/catalog, operator/ann, reader/dashboard, backup/cron, proxy/nginx, source/kubernetes or replica/1"
             ))
         };
         let is_name =
@@ -135,6 +148,7 @@ impl Role {
             Some(("service", name)) => Ok(Role::Service(name.into())),
             Some(("operator", name)) => Ok(Role::Operator(name.into())),
             Some(("source", name)) => Ok(Role::Source(name.into())),
+            Some(("proxy", name)) => Ok(Role::Proxy(name.into())),
             Some(("backup", name)) => Ok(Role::Backup(name.into())),
             Some(("reader", name)) => Ok(Role::Reader(Some(name.into()))),
             _ => Err(wrong()),
@@ -150,6 +164,7 @@ impl fmt::Display for Role {
             Role::Service(name) => write!(f, "service/{name}"),
             Role::Operator(name) => write!(f, "operator/{name}"),
             Role::Deployer(services) => write!(f, "deployer/{}", services.join("/")),
+            Role::Proxy(name) => write!(f, "proxy/{name}"),
             Role::Backup(name) => write!(f, "backup/{name}"),
             Role::Source(name) => write!(f, "source/{name}"),
             Role::Reader(Some(name)) => write!(f, "reader/{name}"),
@@ -168,7 +183,7 @@ impl Mapping {
         };
         Role::parse(role)?;
         if !pattern.starts_with("spiffe://") && !pattern.starts_with("dns:") {
-            return error("a pattern begins with spiffe:// or dns:");
+            return error("a pattern begins with spiffe://, dns: or group:");
         }
         let names = segments(pattern).filter(|segment| *segment == NAME).count();
         let whole = segments(pattern).all(|segment| segment == NAME || !segment.contains('{'));

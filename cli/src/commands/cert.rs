@@ -77,7 +77,7 @@ struct ClusterArgs {
 #[derive(Debug, Args)]
 struct IssueArgs {
     /// service/NAME, deployer/SERVICE[/SERVICE...], operator/NAME, reader/NAME, backup/NAME,
-    /// source/NAME or replica/ID
+    /// proxy/NAME, source/NAME or replica/ID
     #[arg(value_name = "ROLE", value_parser = parse_role)]
     role: Role,
 

@@ -189,3 +189,20 @@ test('a rule that is set by HTTP is shown, and a rollback of its group removes i
   await confirm(page, 'Roll back');
   assert.deepEqual(await rules(), []);
 });
+
+test('with six open windows, a service is found by an address, and its rollout is started and retried', async (t) => {
+  await twoReleases('mail');
+  const [{ address }] = (await registry.cli('resolve', 'mail')).instances;
+  let page = await open(t, '/cluster');
+  for (let windows = 1; windows < 6; windows++) {
+    page = await page.context().newPage();
+    await page.goto(`${proxy.origin}/?search=${address}`);
+    await page.getByText('1 service found').waitFor();
+  }
+  await page.getByRole('link', { name: 'mail' }).click();
+  for (const [name, share] of [['Start rollout', 100], ['Roll back v2', undefined], ['Retry rollout', 100]]) {
+    await button(page, name).click();
+    await confirm(page, name);
+    assert.equal((await weights('mail')).v2, share);
+  }
+});

@@ -26,6 +26,12 @@ podSecurityContext:
 console:
   # More host names by which browsers and the HTTP API reach the replicas, such as that of an ingress.
   hosts: []
+  # Shown on each page, such as production-eu.
+  clusterName: ""
+  # Such as "Logs=https://logs.example.com/?q={service}".
+  links: []
+  # For the users of a login proxy (docs/login.md), such as "deployer/cart=group:shop".
+  roleMapping: []
 
 # For the Prometheus Operator.
 serviceMonitor:

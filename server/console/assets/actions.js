@@ -79,6 +79,17 @@ export const undrain = (service, id) => ({
   words: ['instance', 'undrain', service, id],
 });
 
+/** @type {(service: string, group: string, retry: boolean) => Action} */
+export const startRollout = (service, group, retry) => ({
+  service,
+  label: retry ? 'Retry rollout' : 'Start rollout',
+  title: `${retry ? 'Retry' : 'Start'} the rollout of ${group} in ${service}`,
+  effect: `${group} gets more calls step by step, by the default plan. It is rolled back if it fails.`,
+  path: 'rollout',
+  body: { group, retry },
+  words: ['rollout', 'start', service, group, ...(retry ? ['--retry'] : [])],
+});
+
 /**
  * The ways to steer a rollout. Each applies to all of its services.
  * @param {Rollout} rollout

@@ -3,6 +3,9 @@
 const READ_TIMEOUT_MS = 15_000;
 const CHANGE_TIMEOUT_MS = 40_000;
 
+/** The path of the first page, without its last slash. A proxy may serve the console below a prefix. */
+export const ROOT = new URL('..', import.meta.url).pathname.slice(0, -1);
+
 export class ApiError extends Error {
   /** @param {{code: string, message: string, hints?: string[], overrides?: string[]}} error */
   constructor({ code, message, hints = [], overrides = [] }) {
@@ -33,9 +36,12 @@ export function servicePath(service) {
  * @param {RequestInit} options
  */
 export async function send(path, options) {
-  const response = await fetch(`/api/v1${path}`, { cache: 'no-store', ...options });
+  const response = await fetch(`${ROOT}/api/v1${path}`, { cache: 'no-store', redirect: 'manual', ...options });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
+  if (!body?.error && (response.status === 401 || response.type === 'opaqueredirect')) {
+    throw new ApiError({ code: 'login_ended', message: 'your login has ended' });
+  }
   throw new ApiError(body?.error ?? { code: 'no_answer', message: `the answer has HTTP status ${response.status}` });
 }
 

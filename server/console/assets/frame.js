@@ -3,7 +3,7 @@
 /** @import { Child } from './dom.js' */
 /** @import { Stream } from './stream.js' */
 /** @import { StatusResponse } from 'trimtab-api' */
-import { get } from './api.js';
+import { ROOT, get } from './api.js';
 import { h } from './dom.js';
 import { author, duration, plural, sentence } from './format.js';
 import { badge, icon } from './parts.js';
@@ -29,16 +29,19 @@ export function frame(page) {
   // After a failure, another replica may answer.
   const client = session.poll(state === 'old');
   /** @type {(href: string, ...content: Child[]) => Child} */
-  const link = (href, ...content) => h('a', { href, 'aria-current': href === page.section && 'true' }, content);
+  const link = (href, ...content) =>
+    h('a', { href: ROOT + href, 'aria-current': href === page.section && 'true' }, content);
   return [
     h('header.top', {},
       h('div.top-bar', {},
-        h('a.brand', { href: '/' }, h('img', { src: '/assets/logo.svg', alt: '' }), h('span', {}, 'Trimtab')),
+        h('a.brand', { href: `${ROOT}/` },
+          h('img', { src: `${ROOT}/assets/logo.svg`, alt: '' }), h('span', {}, 'Trimtab')),
+        client?.cluster_name && h('strong.cluster-name', {}, client.cluster_name),
         h('nav', { 'aria-label': 'Pages' }, link('/', 'Services'), link('/cluster', 'Cluster', clusterSign(page))),
         client && h('span.client', {},
           [author({ actor: '', ...client }), !client.may_change && 'Read only'].filter(Boolean).join(' · ')),
         h('span.connection', { class: state, title: client && `Replica ${client.replica_id}` }, STATES[state])),
-      h('div', { role: 'alert' }, state === 'old' && oldData(page.stream))),
+      h('div', { role: 'alert' }, loginEnded() || (state === 'old' && oldData(page.stream)))),
     h('main', { tabindex: -1, class: state === 'old' && 'old' }, page.view()),
   ];
 }
@@ -50,6 +53,12 @@ function clusterSign({ section, stream }) {
   if (!status?.alarms.length) return null;
   const isWarning = status.alarms.every((alarm) => alarm.severity === 'warning');
   return badge(isWarning ? 'warn' : 'bad', plural(status.alarms.length, isWarning ? 'warning' : 'alarm'));
+}
+
+function loginEnded() {
+  return session.error?.code === 'login_ended' && h('p.old-data', {}, icon('warn'),
+    h('span', {}, h('strong', {}, 'Your login has ended.'), ' ',
+      h('button.button.small', { onclick: () => location.reload() }, 'Log in again')));
 }
 
 /** @param {Stream<any>} stream */

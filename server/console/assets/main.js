@@ -1,13 +1,15 @@
 // Starts the console: selects the page by the path, and draws it in its frame. Each link loads a new document.
 
+import { ROOT } from './api.js';
 import { drawDialog } from './dialog.js';
 import { patch } from './dom.js';
 import { frame } from './frame.js';
 import { startDrawing } from './redraw.js';
+import { session } from './session.js';
 
 /** Loads only the modules of this page. */
 async function selectPage() {
-  const [, section, name] = location.pathname.split('/');
+  const [, section, name] = location.pathname.slice(ROOT.length).split('/');
   if (section === 'services' && name) return (await import('./service/page.js')).servicePage(decodeURIComponent(name));
   if (section === 'cluster') return (await import('./cluster.js')).clusterPage();
   return (await import('./overview.js')).overviewPage();
@@ -15,9 +17,9 @@ async function selectPage() {
 
 const page = await selectPage();
 const root = /** @type {HTMLElement} */ (document.getElementById('page'));
-document.title = `${page.title} · Trimtab`;
 
 startDrawing(() => {
+  document.title = `${page.title} · ${session.value?.cluster_name || 'Trimtab'}`;
   patch(root, frame(page));
   drawDialog();
 });

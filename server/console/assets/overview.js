@@ -5,7 +5,7 @@
 import { steering } from './actions.js';
 import { parameter, setParameters } from './address.js';
 import { alarmList, healthBadge } from './alarms.js';
-import { servicePath } from './api.js';
+import { ROOT, servicePath } from './api.js';
 import { actionButton } from './dialog.js';
 import { h } from './dom.js';
 import { NOTHING, WHOLE, count, percent, plural, rate, ratio, sentence } from './format.js';
@@ -17,6 +17,8 @@ import { Stream } from './stream.js';
 
 const PAGE_SIZE = 50;
 const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed'];
+/** An alarm needs a higher share of failed calls. */
+const FAILED_SHARE_MARKED = 0.01;
 const TYPING_MS = 150;
 /** Further rollouts are folded, so that they do not push the services off the screen. */
 const ROLLOUTS_SHOWN = 4;
@@ -73,7 +75,7 @@ function headline(overview) {
 const isFaulty = ({ health }) => health === 'down' || health === 'degraded';
 
 /** @param {string} service */
-const serviceLink = (service) => h('a.name', { href: servicePath(service) }, service);
+const serviceLink = (service) => h('a.name', { href: ROOT + servicePath(service) }, service);
 
 /** @param {Overview} overview */
 function sections(overview) {
@@ -91,14 +93,14 @@ function sections(overview) {
 /** @param {Overview} overview */
 function noServices({ total, matching }) {
   if (matching > 0) return empty('No services on this page');
-  if (total > 0) return empty('No service has such a name', h('p', {}, 'The search looks for a part of the name.'));
+  if (total > 0) return empty('Nothing found', h('p', {}, 'Try a service, a release, an instance, an address or metadata.'));
   return empty('No services yet', h('p', {}, 'A service appears when its first instance registers. To try it:'),
     command('trimtab demo server catalog v41 web --instances 3'));
 }
 
 /**
  * @param {DescribeResponse} service
- * @returns {[string, string][]}
+ * @returns {[string, import('./dom.js').Child][]}
  */
 function figures({ totals, window_ms, callers }) {
   const { ready = 0, instances = 0, calls = 0, errors = 0 } = totals ?? {};
@@ -106,7 +108,7 @@ function figures({ totals, window_ms, callers }) {
     ['Ready', `${count(ready)}/${count(instances)}`],
     ['Callers', count(callers)],
     ['Calls', rate(calls, window_ms)],
-    ['Failed', percent(ratio(errors, calls))],
+    ['Failed', h('span', { class: errors > calls * FAILED_SHARE_MARKED && 'over' }, percent(ratio(errors, calls)))],
   ];
 }
 

@@ -14,6 +14,9 @@ const REOPEN_SILENT_MS = 7000;
 /** The proxy gives a new stream to another replica, which may have a leader. */
 const REOPEN_STALE_MS = 4000;
 const RETRY_MS = 1000;
+/** A browser has six connections to a host, for all windows together. Changes must find a free one. */
+const STREAMS_MAX = 3;
+const POLL_MS = 1000;
 
 /** @template {{possibly_stale: boolean}} T */
 export class Stream {
@@ -58,7 +61,6 @@ export class Stream {
 
   async #start() {
     this.#connection.abort();
-    // Browsers open only six connections to a host, for all tabs together.
     if (document.hidden) return;
     this.#connection = new AbortController();
     this.#startedAt = performance.now();
@@ -76,7 +78,7 @@ export class Stream {
   }
 
   /**
-   * Reads one response. Returns if another replica should be tried, and throws if the stream fails.
+   * Reads one response. Returns if a new one should be requested, and throws if the stream fails.
    * @param {AbortSignal} stopped
    */
   async #read(stopped) {
@@ -85,12 +87,17 @@ export class Stream {
     const watch = () => setTimeout(() => request.abort(), REOPEN_SILENT_MS);
     let watchdog = watch();
     try {
+      const mayStayOpen = await takeSlot(request.signal);
       const response = await send(`/events?${this.#query}`, { signal: AbortSignal.any([stopped, request.signal]) });
       for await (const { name, data } of events(response)) {
         if (stopped.aborted) return;
         clearTimeout(watchdog);
         watchdog = watch();
         this.#receive(name, data);
+        if (!mayStayOpen && (name === 'status' || name === 'problem')) {
+          request.abort();
+          return await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+        }
         const isStale = this.error ? this.error.code !== 'not_found' : this.value?.possibly_stale;
         if (isStale && performance.now() - openedAt > REOPEN_STALE_MS) return;
       }
@@ -117,6 +124,24 @@ export class Stream {
     }
     redraw();
   }
+}
+
+/**
+ * Returns whether this window may keep a stream open. Pages without HTTPS have no locks, except on loopback.
+ * @param {AbortSignal} released
+ */
+async function takeSlot(released) {
+  const held = new Promise((resolve) => released.addEventListener('abort', resolve));
+  for (let slot = 0; navigator.locks && slot < STREAMS_MAX; slot++) {
+    const lock = await new Promise((resolve) => {
+      navigator.locks.request(`trimtab-stream-${slot}`, { ifAvailable: true }, (granted) => {
+        resolve(granted);
+        return granted && held;
+      }).catch(() => resolve(null));
+    });
+    if (lock) return true;
+  }
+  return false;
 }
 
 /** @param {Response} response */

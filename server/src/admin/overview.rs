@@ -1,6 +1,7 @@
 //! Describes all services at one time, and selects pages of them.
 
 use std::collections::HashSet;
+use std::fmt::Write;
 
 use tokio::time::Instant;
 use tonic::Status;
@@ -8,6 +9,7 @@ use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::v1::{
     Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth,
 };
+use trimtab_registry::state::Registry;
 
 use crate::admin::Admin;
 use crate::convert;
@@ -26,12 +28,15 @@ pub(crate) struct Survey {
     pub(crate) alarms: Vec<Alarm>,
     possibly_stale: bool,
     rollouts: Vec<Rollout>,
+    /// For searches. The descriptions have no instances.
+    registry: Registry,
 }
 
 /// Selects a page of services.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub(crate) struct Selection {
-    /// A part of the name.
+    /// A part of the name of a service. From 2 characters on, also of a group, an instance, an
+    /// address or metadata.
     pub(crate) search: String,
     pub(crate) offset: usize,
     pub(crate) limit: usize,
@@ -60,6 +65,7 @@ impl Admin {
         let mut rollouts = self.recent_rollouts(ROLLOUTS_MAX).await;
         rollouts.retain(|rollout| current.contains(&rollout.id));
         Ok(Survey {
+            registry: self.context.handle.registry(),
             began,
             at_ms,
             services: all.services,
@@ -71,6 +77,34 @@ impl Admin {
 }
 
 impl Survey {
+    fn has_instance_with(&self, service: &DescribeResponse, search: &str) -> bool {
+        let name = service.service.parse().ok().filter(|_| search.len() >= 2);
+        let found = name.and_then(|name| self.registry.service(&name));
+        let mut text = String::new();
+        found
+            .into_iter()
+            .flat_map(|found| found.instances())
+            .any(|instance| {
+                text.clear();
+                // Writing to a string cannot fail.
+                let _ = write!(
+                    text,
+                    "{} {} {}",
+                    instance.id(),
+                    instance.group(),
+                    instance.address()
+                );
+                text.extend(
+                    instance
+                        .metadata()
+                        .iter()
+                        .flat_map(|(key, value)| [" ", key, "=", value]),
+                );
+                text.make_ascii_lowercase();
+                text.contains(search)
+            })
+    }
+
     pub(crate) fn page(&self, selection: &Selection) -> Overview {
         let is_shown =
             |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
@@ -82,11 +116,14 @@ impl Survey {
             )
         });
         let search = selection.search.to_ascii_lowercase();
-        let found = shown
-            .clone()
-            .filter(|service| service.service.contains(&search));
-        let (total, matching) = (shown.count(), found.clone().count());
-        let page = found.skip(selection.offset).take(selection.limit);
+        let found = Vec::from_iter(shown.clone().filter(|service| {
+            service.service.contains(&search) || self.has_instance_with(service, &search)
+        }));
+        let (total, matching) = (shown.count(), found.len());
+        let page = found
+            .into_iter()
+            .skip(selection.offset)
+            .take(selection.limit);
         Overview {
             services: page.cloned().collect(),
             more: matching.saturating_sub(selection.offset) > selection.limit,

@@ -12,7 +12,7 @@ use tower::Service;
 use crate::admission::connection::{Call, Connection};
 use crate::admission::methods::Method;
 
-type Check = fn(&Connection, &Method) -> Result<(), Status>;
+type Check = fn(&Connection, &Method, &http::Extensions) -> Result<(), Status>;
 
 #[derive(Clone)]
 pub(super) struct Filter<S> {
@@ -36,7 +36,7 @@ impl<S: Service<Call<B>, Error = Status>, B> Service<Call<B>> for Filter<S> {
     }
 
     fn call(&mut self, call: Call<B>) -> Self::Future {
-        match (self.check)(&call.connection, call.method) {
+        match (self.check)(&call.connection, call.method, call.request.extensions()) {
             Ok(()) => Either::Left(self.inner.call(call)),
             Err(status) => Either::Right(ready(Err(status))),
         }

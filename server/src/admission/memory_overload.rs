@@ -67,7 +67,11 @@ fn pressure_at(percent: usize, before: MemoryPressure) -> MemoryPressure {
 
 /// Refuses new watch and xDS streams under memory pressure. An open stream may add services: to
 /// refuse one would end the stream, and with it the old subscriptions.
-pub(super) fn refuse_new_callers(connection: &Connection, method: &Method) -> Result<(), Status> {
+pub(super) fn refuse_new_callers(
+    connection: &Connection,
+    method: &Method,
+    _: &http::Extensions,
+) -> Result<(), Status> {
     let Kind::Subscription(protocol) = method.kind else {
         return Ok(());
     };

@@ -87,7 +87,11 @@ where
             method = method.ok().map(Method::name),
             client = client.name_and_address(),
         );
-        request.extensions_mut().insert(Arc::clone(client));
+        let is_http_api = !is_grpc && !matches!(self.protocols, Protocols::Eureka);
+        let user = client.user(request.headers()).filter(|_| is_http_api);
+        request
+            .extensions_mut()
+            .insert(user.map_or_else(|| Arc::clone(client), Arc::new));
         let result = span.in_scope(|| match method {
             Ok(method) => Either::Left(self.inner.call(Call {
                 connection: Arc::clone(&self.connection),

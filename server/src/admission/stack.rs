@@ -17,6 +17,7 @@ use crate::admission::request_body::LimitBody;
 use crate::admission::respond::{Protocols, Respond};
 use crate::admission::response_body::ResponseBody;
 use crate::admission::throttle_identity::ThrottleIdentity;
+use crate::auth::client_connection::ClientConnection;
 
 /// The service for the requests of one connection.
 pub(crate) fn stack(
@@ -45,7 +46,7 @@ pub(crate) fn stack(
 }
 
 /// Checks that the role of a client allows its request.
-fn authorize(connection: &Connection, method: &Method) -> Result<(), Status> {
-    let client = &connection.client;
+fn authorize(_: &Connection, method: &Method, extensions: &http::Extensions) -> Result<(), Status> {
+    let client = ClientConnection::of(extensions)?;
     client.require(method.access, method.name(), method.action)
 }

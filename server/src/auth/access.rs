@@ -74,7 +74,7 @@ pub fn allows(subject: &Subject, access: Access, is_expired: bool) -> bool {
         Subject::Role(Role::Reader(_)) => reads,
         Subject::EurekaPlainText => matches!(access, Access::Read | Access::Register),
         Subject::Anonymous => matches!(access, Access::Identify | Access::Read),
-        Subject::Stranger | Subject::Unauthenticated => false,
+        Subject::Role(Role::Proxy(_)) | Subject::Stranger | Subject::Unauthenticated => false,
     }
 }
 

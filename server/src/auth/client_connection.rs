@@ -1,5 +1,7 @@
 //! The client of one connection: its address, its certificate and its role.
 
+mod proxy;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +17,7 @@ use trimtab_registry::source::SourceName;
 use trimtab_registry::text;
 use trimtab_tls::certificate::CertificateChain;
 use trimtab_tls::credentials::{self, Loaded};
-use trimtab_tls::{Certificate, Credentials, Identity, Role};
+use trimtab_tls::{Certificate, Credentials, Identity, Role, RoleMapping};
 
 use crate::audit::{Audit, ClientRequest};
 use crate::auth::access::{Access, Subject, allows, issue_command};
@@ -45,6 +47,10 @@ pub struct ClientConnection {
     /// `None`: as `certificate`.
     chain: Option<CertificateChain>,
     pub subject: Subject,
+    /// Set for a proxy. It finds the roles of its users.
+    user_roles: Option<Box<RoleMapping>>,
+    /// Whether this is a user behind a proxy, for one request.
+    pub(crate) is_user: bool,
     /// Its source, if that is one of `--deploying-sources`.
     pub(crate) deploying_source: Option<SourceName>,
     /// In seconds since 1970, as all times here.
@@ -74,6 +80,8 @@ impl ClientConnection {
             chain: None,
             subject: Subject::PlainText,
             deploying_source: None,
+            user_roles: None,
+            is_user: false,
             accepted_at: credentials::now(),
             ends_at: AtomicU64::new(u64::MAX),
             audit: Audit::default(),
@@ -113,6 +121,8 @@ impl ClientConnection {
         let is_own =
             |source: &&SourceName| subject == Subject::Role(Role::Source(source.as_str().into()));
         ClientConnection {
+            user_roles: matches!(subject, Subject::Role(Role::Proxy(_)))
+                .then(|| Box::new(tls.roles.clone())),
             deploying_source: tls.deploying_sources.iter().find(is_own).cloned(),
             certificate,
             chain,
@@ -268,6 +278,12 @@ impl ClientConnection {
             request,
             None,
             match (&self.subject, is_expired) {
+                (Subject::Role(Role::Proxy(_)), _) => format!(
+                    "{request} ({action}) is refused: {name} is a proxy. It may only send HTTP requests with one valid header trimtab-user"
+                ),
+                (_, true) if self.is_user => format!(
+                    "{request} ({action}) is refused for {name}: the certificate of the proxy has expired"
+                ),
                 (Subject::Role(role), true) if is_granted || allows(&self.subject, access, false) => format!(
                     "{request} ({action}) is refused: the certificate of {name} has expired. To make a new one: {}",
                     issue_command(role)
@@ -277,8 +293,9 @@ impl ClientConnection {
                     access.needed_role()
                 ),
                 (Subject::Role(role), _) => format!(
-                    "{request} ({action}) is refused: {name} has the role {role}, and this needs {}. Use another certificate: --tls DIR",
-                    access.needed_role()
+                    "{request} ({action}) is refused: {name} has the role {role}, and this needs {}. {}",
+                    access.needed_role(),
+                    self.advice()
                 ),
                 (Subject::Stranger, _) => format!(
                     "{request} ({action}) is refused: {name} has no role here. Start the replicas with a --role-mapping for it"
@@ -323,9 +340,10 @@ impl ClientConnection {
         match self.deployed_services() {
             Some(own) if !own.iter().any(|own| **own == *service.as_str()) => {
                 let message = format!(
-                    "{} may change {}, not {service}{why}. Use another certificate: --tls DIR",
+                    "{} may change {}, not {service}{why}. {}",
                     self.name(),
-                    own.join(", ")
+                    own.join(", "),
+                    self.advice()
                 );
                 Err(self.refusal("Change", Some(service.as_str()), message))
             }
@@ -395,6 +413,15 @@ impl ClientConnection {
                 Err(self.refusal("Peer", None, message))
             }
             _ => Ok(()),
+        }
+    }
+
+    /// How the client can get another role.
+    fn advice(&self) -> &'static str {
+        if self.is_user {
+            "Ask for a group with that role"
+        } else {
+            "Use another certificate: --tls DIR"
         }
     }
 

@@ -83,6 +83,17 @@ pub struct ServeArgs {
         value_delimiter = ','
     )]
     pub http_hosts: Option<Vec<String>>,
+    /// The name on each page of the console, such as production-eu
+    #[arg(long, env = "TRIMTAB_CLUSTER_NAME", value_name = "NAME")]
+    pub cluster_name: Option<String>,
+    /// A link in the console, such as 'Logs=https://logs.corp/?q={service}'. With {group}, {instance} or {host}, each instance has it. Repeat it for each link
+    #[arg(
+        long,
+        env = "TRIMTAB_CONSOLE_LINK",
+        value_name = "TITLE=URL",
+        value_delimiter = '\n'
+    )]
+    pub console_link: Option<Vec<String>>,
     /// The address at which other replicas and clients reach this replica [default: its entry in
     /// --peers, else --listen]
     #[arg(long, env = "TRIMTAB_ADVERTISE", value_name = "HOST:PORT")]
@@ -130,7 +141,8 @@ pub struct ServeArgs {
     #[arg(skip)]
     pub tls: Option<PathBuf>,
     /// Give a role to certificates that `trimtab cert` did not issue, for example
-    /// 'service/{name}=spiffe://corp/ns/shop/sa/{name}'. Repeat it for each mapping
+    /// 'service/{name}=spiffe://corp/ns/shop/sa/{name}'. Or to the users of a proxy:
+    /// 'deployer/cart=group:shop'. Repeat it for each mapping
     #[arg(
         long,
         env = "TRIMTAB_ROLE_MAPPING",
@@ -199,6 +211,8 @@ impl ServeArgs {
             eureka_bridge: self.eureka_bridge.or(file.eureka_bridge),
             eureka_import: self.eureka_import.or(file.eureka_import),
             http: self.http.or(file.http),
+            cluster_name: self.cluster_name.or(file.cluster_name),
+            console_link: self.console_link.or(file.console_link),
             http_hosts: self.http_hosts.or(file.http_hosts),
             advertise: self.advertise.or(file.advertise),
             peers: self.peers.or(file.peers),

@@ -42,7 +42,14 @@ spec:
       containers:
         - name: replica
           {{- include "trimtab.container" (list . $values) | nindent 10 }}
-          args: [serve]
+          args:
+            - serve
+            {{- with .Values.console.clusterName }}
+            - {{ print "--cluster-name=" . | quote }}
+            {{- end }}
+            {{- range .Values.console.links }}
+            - {{ print "--console-link=" . | quote }}
+            {{- end }}
           env:
             - name: TRIMTAB_ID
               valueFrom: { fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" } }
@@ -54,6 +61,9 @@ spec:
             - name: TRIMTAB_HTTP_HOSTS
               value: {{ .Release.Name }},{{ $service }},{{ $service }}.svc,{{ $service }}.svc.{{ .Values.clusterDomain }}
                 {{- range .Values.console.hosts }},{{ . }}{{ end }}
+            {{- with .Values.console.roleMapping }}
+            - { name: TRIMTAB_ROLE_MAPPING, value: {{ join "," . | quote }} }
+            {{- end }}
             - { name: TRIMTAB_DATA_DIR, value: /var/lib/trimtab/data }
             - { name: TRIMTAB_TLS, value: /etc/trimtab/tls }
             {{- if .Values.sync.argoRollouts }}

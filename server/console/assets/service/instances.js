@@ -12,6 +12,7 @@ import { groupName } from '../groups.js';
 import { ago, badge, empty, loadingState, pager, searchField, table } from '../parts.js';
 import { Polled } from '../polled.js';
 import { redraw } from '../redraw.js';
+import { links } from './links.js';
 
 const PAGE_SIZE = 25;
 const COLUMNS = ['Instance', 'Group', 'Status', 'Address', 'Zone', '>Capacity', '>Failed calls', '>Action'];
@@ -70,11 +71,15 @@ function sorted({ alarms }, instances) {
 /** @type {(status: DescribeResponse, instance: InstanceDetail) => {key: string, cells: Child[]}} */
 function row(status, instance) {
   const { id, group, errors } = instance;
+  const host = instance.address.replace(/:\d+$/, '');
   const hasCalls = status.groups.some(({ name, calls }) => name === group && calls > 0);
   return {
     key: id,
     cells: [
-      [id, h('p.detail', {}, pairs(instance.metadata).join(', '))],
+      [
+        h('div.titled', {}, id, links({ service: status.service, group, instance: id, host })),
+        h('p.detail', {}, pairs(instance.metadata).join(', ')),
+      ],
       groupName(status.service, group),
       [badge(TONES[instance.status] ?? 'plain', label(instance.status)), drainNote(status, id)],
       h('code', {}, instance.address),

@@ -5,7 +5,7 @@
 /** @import { DescribeResponse, HistoryResponse } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
 import { alarmList, healthBadge } from '../alarms.js';
-import { get, servicePath } from '../api.js';
+import { ROOT, get, servicePath } from '../api.js';
 import { h } from '../dom.js';
 import { count, percent, rate, ratio, sentence } from '../format.js';
 import { empty, facts, warnings } from '../parts.js';
@@ -16,6 +16,7 @@ import { chartsCard } from './charts.js';
 import { rolloutCard } from './evidence.js';
 import { historyTab } from './history.js';
 import { instancesTab } from './instances.js';
+import { links } from './links.js';
 import { policyTab } from './policy.js';
 import { statusesOf, statusesTab } from './statuses.js';
 import { trafficCard } from './traffic.js';
@@ -55,7 +56,7 @@ export function servicePage(service) {
     head(service, stream.value),
     stream.value && content(stream.value),
     stream.error?.code === 'not_found' && h('div.card', {}, empty('No such service',
-      h('p', {}, sentence(stream.error.message)), h('a.button', { href: '/' }, 'All services'))),
+      h('p', {}, sentence(stream.error.message)), h('a.button', { href: `${ROOT}/` }, 'All services'))),
   ];
   return { title: service, section: '/', stream, view };
 }
@@ -64,7 +65,7 @@ export function servicePage(service) {
 function head(service, status) {
   const totals = status?.totals;
   return h('div.page-head', {},
-    h('div.titled', {}, h('h1', {}, service), status && healthBadge(status)),
+    h('div.titled', {}, h('h1', {}, service), status && healthBadge(status), links({ service })),
     totals && facts('figures.large', [
       ['Calls', rate(totals.calls, status.window_ms)],
       ['Failed', percent(ratio(totals.errors, totals.calls))],

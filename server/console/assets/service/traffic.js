@@ -2,7 +2,7 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { DescribeResponse, GroupStatus, RouteChange } from 'trimtab-api' */
-import { rollBack, setShare } from '../actions.js';
+import { rollBack, setShare, startRollout } from '../actions.js';
 import { actionButton } from '../dialog.js';
 import { h } from '../dom.js';
 import {
@@ -147,5 +147,7 @@ function actions({ service, groups, rollout, route }, { name, state, intended_ba
   const hasOnlyRules = weight === 0 && route?.rules.some((rule) => rule.group === name);
   return h('div.actions', {},
     (isNewest || hasOnlyRules) && actionButton({ ...rollBack(service, name), label: 'Roll back' }, 'small caution'),
+    (state === 'dark' || state === 'rolled_back') &&
+      actionButton(startRollout(service, name, state === 'rolled_back'), 'small'),
     weight < WHOLE && state !== 'retiring' && actionButton(setShare(service, name, weight || FIRST_SHARE), 'small'));
 }

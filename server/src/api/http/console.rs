@@ -39,6 +39,7 @@ const ASSETS: &[(&str, &str)] = assets![
     "service/evidence.js",
     "service/history.js",
     "service/instances.js",
+    "service/links.js",
     "service/page.js",
     "service/plot.js",
     "service/policy.js",
@@ -53,9 +54,12 @@ const ASSETS: &[(&str, &str)] = assets![
     "styles/parts.css",
 ];
 
-/// All pages have the same document. Its script reads the path.
-pub(super) async fn page() -> Html<&'static str> {
-    Html(include_str!("../../../console/index.html"))
+/// All pages have the same document. Its script reads the path. Its links are relative, because a
+/// proxy may add a prefix.
+pub(super) async fn page(uri: Uri) -> Html<String> {
+    let depth = uri.path().matches('/').skip(1).count();
+    let assets = format!("\"{}assets/", "../".repeat(depth));
+    Html(include_str!("../../../console/index.html").replace("\"assets/", &assets))
 }
 
 pub(super) async fn asset(uri: Uri, request: HeaderMap) -> Result<Response, HttpError> {

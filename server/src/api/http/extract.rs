@@ -113,6 +113,8 @@ impl<S: Sync, T: DeserializeOwned> FromRequest<S> for Change<T> {
             .headers
             .get(FROM)
             .map(|from| String::from_utf8_lossy(from.as_bytes()));
+        // The address of a proxy says nothing about its user.
+        let from = from.or(client.is_user.then(Default::default));
         let default_actor = from.map_or(
             format!("HTTP client at {}", client.address.ip()),
             Into::into,

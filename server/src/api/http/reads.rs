@@ -25,6 +25,7 @@ use crate::admission::quota::Quota;
 use crate::api::http::extract::{Empty, Query, Service};
 use crate::auth::access::{Access, allows};
 use crate::auth::client_connection::ClientConnection;
+use crate::config::console::ConsoleSettings;
 use crate::replica::context::Context;
 use crate::{convert, long_work};
 
@@ -64,13 +65,15 @@ pub(super) struct AcksQuery {
 }
 
 pub(super) async fn session(
-    State(context): State<Context>,
+    State((context, settings)): State<(Context, ConsoleSettings)>,
     _: Query<Empty>,
     extensions: Extensions,
 ) -> Answer<Session> {
     let client = ClientConnection::of(&extensions)?;
     let services = client.deployed_services().unwrap_or_default();
     Ok(Json(Session {
+        cluster_name: settings.cluster_name,
+        links: settings.links,
         identity: client.proven()?.to_string(),
         may_change: allows(&client.subject, Access::Deploy, client.is_expired()),
         services: services.iter().map(ToString::to_string).collect(),

@@ -21,6 +21,7 @@ use crate::api::http::metrics::{self, Metrics};
 use crate::api::http::{
     changes, console, prometheus_targets, reads, rollouts, same_origin, server,
 };
+use crate::config::console::ConsoleSettings;
 use crate::replica::context::Context;
 
 /// Allows no inline script or style, no other host, and no HTML from strings.
@@ -36,7 +37,7 @@ struct ApiState {
 }
 
 /// The API and the console. Both the main port and the HTTP port serve them.
-pub(crate) fn api(context: Context, admin: Admin) -> Router {
+pub(crate) fn api(context: Context, admin: Admin, settings: ConsoleSettings) -> Router {
     let service = Router::new()
         .route("/", get(reads::service))
         .route("/acks", get(reads::acks))
@@ -73,7 +74,10 @@ pub(crate) fn api(context: Context, admin: Admin) -> Router {
         .route("/cluster", get(console::page))
         .route("/assets/{*file}", get(console::asset))
         .route("/openapi.json", get(openapi))
-        .route("/api/v1/session", get(reads::session))
+        .route(
+            "/api/v1/session",
+            get(reads::session).with_state((context.clone(), settings)),
+        )
         .route("/api/v1/cluster", get(reads::cluster))
         .route("/api/v1/events", get(events::get))
         .route("/api/v1/prometheus", get(prometheus_targets::get))

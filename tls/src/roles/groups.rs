@@ -1,0 +1,97 @@
+//! The role of a user, by the groups that a proxy passes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{MappingError, NAME, Role, RoleMapping};
+
+/// `ROLE=group:NAME`. The name `*` stands for each user.
+#[derive(Clone, Debug)]
+pub(super) struct GroupMapping {
+    group: String,
+    grant: Grant,
+}
+
+#[derive(Clone, Debug)]
+enum Grant {
+    Reader,
+    Deployer(Vec<Arc<str>>),
+    Operator,
+}
+
+impl GroupMapping {
+    /// `None`: the text maps no group.
+    pub(super) fn parse(text: &str) -> Option<Result<Self, MappingError>> {
+        let (role, group) = text.split_once("=group:")?;
+        let grant = match (role, Role::parse(role)) {
+            _ if group.is_empty() || text.contains(NAME) => None,
+            ("reader", _) => Some(Grant::Reader),
+            ("operator", _) => Some(Grant::Operator),
+            (_, Ok(Role::Deployer(services))) => Some(Grant::Deployer(services)),
+            _ => None,
+        };
+        let mapping = grant.map(|grant| Self {
+            group: group.to_owned(),
+            grant,
+        });
+        let rule = "write reader, deployer/SERVICE or operator, and then =group:NAME";
+        Some(mapping.ok_or_else(|| MappingError(format!("{text:?}: {rule}"))))
+    }
+}
+
+impl RoleMapping {
+    /// The role that has the rights of all groups of a user. `None`: no mapping names one of them.
+    pub fn role_of_user(&self, user: &str, groups: &[&str]) -> Option<Role> {
+        let (mut role, mut services) = (None, BTreeSet::new());
+        let applies = |mapping: &&GroupMapping| {
+            mapping.group == "*" || groups.contains(&mapping.group.as_str())
+        };
+        for mapping in self.groups.iter().filter(applies) {
+            match &mapping.grant {
+                Grant::Operator => return Some(Role::Operator(user.into())),
+                Grant::Deployer(more) => services.extend(more.iter().cloned()),
+                Grant::Reader => role = Some(Role::Reader(Some(user.into()))),
+            }
+        }
+        if services.is_empty() {
+            return role;
+        }
+        Some(Role::Deployer(services.into_iter().collect()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mapping(texts: &str) -> Result<RoleMapping, MappingError> {
+        let texts = Vec::from_iter(texts.split(' ').map(String::from));
+        RoleMapping::new(&"spiffe://trimtab/replica/1".into(), &texts)
+    }
+
+    #[test]
+    fn user_has_the_rights_of_all_groups() {
+        let texts = "reader=group:all deployer/a=group:x:y deployer/b=group:b operator=group:sre";
+        let mapping = mapping(texts).unwrap();
+        let role = |groups| Some(mapping.role_of_user("ann", groups)?.to_string());
+        assert_eq!(role(&["*", "", "SRE"]), None);
+        assert_eq!(role(&["all"]).unwrap(), "reader/ann");
+        assert_eq!(role(&["b", "all", "x:y"]).unwrap(), "deployer/a/b");
+        assert_eq!(role(&["b", "sre"]).unwrap(), "operator/ann");
+        assert_eq!(mapping.role(&"group:sre".into()), None);
+    }
+
+    #[test]
+    fn group_gets_no_other_role() {
+        for role in [
+            "replica",
+            "service/a",
+            "source/a",
+            "backup/a",
+            "proxy/a",
+            "deployer/{name}",
+        ] {
+            assert!(mapping(&format!("{role}=group:a")).is_err(), "{role}");
+        }
+    }
+}
