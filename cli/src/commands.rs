@@ -17,7 +17,7 @@ pub(crate) mod reroute;
 pub(crate) mod resolve;
 pub(crate) mod rollback;
 pub(crate) mod rollout;
-pub(crate) mod route;
+pub(crate) mod rules;
 #[cfg(unix)]
 pub(crate) mod run;
 pub(crate) mod serve;

@@ -6,6 +6,7 @@ mod change;
 mod commands;
 mod context;
 mod error;
+mod help;
 mod logging;
 mod one_cluster;
 mod output;
@@ -20,7 +21,7 @@ mod wait;
 use std::io;
 use std::process::{self, Termination};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use mimalloc::MiMalloc;
 use tokio::runtime::{Builder, Runtime};
 
@@ -30,7 +31,7 @@ use crate::commands::run as run_command;
 use crate::commands::wait as wait_command;
 use crate::commands::{
     auth, canary, cert, cluster, completions, console, demo, forget, history, instance, man,
-    policy, register, reroute, resolve, rollback, rollout, route, serve, services, shift, snapshot,
+    policy, register, reroute, resolve, rollback, rollout, rules, serve, services, shift, snapshot,
     source, status, switch, teardown, watch, xds,
 };
 use crate::context::Context;
@@ -99,8 +100,8 @@ enum Command {
     #[command(after_help = reroute::EXAMPLES)]
     Reroute(reroute::RerouteArgs),
     /// Show or change the rules that send calls to a group by header, cookie or path
-    #[command(after_help = route::EXAMPLES)]
-    Route(route::RouteArgs),
+    #[command(after_help = rules::EXAMPLES)]
+    Rules(rules::RulesArgs),
     /// Show or change how callers choose instances
     #[command(after_help = policy::EXAMPLES)]
     Policy(policy::PolicyArgs),
@@ -173,7 +174,8 @@ fn main() -> process::ExitCode {
     if run_command::parent_death_signal::is_asked_for() {
         return run_command::parent_death_signal::become_program();
     }
-    let cli = Cli::parse();
+    let matches = help::with_groups(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.color.apply();
     let output = Output::new(cli.global.output);
     let runtime = Builder::new_multi_thread().enable_all().build();
@@ -226,7 +228,7 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
         Command::Shift(args) => shift::run(args, &context()?).await,
         Command::Switch(args) => switch::run(args, &context()?).await,
         Command::Reroute(args) => reroute::run(args, &context()?).await,
-        Command::Route(args) => route::run(args, &context()?).await,
+        Command::Rules(args) => rules::run(args, &context()?).await,
         Command::Policy(args) => policy::run(args, &context()?).await,
         Command::Rollback(args) => rollback::run(args, &context()?).await,
         Command::Teardown(args) => teardown::run(args, &context()?).await,
@@ -250,7 +252,13 @@ async fn dispatch(cli: &Cli, output: Output) -> Result<process::ExitCode, CliErr
 mod tests {
     use super::*;
 
-    use clap::CommandFactory;
+    #[test]
+    fn help_lists_each_command_once() {
+        let help = help::with_groups(Cli::command()).render_help().to_string();
+        for verb in Cli::command().get_subcommands() {
+            assert_eq!(help.matches(&format!("\n  {verb} ")).count(), 1, "{verb}");
+        }
+    }
 
     #[test]
     fn the_command_line_is_consistent() {

@@ -163,7 +163,7 @@
 //! # Routing by request
 //!
 //! A rule of the route sends the calls with a header, a cookie or a path to one group:
-//! `trimtab route catalog --header x-tester=alice --to v42`. Callers need no code for that.
+//! `trimtab rules catalog --header x-tester=alice --to v42`. Callers need no code for that.
 //! [`propagation`] passes such headers on to the next services.
 //!
 //! # Other protocols

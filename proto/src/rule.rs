@@ -1,4 +1,4 @@
-//! The text of a rule, as the flags of `trimtab route` take it.
+//! The text of a rule, as the flags of `trimtab rules` take it.
 
 use std::fmt;
 

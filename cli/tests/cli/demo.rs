@@ -49,8 +49,8 @@ fn every_check_of_the_demo_passes() {
     let report: Value = serde_json::from_slice(&done.stdout).unwrap_or_else(|_| panic!("{story}"));
     assert_eq!(done.status.code(), Some(0), "{report:#}\n{story}");
     assert_eq!(report["passed"], true);
-    assert_eq!(report["totals"]["observed"]["lost"], 0);
-    assert_ne!(report["totals"]["observed"]["releases"]["v3"]["errors"], 0);
+    assert_eq!(report["totals"]["lost"], 0);
+    assert_ne!(report["totals"]["releases"]["v3"]["errors"], 0);
     assert_eq!(report["checks"].as_array().unwrap().len(), 8);
     nothing_is_left(directory.path());
 }

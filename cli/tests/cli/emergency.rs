@@ -210,9 +210,9 @@ fn release_stays_rolled_back_after_a_test_with_a_rule() {
     catalog.expect(0, "rollback catalog v2");
     let state = || catalog.status()["groups"][1]["state"].take();
     let rolled_back = state();
-    catalog.expect(0, "route catalog --header x-tester --to v2 --retry");
+    catalog.expect(0, "rules catalog --header x-tester --to v2 --retry");
     catalog.expect(REFUSED, "switch catalog v2");
-    catalog.expect(0, "route catalog --header x-tester --remove");
+    catalog.expect(0, "rules catalog --header x-tester --remove");
     assert_eq!(state(), rolled_back);
 }
 

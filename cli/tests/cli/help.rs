@@ -19,7 +19,7 @@ const VERBS: &[&str] = &[
     "shift",
     "switch",
     "reroute",
-    "route",
+    "rules",
     "policy",
     "rollback",
     "teardown",

@@ -60,7 +60,7 @@ mod process;
 mod read_commands;
 mod rollback;
 mod rollout;
-mod route;
+mod rules;
 mod security;
 mod serve;
 mod snapshot;

@@ -299,7 +299,7 @@ impl Admin {
             .check(&callers, &load)
             .map_err(|in_use| match in_use {
                 InUse::ForNow(reason) if view.route.rules.names(&teardown.group) => {
-                    let list = format!("`trimtab route {}` lists", teardown.service);
+                    let list = format!("`trimtab rules {}` lists", teardown.service);
                     let message = format!("{reason}. Rules still send calls to it: {list} them");
                     unless_forced(Reason::NotReady, message)
                 }

@@ -164,7 +164,7 @@ static HTTP: &[Method] = &[
     post("/api/v1/services/{service}/shift", Deploy, "trimtab shift"),
     post("/api/v1/services/{service}/switch", Deploy, "trimtab switch"),
     post("/api/v1/services/{service}/policy", Deploy, "trimtab policy"),
-    post("/api/v1/services/{service}/rules", Deploy, "trimtab route"),
+    post("/api/v1/services/{service}/rules", Deploy, "trimtab rules"),
     post("/api/v1/services/{service}/rollback", Deploy, "trimtab rollback"),
     post("/api/v1/services/{service}/teardown", Deploy, "trimtab teardown"),
     post("/api/v1/services/{service}/forget", Operate, "trimtab forget"),

@@ -42,10 +42,9 @@ pub(super) struct Calls {
     pub(super) reasons: Vec<String>,
 }
 
-/// The calls of one kind of clients.
-#[derive(Debug, Clone)]
+/// The calls of all callers.
+#[derive(Debug, Clone, Default)]
 pub(super) struct ClientCalls {
-    pub(super) name: &'static str,
     counted: Arc<Mutex<Counted>>,
 }
 
@@ -99,13 +98,6 @@ impl Calls {
 }
 
 impl ClientCalls {
-    pub(super) fn new(name: &'static str) -> Self {
-        Self {
-            name,
-            counted: Arc::default(),
-        }
-    }
-
     fn counted(&self) -> MutexGuard<'_, Counted> {
         self.counted.lock()
     }
@@ -161,7 +153,7 @@ mod tests {
 
     #[test]
     fn call_counts_only_after_all_earlier_calls() {
-        let calls = ClientCalls::new("observed");
+        let calls = ClientCalls::default();
         let mut in_order = InOrder::new(calls.clone());
         let mut end = |number: u64| {
             let call = serde_json::json!({ "number": number, "began": 1.0, "seconds": 0.1 });

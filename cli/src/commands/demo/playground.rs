@@ -31,8 +31,8 @@ pub(super) async fn stay(
     processes: &mut Processes,
     output: Output,
 ) -> Result<(), CliError> {
-    let calls = ClientCalls::new("");
-    let screen = Screen::open(Vec::new());
+    let calls = ClientCalls::default();
+    let screen = Screen::open(calls.clone());
     screen.headline("starting three replicas, three releases and callers");
     let console = processes.start_replicas().await?;
     for release in [OLD, NEW, BROKEN] {
@@ -51,7 +51,7 @@ pub(super) async fn stay(
     };
     output.line(&playground, Playground::guide)?;
     // Shows which release gets the calls, until Ctrl-C.
-    let _calls = Screen::open(vec![calls]);
+    let _calls = Screen::open(calls);
     std::future::pending().await
 }
 

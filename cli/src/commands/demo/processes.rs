@@ -73,14 +73,13 @@ pub(super) struct Processes {
     servers: Vec<(String, Process)>,
     callers: Vec<Caller>,
     reservations: Vec<TcpSocket>,
-    /// Whether the replicas serve xDS.
-    has_xds: bool,
+
     /// Signs the certificates of all processes. `None`: without TLS.
     authority: Option<Authority>,
 }
 
 /// Returns a command that runs this program with other arguments.
-pub(super) fn this_program<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
+fn this_program<S: AsRef<str>>(arguments: &[S]) -> Result<Command, CliError> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(arguments.iter().map(AsRef::as_ref));
     Ok(command)
@@ -159,8 +158,7 @@ impl Process {
 }
 
 impl Processes {
-    /// `has_xds` is whether the replicas also serve stock clients.
-    pub(super) fn new(has_xds: bool, has_tls: bool) -> Result<Self, CliError> {
+    pub(super) fn new(has_tls: bool) -> Result<Self, CliError> {
         let authority = has_tls.then(Authority::new).transpose();
         let no_ca = |error| CliError::new(ExitCode::Failed, format!("no CA: {error}"));
         Ok(Self {
@@ -170,7 +168,6 @@ impl Processes {
             servers: Vec::new(),
             callers: Vec::new(),
             reservations: Vec::new(),
-            has_xds,
         })
     }
 
@@ -234,7 +231,7 @@ impl Processes {
 
     /// Returns a free address on loopback. On Linux, the kernel assigns its port to no other socket
     /// until the demo ends. So a killed replica can listen there again.
-    pub(super) fn reserve_address(&mut self) -> Result<String, CliError> {
+    fn reserve_address(&mut self) -> Result<String, CliError> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
         socket.bind((Ipv4Addr::LOCALHOST, 0).into())?;
@@ -247,14 +244,13 @@ impl Processes {
     }
 
     async fn spawn_replicas(&mut self) -> Result<(), CliError> {
-        let addresses = (0..REPLICAS * 2).map(|_| self.reserve_address());
-        let mut addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        let xds = addresses.split_off(REPLICAS);
+        let addresses = (0..REPLICAS).map(|_| self.reserve_address());
+        let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
         let peers = addresses.iter().zip(1..);
         let peers: Vec<String> = peers
             .map(|(address, id)| format!("{id}={address}"))
             .collect();
-        for ((address, xds), id) in addresses.iter().zip(&xds).zip(1_u64..) {
+        for (address, id) in addresses.iter().zip(1_u64..) {
             let data = self.directory().join(format!("replica-{id}"));
             let mut arguments = vec![
                 "serve".to_owned(),
@@ -264,9 +260,7 @@ impl Processes {
                 format!("--peers={}", peers.join(",")),
                 format!("--data-dir={}", data.display()),
             ];
-            if self.has_xds {
-                arguments.push(format!("--xds={xds}"));
-            }
+
             arguments.extend(self.tls_flag(&Role::Replica(Some(id)))?);
             let name = format!("replica-{id}");
             let process = Process::start(&name, this_program(&arguments)?, self.directory())?;
@@ -367,7 +361,7 @@ impl Processes {
 
     /// Starts a program that prints its calls and ends when its stdin closes. Waits for the first
     /// call.
-    pub(super) async fn start_caller(
+    async fn start_caller(
         &mut self,
         name: &str,
         command: Command,

@@ -23,7 +23,7 @@ pub(super) async fn run(mut scenario: Scenario<'_>) -> Result<Report, CliError> 
         .screen
         .say(&format!("watch it in a browser: {console}"));
     scenario.processes.start_servers(OLD, INSTANCES).await?;
-    let calls = scenario.clients[0].clone();
+    let calls = scenario.calls.clone();
     scenario
         .processes
         .start_callers(scenario.rate, &calls)

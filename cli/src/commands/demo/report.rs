@@ -17,8 +17,7 @@ pub(super) struct Phase {
     pub(super) phase: String,
     /// The weight of each release in basis points.
     pub(super) weights: BTreeMap<String, u32>,
-    /// The calls by kind of client.
-    pub(super) calls: BTreeMap<&'static str, Calls>,
+    pub(super) calls: Calls,
 }
 
 #[derive(Debug, Serialize)]
@@ -43,8 +42,8 @@ pub(super) struct Check {
 pub(super) struct Report {
     passed: bool,
     phases: Vec<Phase>,
-    /// All calls by kind of client, including the calls between the phases.
-    totals: BTreeMap<&'static str, Calls>,
+    /// All calls, including the calls between the phases.
+    totals: Calls,
     changes: Vec<ChangeRecord>,
     checks: Vec<Check>,
 }
@@ -61,7 +60,7 @@ impl Check {
 
 impl Phase {
     fn releases(&self) -> BTreeSet<&String> {
-        let called = self.calls.values().flat_map(|calls| calls.releases.keys());
+        let called = self.calls.releases.keys();
         called.chain(self.weights.keys()).collect()
     }
 
@@ -70,19 +69,15 @@ impl Phase {
     }
 
     /// Whether the share of a release matches its weight, within the limits of chance.
-    fn follows(&self, calls: &Calls, release: &str) -> bool {
+    fn follows(&self, release: &str) -> bool {
+        let calls = &self.calls;
         let share = f64::from(self.weight(release)) / f64::from(WHOLE);
         let answered = calls.total() - calls.lost;
         answered > 0 && is_plausible(calls.to(release).calls, answered, share)
     }
 
     fn is_followed(&self) -> bool {
-        let follows = |calls| {
-            self.releases()
-                .iter()
-                .all(|release| self.follows(calls, release))
-        };
-        self.calls.values().all(follows)
+        self.releases().iter().all(|release| self.follows(release))
     }
 }
 
@@ -91,13 +86,13 @@ impl Report {
     /// confirm each change.
     pub(super) fn new(
         phases: Vec<Phase>,
-        totals: BTreeMap<&'static str, Calls>,
+        totals: Calls,
         changes: Vec<ChangeRecord>,
         checks: Vec<Check>,
         callers: u32,
     ) -> Self {
-        let all: u64 = totals.values().map(Calls::total).sum();
-        let failed: u64 = totals.values().map(unexpected_failures).sum();
+        let all = totals.total();
+        let failed = unexpected_failures(&totals);
         let followed = phases.iter().filter(|phase| phase.is_followed()).count();
         let is_confirmed = |change: &&ChangeRecord| change.confirmed == callers;
         let confirmed = changes.iter().filter(is_confirmed).count();
@@ -143,7 +138,7 @@ impl Report {
             let (what, detail) = (&check.check, &check.detail);
             format!("{style}{mark}{style:#}  {what}\n        {FAINT}{detail}{FAINT:#}\n")
         };
-        let lost = self.totals.values().flat_map(|calls| &calls.reasons);
+        let lost = self.totals.reasons.iter();
         let lost = lost.map(|reason| format!("{BAD}lost call:{BAD:#} {reason}\n"));
         let checks = self.checks.iter().map(check);
         format!(
@@ -155,39 +150,29 @@ impl Report {
     }
 
     fn phase_table(&self) -> String {
-        let clients = self
-            .totals
-            .keys()
-            .map(|name| format!(">{}", name.to_uppercase()));
-        let mut headings: Vec<String> = vec!["PHASE".into(), "RELEASE".into(), ">INTENDED".into()];
-        headings.extend(clients);
-        headings.extend([">CALLS".to_owned(), ">ERRORS".to_owned()]);
-        let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
-        let mut table = Table::new(&headings);
+        let mut table = Table::new(&[
+            "PHASE",
+            "RELEASE",
+            ">INTENDED",
+            ">OBSERVED",
+            ">CALLS",
+            ">ERRORS",
+        ]);
         for phase in &self.phases {
             let mut name = phase.phase.as_str();
             for release in phase.releases() {
                 let intended = Percent::from_basis_points(phase.weight(release)).to_string();
-                let mut row: Vec<Cell> = vec![name.into(), release.clone().into(), intended.into()];
-                row.extend(phase.calls.values().map(|calls| {
-                    let style = if phase.follows(calls, release) {
-                        PLAIN
-                    } else {
-                        BAD
-                    };
-                    let part = calls.to(release).calls as f64 / calls.total().max(1) as f64;
-                    Cell::styled(format!("{:.2}%", part * 100.0), style)
-                }));
-                let sum = |of: fn(&super::calls::Tally) -> u64| -> u64 {
-                    phase
-                        .calls
-                        .values()
-                        .map(|calls| of(&calls.to(release)))
-                        .sum()
-                };
-                row.push(format_count(sum(|tally| tally.calls)).into());
-                row.push(format_count(sum(|tally| tally.errors)).into());
-                table.row_of(row);
+                let style = if phase.follows(release) { PLAIN } else { BAD };
+                let tally = phase.calls.to(release);
+                let part = tally.calls as f64 / phase.calls.total().max(1) as f64;
+                table.row([
+                    name.into(),
+                    release.clone().into(),
+                    intended.into(),
+                    Cell::styled(format!("{:.2}%", part * 100.0), style),
+                    format_count(tally.calls).into(),
+                    format_count(tally.errors).into(),
+                ]);
                 name = "";
             }
         }
@@ -225,7 +210,7 @@ mod tests {
     /// A report about a canary of 10 %. Each entry has a release, the number of its calls, and how
     /// many of them failed.
     fn report(calls: &[(Option<&str>, u64, u64)]) -> Report {
-        let client = ClientCalls::new("observed");
+        let client = ClientCalls::default();
         for (release, count, errors) in calls {
             for number in 0..*count {
                 client.add(&EndedCall {
@@ -240,9 +225,9 @@ mod tests {
         let phase = Phase {
             phase: "canary".into(),
             weights: [("v1".to_owned(), 9_000), ("v2".to_owned(), 1_000)].into(),
-            calls: [(client.name, client.phase())].into(),
+            calls: client.phase(),
         };
-        let totals = [(client.name, client.all())].into();
+        let totals = client.all();
         Report::new(vec![phase], totals, vec![], vec![], 1)
     }
 

@@ -1,10 +1,10 @@
-//! The steps of the demos: change, confirm, measure.
+//! The steps of the demo: change, confirm, measure.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use trimtab_admin::AdminClient;
-use trimtab_admin::change::{ChangeOptions, RollbackTarget, ServiceShift, ShiftTarget, Undo};
+use trimtab_admin::change::{ChangeOptions, RollbackTarget, Undo};
 use trimtab_proto::v1::DescribeResponse;
 
 use super::calls::ClientCalls;
@@ -33,11 +33,10 @@ const PHASE_CALLS_MIN: u64 = 200;
 pub(super) struct Scenario<'a> {
     pub(super) processes: &'a mut Processes,
     pub(super) screen: &'a Screen,
-    /// The kinds of clients. The first kind uses this client library.
-    pub(super) clients: Vec<ClientCalls>,
+    pub(super) calls: ClientCalls,
     /// The time for which each route is measured.
     pub(super) phase: Duration,
-    /// The intended calls a second of each kind of client.
+    /// The intended calls a second.
     pub(super) rate: u32,
     pub(super) checks: Vec<Check>,
     phases: Vec<Phase>,
@@ -57,14 +56,14 @@ impl<'a> Scenario<'a> {
     pub(super) fn new(
         processes: &'a mut Processes,
         screen: &'a Screen,
-        clients: Vec<ClientCalls>,
+        calls: ClientCalls,
         phase: Duration,
         rate: u32,
     ) -> Self {
         Self {
             processes,
             screen,
-            clients,
+            calls,
             phase,
             rate,
             checks: Vec::new(),
@@ -97,29 +96,22 @@ impl<'a> Scenario<'a> {
     /// Counts the calls of one phase under the current route.
     pub(super) async fn measure(&mut self, phase: &str) -> Result<(), CliError> {
         let current = self.admin()?.route(SERVICE).await?;
-        self.clients.iter().for_each(ClientCalls::begin_phase);
+        self.calls.begin_phase();
         sleep(self.phase).await;
         self.wait_for_enough_calls().await?;
         self.phases.push(Phase {
             phase: phase.to_owned(),
             weights: current.route().weights_by_group(),
-            calls: self
-                .clients
-                .iter()
-                .map(|client| (client.name, client.phase()))
-                .collect(),
+            calls: self.calls.phase(),
         });
         Ok(())
     }
 
     /// Continues a phase in which the machine made less than half of the intended calls.
     async fn wait_for_enough_calls(&self) -> Result<(), CliError> {
-        let fewest = || {
-            let totals = self.clients.iter().map(|client| client.phase().total());
-            totals.min().unwrap_or_default()
-        };
+        let ended = || self.calls.phase().total();
         let half = (u64::from(self.rate) * self.phase.as_secs()).div_ceil(2);
-        if fewest() >= half {
+        if ended() >= half {
             return Ok(());
         }
         let too_slow = format!(
@@ -129,11 +121,11 @@ impl<'a> Scenario<'a> {
         self.screen
             .say(&format!("{too_slow}; this phase has fewer"));
         let deadline = Instant::now() + STEP_TIMEOUT;
-        while fewest() < half.min(PHASE_CALLS_MIN) {
+        while ended() < half.min(PHASE_CALLS_MIN) {
             if Instant::now() >= deadline {
                 let message = format!(
                     "only {} calls ended in {:.0?}, too few to check the shares: {too_slow}",
-                    fewest(),
+                    ended(),
                     self.phase + STEP_TIMEOUT
                 );
                 let lower = (self.rate / 10).max(4);
@@ -143,16 +135,6 @@ impl<'a> Scenario<'a> {
             sleep(LOOK_INTERVAL).await;
         }
         Ok(())
-    }
-
-    /// Changes the route. Measures it when every caller uses it.
-    pub(super) async fn shift(&mut self, what: &str, target: ShiftTarget) -> Result<(), CliError> {
-        self.screen.headline(what);
-        let sent = Instant::now();
-        let shift = [ServiceShift::new(SERVICE, target)];
-        let outcome = self.admin()?.shift(&shift, &options(what)).await?;
-        self.confirm(what, &outcome, sent).await?;
-        self.measure(what).await
     }
 
     /// Takes all calls from a release, and measures the new route.
@@ -223,11 +205,7 @@ impl<'a> Scenario<'a> {
     pub(super) async fn finish(self) -> Result<Report, CliError> {
         let callers = self.processes.callers();
         self.processes.finish_callers().await?;
-        let totals = self
-            .clients
-            .iter()
-            .map(|client| (client.name, client.all()))
-            .collect();
+        let totals = self.calls.all();
         let (phases, changes) = (self.phases, self.changes);
         Ok(Report::new(phases, totals, changes, self.checks, callers))
     }

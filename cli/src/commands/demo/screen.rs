@@ -35,9 +35,9 @@ pub(super) struct Screen {
 
 #[derive(Debug)]
 struct Shared {
-    clients: Vec<ClientCalls>,
-    /// The calls of all clients at the last drawings, oldest first.
-    recent: VecDeque<(Instant, Vec<Calls>)>,
+    calls: ClientCalls,
+    /// The calls at the last drawings, oldest first.
+    recent: VecDeque<(Instant, Calls)>,
     live: Live,
     started: Instant,
 }
@@ -47,9 +47,9 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
 }
 
 impl Screen {
-    pub(super) fn open(clients: Vec<ClientCalls>) -> Self {
+    pub(super) fn open(calls: ClientCalls) -> Self {
         let shared = Arc::new(Mutex::new(Shared {
-            clients,
+            calls,
             recent: VecDeque::new(),
             live: Live::default(),
             started: Instant::now(),
@@ -103,7 +103,7 @@ impl Shared {
     }
 
     fn draw(&mut self) {
-        let now = self.clients.iter().map(ClientCalls::all).collect();
+        let now = self.calls.all();
         self.recent.push_back((Instant::now(), now));
         if self.recent.len() > WINDOW + 1 {
             self.recent.pop_front();
@@ -113,10 +113,7 @@ impl Shared {
             return;
         };
         let seconds = to.duration_since(*from).as_secs_f64().max(0.001);
-        let mut lines = String::from("\n");
-        for ((client, before), after) in self.clients.iter().zip(before).zip(after) {
-            lines.push_str(&live_lines(client.name, before, after, seconds));
-        }
+        let lines = format!("\n{}", live_lines(before, after, seconds));
         self.erase();
         let _ = self.live.draw(&lines, anstream::stderr().lock());
     }
@@ -124,7 +121,7 @@ impl Shared {
 
 /// Formats one line for each release: its share of the calls as a bar, calls a second, mean
 /// latency, and failures.
-fn live_lines(client: &str, before: &Calls, after: &Calls, seconds: f64) -> String {
+fn live_lines(before: &Calls, after: &Calls, seconds: f64) -> String {
     let all = (after.total() - before.total()).max(1) as f64;
     let failed = |errors: u64| match errors {
         0 => String::new(),
@@ -138,7 +135,7 @@ fn live_lines(client: &str, before: &Calls, after: &Calls, seconds: f64) -> Stri
         let style = if errors == 0 { GOOD } else { BAD };
         let latency = (now.seconds - then.seconds) * 1_000.0 / calls.max(1) as f64;
         format!(
-            "{client:>8} {release:<4} {style}{bar:<BAR$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
+            "{release:<4} {style}{bar:<BAR$}{style:#} {:>6.2}%  {:>7}/s  {latency:>6.2} ms  {}\n",
             share * 100.0,
             format_count((calls as f64 / seconds) as u64),
             failed(errors),
@@ -147,7 +144,7 @@ fn live_lines(client: &str, before: &Calls, after: &Calls, seconds: f64) -> Stri
     let mut lines: String = after.releases.iter().map(line).collect();
     if after.lost > before.lost {
         let lost = failed(after.lost - before.lost);
-        lines.push_str(&format!("{client:>8} without an answer: {lost}\n"));
+        lines.push_str(&format!("without an answer: {lost}\n"));
     }
     lines
 }

@@ -50,7 +50,7 @@ fn deployer_changes_its_services_and_reaches_no_others() {
         "switch cart=v2 pay=v2",
         "rollback cart=v2 pay=v2",
         "policy pay --warm-up 7s",
-        "route pay --header x-tester=ann --to v2",
+        "rules pay --header x-tester=ann --to v2",
         "instance drain pay v2",
         "teardown pay v3 --force",
         "rollout start cart=v2 pay=v2",

@@ -11,7 +11,7 @@ use crate::calls::Calls;
 use crate::instances::SERVICE;
 
 /// The Python caller of `trimtab demo`.
-const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/commands/demo/caller.py");
+const PYTHON: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/callers/caller.py");
 const IMPATIENT: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/stock/callers/impatient.py"

@@ -98,10 +98,10 @@ fn try_releases(what: &str, ground: &Ground<'_>, releases: usize, tls: &Path) {
         let is_new = |call: &Call| call.is_to(&group);
         let is_second = |call: &Call| call.instance == Some(format!("{group}-2"));
         change(
-            &format!("route catalog --path-prefix /trimtab --to {group}"),
+            &format!("rules catalog --path-prefix /trimtab --to {group}"),
             &is_new,
         );
-        change("route catalog --clear", &is_old);
+        change("rules catalog --clear", &is_old);
         change(&format!("canary catalog {group} --share 1%"), &|_| true);
         change("switch catalog v0", &is_old);
         change(&format!("switch catalog {group}"), &is_new);

@@ -168,7 +168,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         &KINDS,
         |&kind| {
             stage.registry.print(&[
-                "route",
+                "rules",
                 service(kind),
                 "--to",
                 "v2",

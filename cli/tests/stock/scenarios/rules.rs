@@ -70,7 +70,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 fn route(stage: &Stage, flags: &[&str]) {
     stage
         .registry
-        .print(&[&["route", SERVICE, "--wait"], flags].concat());
+        .print(&[&["rules", SERVICE, "--wait"], flags].concat());
 }
 
 fn no_call_is_lost(stage: &Stage, probes: &[Probe], rules: &[Rule]) {

@@ -43,5 +43,5 @@ export function policyTab({ service, route, unsupported }) {
     ]),
     h('div.actions', {},
       h('span.muted', {}, 'To change them:'),
-      ['route', 'policy'].map((name) => command(commandLine([name, service, '--help'])))));
+      ['rules', 'policy'].map((name) => command(commandLine([name, service, '--help'])))));
 }

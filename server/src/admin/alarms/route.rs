@@ -119,7 +119,7 @@ pub(super) fn failing_rules(view: &ServiceView) -> Vec<Alarm> {
         Some(Alarm {
             group: group.to_string(),
             advice: format!("Start instances of {group}, or remove its rules"),
-            action: Some(Action::Command(format!("trimtab route {}", view.service))),
+            action: Some(Action::Command(format!("trimtab rules {}", view.service))),
             ..alarm(AlarmKind::GroupDown, message)
         })
     });

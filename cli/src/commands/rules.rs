@@ -1,4 +1,4 @@
-//! `trimtab route`: shows and changes the rules that route calls by their request.
+//! `trimtab rules`: shows and changes the rules that route calls by their request.
 
 use clap::{ArgGroup, Args};
 use trimtab_admin::change::{ServiceShift, ShiftTarget};
@@ -21,17 +21,17 @@ Anyone can send a header or a cookie: a rule is no access control.
 DNS and Eureka callers cannot obey rules.
 
 Examples:
-  trimtab route catalog
-  trimtab route catalog --header x-tester=alice --to v42 --wait
-  trimtab route catalog --header 'x-tester=qa-*' --to v42        a prefix
-  trimtab route catalog --cookie beta --to v42 --fallback        any value
-  trimtab route catalog --path-prefix /shop.Catalog/Search --to v42
-  trimtab route catalog --header x-tester=alice --remove";
+  trimtab rules catalog
+  trimtab rules catalog --header x-tester=alice --to v42 --wait
+  trimtab rules catalog --header 'x-tester=qa-*' --to v42        a prefix
+  trimtab rules catalog --cookie beta --to v42 --fallback        any value
+  trimtab rules catalog --path-prefix /shop.Catalog/Search --to v42
+  trimtab rules catalog --header x-tester=alice --remove";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("condition").requires("action"))]
 #[command(group = ArgGroup::new("action").requires("condition"))]
-pub(crate) struct RouteArgs {
+pub(crate) struct RulesArgs {
     /// The service
     service: String,
 
@@ -75,7 +75,7 @@ pub(crate) struct RouteArgs {
     change: ChangeArgs,
 }
 
-pub(crate) async fn run(args: &RouteArgs, context: &Context) -> Result<(), CliError> {
+pub(crate) async fn run(args: &RulesArgs, context: &Context) -> Result<(), CliError> {
     let condition = args.condition();
     if condition.is_none() && !args.clear {
         let route = context.admin.route(&args.service).await?;
@@ -116,7 +116,7 @@ fn shown(current: &GetRouteResponse) -> String {
     )
 }
 
-impl RouteArgs {
+impl RulesArgs {
     fn condition(&self) -> Option<Condition> {
         let header = self.header.as_deref().map(|text| {
             let mut header = NamedValue::from(text);

@@ -1,4 +1,4 @@
-//! `trimtab route`: sets, lists and removes rules, and other commands show them.
+//! `trimtab rules`: sets, lists and removes rules, and other commands show them.
 
 use serde_json::json;
 
@@ -16,28 +16,28 @@ fn rules_are_set_listed_and_removed() {
         done.stdout
     };
 
-    print("route catalog --header X-Tester=alice --to v1 --wait");
-    print("route catalog --cookie user=qa-* --to v2 --fallback");
-    print("route catalog --path-prefix /beta/ --to v2 --first");
-    print("route catalog --header x-tester=alice --to v2");
-    print("route catalog --clear --dry-run");
+    print("rules catalog --header X-Tester=alice --to v1 --wait");
+    print("rules catalog --cookie user=qa-* --to v2 --fallback");
+    print("rules catalog --path-prefix /beta/ --to v2 --first");
+    print("rules catalog --header x-tester=alice --to v2");
+    print("rules catalog --clear --dry-run");
     let rules = "\
 rule 1: path-prefix /beta/ to v2
 rule 2: header x-tester=alice to v2
 rule 3: cookie user=qa-* to v2 with fallback
 ";
-    for command in ["route catalog", "status catalog", "resolve catalog"] {
+    for command in ["rules catalog", "status catalog", "resolve catalog"] {
         let shown = print(command);
         assert!(shown.contains(rules), "{shown}");
     }
     let header = json!({"header": {"name": "x-tester", "value": {"exact": "alice"}}});
     assert_eq!(
-        registry.json(&["route", "catalog"])["rules"][1],
+        registry.json(&["rules", "catalog"])["rules"][1],
         json!({"condition": header, "group": "v2", "fallback": false})
     );
 
     assert_eq!(
-        print("route catalog --path-prefix /beta/ --remove"),
+        print("rules catalog --path-prefix /beta/ --remove"),
         "\
 SERVICE  RULE                                  BEFORE  AFTER
 catalog  header x-tester=alice to v2                2      1
@@ -48,11 +48,11 @@ catalog  path-prefix /beta/ to v2                   1      -
     let history = print("history catalog --limit 1");
     let removal = "rules: rule path-prefix /beta/ to v2 -> no such rule";
     assert!(history.contains(removal), "{history}");
-    let again = run("route catalog --path-prefix /beta/ --remove");
+    let again = run("rules catalog --path-prefix /beta/ --remove");
     assert!(again.stderr.contains("has no rule for"), "{}", again.stderr);
 
     print("rollback catalog v2");
-    assert!(print("route catalog").contains("no rules"));
+    assert!(print("rules catalog").contains("no rules"));
     for (flags, code, said) in [
         ("--header x-beta --to v2", 5, "--retry"),
         ("--header host=a --to v1", 3, "--header must be a header"),
@@ -62,11 +62,11 @@ catalog  path-prefix /beta/ to v2                   1      -
         ("--header a --cookie b --to v1", 2, "cannot be used with"),
         ("--header a --remove --fallback", 2, "cannot be used with"),
     ] {
-        let refused = run(&format!("route catalog {flags}"));
+        let refused = run(&format!("rules catalog {flags}"));
         assert_eq!(refused.code, Some(code), "{flags}: {}", refused.stderr);
         assert!(refused.stderr.contains(said), "{flags}: {}", refused.stderr);
     }
-    let retried = run("route catalog --header x-beta --to v2 --retry");
+    let retried = run("rules catalog --header x-beta --to v2 --retry");
     assert_eq!(retried.code, Some(0), "{}", retried.stderr);
     assert!(
         retried.stderr.contains("fallback calls"),
