@@ -88,6 +88,7 @@ gateway:
   # Each of these gets a gateway. They must be in sync.namespaces.
   namespaces: []
   # The hosts of an ingress, such as { host: shop.example.com, namespace: shop, service: cart }.
+  # The ingress must overwrite the Host header with it. Otherwise visitors can reach each service of the namespace.
   hosts: []
   replicas: 2
   image: envoyproxy/envoy:distroless-v1.40.0
@@ -95,7 +96,7 @@ gateway:
   concurrency: 2
   # How long a Pod serves after it was told to stop. At least 30. Calls and streams that last longer are cut.
   drainSeconds: 30
-  # More flags of `trimtab xds bootstrap`, such as --response-timeout=30s.
+  # More flags of `trimtab xds bootstrap`, such as --response-timeout=30s. A gateway has no sticky flags.
   bootstrapArgs: []
   resources:
     requests: { cpu: 100m, memory: 128Mi }

@@ -2,7 +2,12 @@
 {{- $values := .Values.gateway }}
 {{- $name := print .Release.Name "-gateway" }}
 {{- $labels := include "trimtab.labels" $component }}
+{{- $seen := dict }}
 {{- range $values.hosts }}
+{{- if hasKey $seen (print .namespace "/" .host) }}
+{{- fail (printf "gateway.hosts has %s twice. Give each service a host of its own" .host) }}
+{{- end }}
+{{- $_ := set $seen (print .namespace "/" .host) true }}
 {{- if not (has .namespace $values.namespaces) }}
 {{- fail (printf "gateway.hosts has %s in namespace %s. Add that to gateway.namespaces" .host .namespace) }}
 {{- end }}
@@ -19,7 +24,7 @@ metadata:
   namespace: {{ quote $namespace }}
   labels: {{- $labels | nindent 4 }}
   # Services of the team point here. A rollback of the chart must not end their calls.
-  annotations: { helm.sh/resource-policy: keep }
+  annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
 spec:
   replicas: {{ $values.replicas }}
   # An old Pod stops only when a new one has routes.

@@ -31,14 +31,21 @@ def guide(run):
     follow_guide("Register Pods")
     cart.shop("rollout status deployment/cart")
     until("the Service works", lambda: not execute(["curl", "cart.shop.svc.cluster.local"], may_fail=True).returncode)
+    # The server of the example drops its connections at SIGTERM. So a pool that is still connected to it would fail.
+    moved = Traffic({"during the move": CALLERS["short name"]}, RATE)
+    moved.start({})
+    calls = moved.from_now()
+    follow_guide("Point the Service at the gateway")
+    figures = calls.require_no_failure()
+    moved.stop()
     run.cart_traffic = Traffic(CALLERS, RATE)
     run.cart_traffic.start({})
-    follow_guide("Point the Service at the gateway", "Let Argo run the Pods")
+    follow_guide("Let Argo run the Pods")
     follow_guide("Ship by a commit", "See a bad image go back")
     cart.await_end(run, "Degraded", "two")
     for text in ["Step 1 of 2", "Step 2 of 2", "Shipped:"]:
         cart.await_event(text)
-    return "; ".join(event for event in cart.events() if event.startswith(("Shipped", "RolledBack")))
+    return f"{figures}; " + "; ".join(event for event in cart.events() if event.startswith(("Shipped", "RolledBack")))
 
 
 def hosts_and_update(run):

@@ -27,14 +27,19 @@ class Traffic:
         self.callers, self.rate = callers, rate
         # The ended calls of each caller, in the order in which they began. A call that hangs holds back the later ones.
         self.calls = {name: [] for name in callers}
-        self.began = None
+        self.began, self.processes = None, []
 
     def start(self, variables):
         self.began = time.time()
         for name, command in self.callers.items():
             process = start(name, command, env=os.environ | variables)
+            self.processes.append(process)
             threading.Thread(target=self.read, args=[process, self.calls[name]], daemon=True).start()
         until("the first calls", lambda: all(self.calls.values()))
+
+    def stop(self):
+        for process in self.processes:
+            process.kill()
 
     @staticmethod
     def read(process, calls):
