@@ -52,7 +52,15 @@ pub(crate) fn format_age(at: Option<SystemTime>) -> String {
 pub(crate) fn author(uses_tls: bool, identity: &str, actor: &str, reason: &str) -> String {
     let by = match (short_identity(identity), actor) {
         ("", "") => String::new(),
-        ("", actor) if uses_tls => format!(" by a client without TLS (says: {actor})"),
+        // A rollout is a part of the registry, and has no certificate.
+        ("", actor)
+            if uses_tls
+                && actor
+                    .strip_prefix("rollout ")
+                    .is_none_or(|id| id.parse::<u64>().is_err()) =>
+        {
+            format!(" by a client without TLS (says: {actor})")
+        }
         ("", actor) => format!(" by {actor}"),
         (identity, actor) => {
             let name = identity.rsplit('/').next().unwrap_or_default();
@@ -126,6 +134,7 @@ mod tests {
             plain(true),
             " by a client without TLS (says: operator/ann): why"
         );
+        assert_eq!(author(true, "", "rollout 7", ""), " by rollout 7");
         let author = |identity, actor, reason| author(true, identity, actor, reason);
         assert_eq!(author(ann, "ann@laptop", "why"), " by operator/ann: why");
         assert_eq!(author(ann, "bob", ""), " by operator/ann (says: bob)");

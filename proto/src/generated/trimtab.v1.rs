@@ -7553,7 +7553,7 @@ pub struct TimelineEntry {
     pub subject: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Session {
     #[prost(string, tag = "1")]
     #[serde(serialize_with = "crate::json::null_if_empty")]
@@ -7569,6 +7569,13 @@ pub struct Session {
     pub at: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(string, repeated, tag = "6")]
     pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, tag = "7")]
+    pub cluster_name: ::prost::alloc::string::String,
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub links: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]

@@ -23,7 +23,7 @@ impl ClientConnection {
                 && name.bytes().all(|byte| byte.is_ascii_graphic())
         })?;
         let groups = only(headers, GROUPS_HEADER).unwrap_or_default();
-        let role = roles.role_of_user(name, &Vec::from_iter(groups.split(',').map(str::trim)));
+        let role = roles.role_of_user(name, &Vec::from_iter(groups.split(',')));
         let identity = format!("user/{name} via {}", proxy.identity);
         Some(ClientConnection {
             certificate: Some(Certificate {
