@@ -117,4 +117,4 @@ def killed_syncs(run):
 
 
 def starts(name):
-    return sum(change["subject"] == f"{name} starting" for change in trimtab_json("history cart")["changes"])
+    return sum(change.get("subject") == f"{name} starting" for change in trimtab_json("history cart"))
