@@ -50,12 +50,16 @@ before(async () => {
   const paths = ['client_body', 'proxy', 'fastcgi', 'uwsgi', 'scgi'].map((kind) => `${kind}_temp_path temp;`).join('');
   writeFileSync(join(directory, 'oauth2-proxy.cfg'), local('oauth2-proxy.cfg'));
   writeFileSync(join(directory, 'nginx.conf'),
-    `daemon off; master_process off; pid pid; events {} http { access_log off; ${paths} ${local('trimtab.conf')} }`);
+    `daemon off; master_process off; user root; pid pid; events {}
+    http { access_log off; ${paths} ${local('trimtab.conf')} }`);
   const start = (program, ...args) => registry.spawn(join(ROOT, 'target/web/login', program), args);
-  start('bin/oauth2-proxy', '--config=oauth2-proxy.cfg', `--client-secret=${SECRET}`, `--cookie-secret=${SECRET}`);
-  start('sbin/nginx', '-p', directory, '-c', 'nginx.conf', '-e', 'stderr');
+  const proxies = [
+    start('bin/oauth2-proxy', '--config=oauth2-proxy.cfg', `--client-secret=${SECRET}`, `--cookie-secret=${SECRET}`),
+    start('sbin/nginx', '-p', directory, '-c', 'nginx.conf', '-e', 'stderr'),
+  ];
   url = `https://${front}/trimtab/`;
-  await until('both proxies', async () => (await request(url, { rejectUnauthorized: false })).status === 302);
+  await until('both proxies', async () => (await request(url, { rejectUnauthorized: false })).status === 302)
+    .catch(() => assert.fail(proxies.map(({ stderr }) => stderr).join('')));
   for (const service of ['cart', 'pay']) {
     for (const group of ['v1', 'v2']) await registry.servers(service, group, 1);
     await registry.cli('switch', service, 'v2');
