@@ -86,7 +86,8 @@ pub struct ServeArgs {
     /// The name on each page of the console, such as production-eu
     #[arg(long, env = "TRIMTAB_CLUSTER_NAME", value_name = "NAME")]
     pub cluster_name: Option<String>,
-    /// A link in the console, such as 'Logs=https://logs.corp/?q={service}'. With {group}, {instance} or {host}, each instance has it. Repeat it for each link
+    /// A link in the console, such as `Logs=https://logs.corp/?q={service}`. With {group},
+    /// {instance} or {host}, each instance has it. Repeat it for each link
     #[arg(
         long,
         env = "TRIMTAB_CONSOLE_LINK",
