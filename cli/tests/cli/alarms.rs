@@ -101,7 +101,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
     let _servers = [("v41", "a"), ("v42", "b")]
         .map(|(group, id)| start(&registry, &["demo", "server", "catalog", group, id]));
     let caller = [
-        "demo", "caller", "catalog", "--name", "web", "--rate", "600",
+        "demo", "caller", "catalog", "--name", "web", "--rate", "100",
     ];
     let _caller = start(&registry, &caller);
     registry.until(&["status", "catalog"], |status| {

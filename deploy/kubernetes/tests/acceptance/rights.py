@@ -71,7 +71,8 @@ class Stream:
         return None
 
     def activate(self):
-        until("the stream is active", lambda: (self.ask({"heartbeat": {}}) or {}).get("state", {}).get("active"), 30)
+        heartbeat = {"heartbeat": {"namespaces": {"team": ""}}}
+        until("the stream is active", lambda: (self.ask(heartbeat) or {}).get("state", {}).get("active"), 30)
 
     def set_instances(self, addresses):
         """Returns the ids that were refused."""

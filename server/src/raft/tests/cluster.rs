@@ -281,7 +281,11 @@ impl Cluster {
 
     /// Ends a replica without a shutdown, as a killed process does.
     pub(super) fn kill(&mut self, id: u64) {
-        drop(self.running.remove(&id).expect("it runs"));
+        let runtime = self.running.remove(&id).expect("it runs").runtime.take();
+        // Until its workers have stopped, the replica still answers. An async thread cannot wait
+        // for them.
+        let stopping = std::thread::spawn(|| runtime.expect("it runs").shutdown_timeout(PATIENCE));
+        stopping.join().expect("stops");
     }
 
     async fn stop(&mut self, id: u64) {
