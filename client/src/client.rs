@@ -38,6 +38,7 @@ pub struct Client {
 #[must_use = "call build() to get the client"]
 pub struct ClientBuilder {
     name: Option<String>,
+    part_of: Option<String>,
     zone: String,
     caller_id: Option<String>,
     cache_dir: Option<PathBuf>,
@@ -148,6 +149,16 @@ impl ClientBuilder {
         self
     }
 
+    /// The service and the group of this process. The console then shows which services call each
+    /// other. Names that are not valid are not shown.
+    ///
+    /// Default: the environment variables `TRIMTAB_SERVICE` and `TRIMTAB_GROUP`, which `trimtab
+    /// run` sets. Without them, the service of the certificate.
+    pub fn part_of(mut self, service: &str, group: &str) -> Self {
+        self.part_of = Some(format!("{service}/{group}"));
+        self
+    }
+
     /// The zone that this process runs in. A route can prefer instances of the caller's zone.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
         self.zone = zone.into();
@@ -206,6 +217,7 @@ impl ClientBuilder {
             id: self.caller_id.unwrap_or_else(random_id).into(),
             secret: rand::random(),
             name: self.name.unwrap_or_else(process_name),
+            part_of: self.part_of.or_else(release_from_env).unwrap_or_default(),
             zone: self.zone.into(),
             connections_max: *CONNECTIONS_MAX,
             instance_metrics: self.instance_metrics,
@@ -231,6 +243,14 @@ impl ClientBuilder {
             )),
         })
     }
+}
+
+fn release_from_env() -> Option<String> {
+    let service = std::env::var("TRIMTAB_SERVICE").ok()?;
+    Some(match std::env::var("TRIMTAB_GROUP") {
+        Ok(group) => format!("{service}/{group}"),
+        Err(_) => service,
+    })
 }
 
 /// The name of the program and its process id.

@@ -260,7 +260,23 @@ impl Registration {
             Readiness::Starting => wire::InstanceStatus::Starting,
             Readiness::Ready => wire::InstanceStatus::Ready,
         };
-        self.instance.set_desired_status(status);
+        self.set_status(status, "").await
+    }
+
+    /// Sets [`Readiness::Starting`] with a reason, such as "no connection to the database".
+    /// `trimtab status` and the console show its first 512 bytes.
+    ///
+    /// Each call is a write to the registry, so call it only when the reason changes.
+    ///
+    /// # Errors
+    /// As for [`set_readiness`](Self::set_readiness).
+    pub async fn set_not_ready(&self, reason: &str) -> Result<(), Error> {
+        self.set_status(wire::InstanceStatus::Starting, reason)
+            .await
+    }
+
+    async fn set_status(&self, status: wire::InstanceStatus, reason: &str) -> Result<(), Error> {
+        self.instance.set_desired_status(status, reason);
         // `None`: the lease was lost. The next registration has the new status.
         self.instance.set_status(status, DEFAULT_DEADLINE).await?;
         Ok(())

@@ -153,6 +153,7 @@ impl Running {
                 workload: workload(pod).unwrap_or_else(|| format!("pod/{}", reference.name)),
                 tls: settings.serves_tls,
                 last_exit: last_exit(pod),
+                reason: health::reason(pod, problem(pod)),
                 keep_attributes: settings.port == 0,
             },
         })

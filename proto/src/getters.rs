@@ -37,6 +37,7 @@ parsed! {
     Alarm { since }
     ClusterChange { at }
     DrainedInstance { at, until }
+    InstanceDetail { not_ready_since }
     ReplicaStatus { snapshot_time }
     Rollout { started_at, changed_at, step_started_at }
     ProgramExit { at }

@@ -20,7 +20,7 @@ use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
 use trimtab_registry::revision::Position;
 use trimtab_registry::route::{WHOLE, Weights};
 use trimtab_registry::state::Registry;
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 use trimtab_registry::view::ServiceView;
 use trimtab_server::views::encode::encode_view;
 use trimtab_server::views::fallback::Coverage;
@@ -111,6 +111,7 @@ impl World {
                 status,
                 sequence: 0,
                 at_ms: 0,
+                reason: Reason::default(),
             })
         };
         match status {

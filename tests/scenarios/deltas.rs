@@ -10,14 +10,15 @@ use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1::watch_request::Kind as Ask;
 use trimtab_proto::v1::watch_response::Kind as Answer;
 use trimtab_proto::v1::{Hello, Subscribe, WatchRequest, WatchResponse};
-use trimtab_registry::command::{Change, Command, Deregister, Register, SetStatus};
-use trimtab_registry::command::{ServiceShift, Shift, Target};
+use trimtab_registry::command::{
+    Change, Command, Deregister, Register, ServiceShift, SetStatus, Shift, Target,
+};
 use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, LeaseKey, Metadata, Ttl};
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::revision::{Position, Revision};
 use trimtab_registry::route::Weights;
 use trimtab_registry::state::Registry;
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 use trimtab_server::api::grpc::watch_protocol::{ReplicaInfo, WatchStream};
 use trimtab_server::auth::client_connection::ClientConnection;
 use trimtab_server::views::encode::encode_view;
@@ -169,6 +170,7 @@ impl Stage {
                 },
                 sequence: 0,
                 at_ms: 0,
+                reason: Reason::default(),
             }),
             Happening::Leave { id } => Command::Deregister(Deregister {
                 lease: self.lease(id),

@@ -12,7 +12,7 @@ use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 use trimtab_server::raft::entry::encode_command;
 
 use self::machines::Company;
@@ -210,6 +210,7 @@ impl Instance {
                         status,
                         sequence: 0,
                         at_ms: now,
+                        reason: Reason::default(),
                     }),
                     out,
                 );

@@ -74,6 +74,7 @@ impl Caller {
             zone: zone.into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            part_of: String::new(),
         };
         info.validate()?;
         let (info, origin) = (Arc::new(info), Instant::now());

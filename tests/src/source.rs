@@ -40,6 +40,7 @@ pub fn pod(group: &str, id: &str) -> SourceInstance {
         tls: false,
         last_exit: None,
         keep_attributes: false,
+        reason: String::new(),
     }
 }
 

@@ -6,7 +6,7 @@ use std::hint::black_box;
 use trimtab_registry::command::{Command, Deregister, SetStatus};
 use trimtab_registry::instance::{DeclaredStatus, LeaseKey};
 use trimtab_registry::name::ServiceName;
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 
 use crate::Failure;
 use crate::counted::Counter;
@@ -52,6 +52,7 @@ fn commands(
             status,
             sequence: 0,
             at_ms: 0,
+            reason: Reason::default(),
         })
     };
     let starting = keys.iter().map(|key| status(key, DeclaredStatus::Starting));

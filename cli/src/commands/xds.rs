@@ -64,6 +64,9 @@ struct BootstrapArgs {
     /// The name of this client in `trimtab status` [default: this machine's name]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
+    /// Its own service and release, for the console [default: the service of its certificate]
+    #[arg(long, value_name = "SERVICE[/GROUP]", value_parser = part_of)]
+    part_of: Option<String>,
     /// The zone it runs in
     #[arg(long, value_name = "ZONE", default_value = "")]
     zone: String,
@@ -85,6 +88,17 @@ enum Reader {
 struct Node<'a> {
     id: String,
     zone: &'a str,
+}
+
+/// The registry would ignore a value that is not valid.
+fn part_of(text: &str) -> Result<String, &'static str> {
+    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    let is_name = |name: &str| (1..=63).contains(&name.len()) && name.bytes().all(is_plain);
+    if text.splitn(2, '/').all(is_name) {
+        Ok(text.to_owned())
+    } else {
+        Err("each name must be 1 to 63 of [a-z0-9._-]")
+    }
 }
 
 pub(crate) async fn run(
@@ -110,7 +124,7 @@ pub(crate) async fn run(
             .unwrap_or_else(|| "unnamed".to_owned()),
         zone: &args.zone,
     };
-    let bootstrap = match args.reader {
+    let mut bootstrap = match args.reader {
         Reader::Grpc if tls.is_some() && servers.0.len() > 1 => {
             let cause = "with TLS, gRPC clients accept only one name for all replicas";
             let hint = "name it, for example --servers trimtab:7080. In DNS it needs the addresses of all replicas, and \
@@ -131,6 +145,9 @@ pub(crate) async fn run(
             envoy::bootstrap(&node, &servers, tls.as_ref(), &args.services, &args.envoy)?
         }
     };
+    if let Some(part_of) = &args.part_of {
+        bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.as_str().into();
+    }
     for service in args.services.iter().filter(|_| args.reader == Reader::Grpc) {
         context.output.note(&format!("call it as xds:///{service}"));
     }

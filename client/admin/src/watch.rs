@@ -100,6 +100,7 @@ impl ServiceWatch {
                 zone: String::new(),
                 observer: true,
                 secret: 0,
+                part_of: String::new(),
             },
             known: Known::default(),
             cluster_id: 0,

@@ -19,6 +19,8 @@ pub struct CallerInfo {
     pub secret: u64,
     /// A name for people, at most 128 bytes.
     pub name: String,
+    /// The caller's own release: `SERVICE`, `SERVICE/GROUP`, or empty.
+    pub part_of: String,
     /// The zone of the caller. Empty if it is not known.
     pub zone: Arc<str>,
     /// The maximum number of instances of a service to connect to, even if its policy allows more.

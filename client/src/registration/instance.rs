@@ -31,12 +31,17 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// the registry's log.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
+/// The registry stores no more of a reason.
+const REASON_LENGTH_MAX: usize = 512;
+
 /// An instance with its lease and its desired status.
 pub(crate) struct RegisteredInstance {
     pub(crate) client: Arc<ClientInner>,
     pub(crate) lease: Arc<Lease>,
     /// Contains the desired status.
     request: Mutex<wire::RegisterRequest>,
+    /// Why the desired status is not READY. May be empty.
+    reason: Mutex<String>,
     /// Locked during a registration.
     registering: AsyncMutex<()>,
     /// The sequence number of the last status change.
@@ -53,13 +58,15 @@ impl RegisteredInstance {
             client,
             lease,
             request: Mutex::new(request),
+            reason: Mutex::default(),
             registering: AsyncMutex::new(()),
             status_sequence: AtomicU32::new(0),
         }
     }
 
     /// Sets the status for later registrations.
-    pub(crate) fn set_desired_status(&self, status: InstanceStatus) {
+    pub(crate) fn set_desired_status(&self, status: InstanceStatus, reason: &str) {
+        *self.reason.lock() = reason.chars().take(REASON_LENGTH_MAX).collect();
         if let Some(instance) = &mut self.request().instance {
             instance.status = status.into();
         }
@@ -68,7 +75,7 @@ impl RegisteredInstance {
     /// Prevents new registrations, and waits for a registration in progress, so that its lease can
     /// be removed.
     pub(crate) async fn stop_registering(&self) {
-        self.set_desired_status(InstanceStatus::Draining);
+        self.set_desired_status(InstanceStatus::Draining, "it is shutting down");
         // The maximum duration of an attempt.
         let _ = timeout(DEFAULT_DEADLINE, self.registering.lock()).await;
     }
@@ -127,7 +134,8 @@ impl RegisteredInstance {
         drop(registering);
         // The desired status may have changed during the registration, when there was no lease yet.
         let desired_status = status(&self.request());
-        if desired_status != registered_status {
+        // A registration has no reason.
+        if desired_status != registered_status || !self.reason.lock().is_empty() {
             self.set_status(desired_status, deadline).await?;
         }
         Ok(())
@@ -179,6 +187,7 @@ impl RegisteredInstance {
         let request = wire::SetStatusRequest {
             lease: Some(lease),
             status: status.into(),
+            reason: self.reason.lock().clone(),
             cluster_id: self.client.leases().cluster(),
             sequence: self.status_sequence.fetch_add(1, Ordering::Relaxed) + 1,
         };

@@ -40,7 +40,7 @@ impl Health {
         let reason = condition(pod, READY).and_then(|ready| ready.reason.as_deref());
         let status = if pod.metadata.is_being_deleted {
             InstanceStatus::Draining
-        } else if gates(pod).any(|gate| gate != GATE && !is_true(pod, gate)) {
+        } else if closed_gate(pod).is_some() {
             InstanceStatus::Starting
         } else if !is_true(pod, CONTAINERS_READY) {
             let starting = Self::Constant(InstanceStatus::Starting);
@@ -60,6 +60,33 @@ impl Health {
             Self::SuspectUntil(_) => InstanceStatus::Starting,
         }
     }
+}
+
+/// Why the instance is not READY. Empty if it is. `problem` is what the kubelet says about a
+/// container that does not run.
+pub(super) fn reason(pod: &Pod, problem: Option<String>) -> String {
+    let runs = |container: &ContainerStatus| container.state.running.started_at.0.is_some();
+    let containers = &pod.status.container_statuses;
+    match Health::of(pod) {
+        Health::Constant(InstanceStatus::Ready) => String::new(),
+        Health::Constant(InstanceStatus::Draining) => "its Pod is being deleted".to_owned(),
+        Health::Constant(InstanceStatus::Suspect) => {
+            "Kubernetes has no contact with its node".to_owned()
+        }
+        _ if is_true(pod, CONTAINERS_READY) => format!(
+            "the readiness gate {} is not open",
+            closed_gate(pod).unwrap_or_default()
+        ),
+        _ if !containers.is_empty() && containers.iter().all(runs) => {
+            "a container does not pass its readiness or startup probe".to_owned()
+        }
+        _ => problem.unwrap_or_else(|| "a container does not run".to_owned()),
+    }
+}
+
+/// A gate of another controller that is not open.
+fn closed_gate(pod: &Pod) -> Option<&str> {
+    gates(pod).find(|gate| *gate != GATE && !is_true(pod, gate))
 }
 
 /// A kubelet that has restarted reports running containers as not ready, until it has probed them.

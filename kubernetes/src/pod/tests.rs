@@ -91,6 +91,7 @@ fn one_label_and_one_port_make_an_instance() {
         tls: false,
         last_exit: None,
         keep_attributes: false,
+        reason: String::new(),
     };
     assert_eq!(source_instance(json!({}), 0), expected);
     assert!(reasons(json!({})).is_empty());

@@ -174,6 +174,8 @@ pub struct AcksRequest {
     pub when_confirmed: u64,
     #[prost(uint64, repeated, tag = "4")]
     pub route_revisions: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "5")]
+    pub dependencies_of: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AcksResponse {
@@ -189,6 +191,8 @@ pub struct AcksResponse {
     pub losses: ::prost::alloc::vec::Vec<Loss>,
     #[prost(uint64, repeated, tag = "6")]
     pub members: ::prost::alloc::vec::Vec<u64>,
+    #[prost(message, repeated, tag = "7")]
+    pub dependencies: ::prost::alloc::vec::Vec<super::super::v1::Dependency>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LoadRequest {

@@ -485,6 +485,8 @@ pub struct Hello {
     #[prost(fixed64, tag = "5")]
     #[serde(serialize_with = "crate::json::hexadecimal")]
     pub secret: u64,
+    #[prost(string, tag = "6")]
+    pub part_of: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1330,6 +1332,8 @@ pub struct SetStatusRequest {
     pub cluster_id: u64,
     #[prost(uint32, tag = "4")]
     pub sequence: u32,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3240,6 +3244,11 @@ pub struct InstanceDetail {
     pub errors: u64,
     #[prost(message, optional, tag = "7")]
     pub origin: ::core::option::Option<InstanceOrigin>,
+    #[prost(string, tag = "8")]
+    pub not_ready_reason: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "9")]
+    #[serde(serialize_with = "crate::json::timestamp")]
+    pub not_ready_since: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6752,6 +6761,8 @@ pub struct SourceInstance {
     pub last_exit: ::core::option::Option<ProgramExit>,
     #[prost(bool, tag = "6")]
     pub keep_attributes: bool,
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7468,6 +7479,20 @@ pub struct CallerList {
     pub route_revision: u64,
     #[prost(string, repeated, tag = "5")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, repeated, tag = "6")]
+    pub dependencies: ::prost::alloc::vec::Vec<Dependency>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Dependency {
+    #[prost(string, tag = "1")]
+    pub caller_service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub caller_group: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "4")]
+    pub callers: u32,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

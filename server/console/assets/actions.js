@@ -1,6 +1,6 @@
 // The changes that the console can make. Each has its request, its command line, and its texts.
 
-/** @import { Alarm, Rollout } from 'trimtab-api' */
+/** @import { Alarm } from 'trimtab-api' */
 import { share } from './format.js';
 
 /**
@@ -32,7 +32,7 @@ export const rollBack = (service, group) => ({
 });
 
 /** @type {(service: string, group: string) => Action} */
-const switchTo = (service, group) => ({
+export const switchTo = (service, group) => ({
   service,
   label: `Switch to ${group}`,
   title: `Switch ${service} to ${group}`,
@@ -92,7 +92,7 @@ export const startRollout = (service, group, retry) => ({
 
 /**
  * The ways to steer a rollout. Each applies to all of its services.
- * @param {Rollout} rollout
+ * @param {{id?: number, targets: {service: string, canary: string}[]}} rollout Without `id`: the current one.
  */
 export function steering({ id, targets: [{ service, canary }] }) {
   /** @type {(verb: string, label: string, effect: string) => Action} */
@@ -102,7 +102,7 @@ export function steering({ id, targets: [{ service, canary }] }) {
     title: `${label} the rollout of ${canary} in ${service}`,
     effect,
     path: `rollout/${verb}`,
-    body: { expected_id: id },
+    body: id ? { expected_id: id } : { group: canary },
     words: ['rollout', verb, service],
   });
   const { label, title } = rollBack(service, canary);

@@ -3,9 +3,10 @@
 /** @import { Tone } from './parts.js' */
 /** @import { Alarm, DescribeResponse } from 'trimtab-api' */
 import { proposal } from './actions.js';
-import { actionButton } from './dialog.js';
+import { control } from './commands.js';
+import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
-import { label, sentence, timeOfDay } from './format.js';
+import { label, timeOfDay } from './format.js';
 import { ago, badge, command, icon } from './parts.js';
 import { isFailing } from './rollout.js';
 
@@ -33,10 +34,10 @@ function alarmItem(alarm) {
   return h('li.alarm', { key: `${alarm.kind} ${alarm.group} ${alarm.replica_id}`, class: tone },
     icon(tone),
     h('div.alarm-text', {},
-      h('p.alarm-message', {}, sentence(alarm.message)),
+      h('p.alarm-message', {}, prose(alarm.message)),
       h('p.muted', {}, label(alarm.severity), since)),
     (alarm.advice || alarm.action) && h('div.alarm-action', { class: !action && 'below' },
-      alarm.advice && h('span', {}, alarm.action ? `${alarm.advice}:` : sentence(alarm.advice)),
+      alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),
       action && actionButton(action, action.isUrgent ? 'danger' : 'primary'),
-      line && command(line)));
+      line && (control(line, actionButton) ?? command(line))));
 }

@@ -6,10 +6,11 @@
 /** @import { ApiError } from './api.js' */
 import { commandLine } from './actions.js';
 import { Change } from './change.js';
+import { withControls } from './commands.js';
 import { h, patch } from './dom.js';
 import { WHOLE, count, plural, rulesText, sentence, share } from './format.js';
 import { weightBar } from './groups.js';
-import { command, facts, loadingState, notice, warnings } from './parts.js';
+import { command, facts, loadingState, notice } from './parts.js';
 import { redraw } from './redraw.js';
 import { rolloutState } from './rollout.js';
 import { mayChange, session } from './session.js';
@@ -42,9 +43,15 @@ dialog.addEventListener('close', () => {
 export function actionButton(action, style) {
   if (!session.value) return null;
   if (!mayChange(session.value, action.service)) return command(commandLine(action.words));
-  const attributes = { key: action.title, class: style, title: action.title, 'aria-haspopup': 'dialog' };
+  const attributes = { key: action.title, type: 'button', class: style, title: action.title, 'aria-haspopup': 'dialog' };
   return h('button.button', { ...attributes, onclick: () => open(action) }, action.label);
 }
+
+/** @param {string} text A message of the registry. Its commands become buttons and links. */
+export const prose = (text) => withControls(sentence(text), (action) => actionButton(action, 'small'));
+
+/** @param {string[]} texts */
+export const warnings = (texts) => texts.map((text) => notice('warn', prose(text)));
 
 export function drawDialog() {
   if (!current || !dialog.open) return;
@@ -159,7 +166,7 @@ function stageView(change) {
 
 /** @param {ApiError} error */
 function errorText({ message, hints }) {
-  return [sentence(message), ...hints].map((text) => h('p.verbatim', {}, text));
+  return [message, ...hints].map((text) => h('p.verbatim', {}, prose(text)));
 }
 
 /** @type {(change: Change, error: ApiError) => Child} */

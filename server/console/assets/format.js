@@ -76,7 +76,7 @@ export function weights(route) {
 export const label = (name) => name.charAt(0).toUpperCase() + name.slice(1).replace(/[_-]/g, ' ');
 
 /** @param {string} text A message of the server. Its first letter stays, because it can be part of a name. */
-export const sentence = (text) => (text === '' || /[.?!]$/.test(text) ? text : `${text}.`);
+export const sentence = (text) => (text === '' || /[.?!:]$/.test(text) ? text : `${text}.`);
 
 /** @param {{actor: string, identity: string | null}} change */
 export function author({ actor, identity }) {

@@ -1,22 +1,25 @@
 // The first page: services with alarms, rollouts, and then all other services.
 
+/** @import { Child } from './dom.js' */
 /** @import { Page } from './frame.js' */
 /** @import { DescribeResponse, Overview, Rollout } from 'trimtab-api' */
 import { steering } from './actions.js';
 import { parameter, setParameters } from './address.js';
 import { alarmList, healthBadge } from './alarms.js';
 import { ROOT, servicePath } from './api.js';
-import { actionButton } from './dialog.js';
+import { actionButton, prose } from './dialog.js';
 import { h } from './dom.js';
-import { NOTHING, WHOLE, count, percent, plural, rate, ratio, sentence } from './format.js';
+import { NOTHING, WHOLE, count, percent, plural, rate, ratio } from './format.js';
 import { weightBar } from './groups.js';
 import { ago, card, command, empty, facts, pager, searchField, table } from './parts.js';
 import { isFailing, isLive, rolloutBadge, rolloutState, steps } from './rollout.js';
 import { now } from './session.js';
+import { chosenOrder } from './sorting.js';
 import { Stream } from './stream.js';
 
 const PAGE_SIZE = 50;
 const COLUMNS = ['Service', 'Health', 'Intended', 'Observed', '>Ready', '>Callers', '>Calls', '>Failed'];
+const SORTED = ['Service', 'Ready', 'Callers', 'Calls', 'Failed'];
 /** An alarm needs a higher share of failed calls. */
 const FAILED_SHARE_MARKED = 0.01;
 const TYPING_MS = 150;
@@ -26,7 +29,13 @@ const ENDED_ROLLOUT_SHOWN_MS = 3_600_000;
 
 const search = () => parameter('search').trim().toLowerCase();
 const offset = () => Math.max(0, parseInt(parameter('offset')) || 0);
-const query = () => ({ search: search(), limit: String(PAGE_SIZE), offset: String(offset()) });
+
+/** The registry sorts, because the page has only some of the services. */
+function query() {
+  const order = chosenOrder(SORTED);
+  const sort = order && { sort: order.heading.toLowerCase(), descending: String(order.descending) };
+  return { search: search(), limit: String(PAGE_SIZE), offset: String(offset()), ...sort };
+}
 
 /** @returns {Page} */
 export function overviewPage() {
@@ -46,7 +55,7 @@ export function overviewPage() {
   const view = () => [
     h('div.page-head', {}, headline(stream.value), searchField('Search services', parameter('search'), find)),
     stream.value && [
-      sections(stream.value),
+      sections(stream.value, () => turnPage(0)),
       pager({ offset: offset(), size: PAGE_SIZE, total: stream.value.matching }, turnPage),
     ],
   ];
@@ -77,15 +86,15 @@ const isFaulty = ({ health }) => health === 'down' || health === 'degraded';
 /** @param {string} service */
 const serviceLink = (service) => h('a.name', { href: ROOT + servicePath(service) }, service);
 
-/** @param {Overview} overview */
-function sections(overview) {
+/** @type {(overview: Overview, sort: () => void) => Child} */
+function sections(overview, sort) {
   const faulty = overview.services.filter(isFaulty);
   const others = overview.services.filter((service) => !isFaulty(service));
   return [
     overview.alarms.length > 0 && card('The registry', null, alarmList(overview.alarms)),
     faulty.length > 0 && h('section.problems', { 'aria-label': 'Services with alarms' }, faulty.map(problem)),
     offset() === 0 && rolloutList(overview.rollouts),
-    others.length > 0 && card(faulty.length ? 'Other services' : 'Services', null, serviceTable(others)),
+    others.length > 0 && card(faulty.length ? 'Other services' : 'Services', null, serviceTable(others, sort)),
     overview.services.length === 0 && h('div.card', {}, noServices(overview)),
   ];
 }
@@ -100,7 +109,7 @@ function noServices({ total, matching }) {
 
 /**
  * @param {DescribeResponse} service
- * @returns {[string, import('./dom.js').Child][]}
+ * @returns {[string, Child][]}
  */
 function figures({ totals, window_ms, callers }) {
   const { ready = 0, instances = 0, calls = 0, errors = 0 } = totals ?? {};
@@ -133,8 +142,8 @@ function problem(service) {
     alarmList(service.alarms));
 }
 
-/** @param {DescribeResponse[]} services */
-function serviceTable(services) {
+/** @type {(services: DescribeResponse[], changed: () => void) => Child} */
+function serviceTable(services, changed) {
   const rows = services.map((service) => ({
     key: service.service,
     cells: [
@@ -145,7 +154,7 @@ function serviceTable(services) {
       ...figures(service).map(([, value]) => value),
     ],
   }));
-  return table('Services', COLUMNS, rows);
+  return table('Services', COLUMNS, rows, { headings: SORTED, changed });
 }
 
 /** @param {Rollout[]} all */
@@ -170,7 +179,7 @@ function rolloutItem(rollout) {
     h('div.rollout-text', {},
       h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout)),
       h('p', {}, rolloutState(rollout)),
-      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, sentence(rollout.message))),
+      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message))),
     steps(rollout),
     h('div.actions', {}, isLive(rollout)
       ? actionButton(steering(rollout).abort, isFailing(rollout) ? 'danger' : '')

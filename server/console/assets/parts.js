@@ -2,9 +2,11 @@
 
 /** @import { Child } from './dom.js' */
 /** @import { Polled } from './polled.js' */
+/** @import { Sorting } from './sorting.js' */
 import { h } from './dom.js';
 import { count, date, duration, sentence, timeOfDay } from './format.js';
 import { now } from './session.js';
+import { chosenOrder, nextOrder } from './sorting.js';
 
 /** @typedef {'good' | 'warn' | 'bad' | 'info' | 'plain'} Tone */
 
@@ -31,9 +33,6 @@ export const badge = (tone, text) => h('span.badge', { class: tone }, icon(tone)
 /** @type {(tone: Tone, ...content: Child[]) => Child} */
 export const notice = (tone, ...content) => h('div.notice', { class: tone }, icon(tone), h('div', {}, content));
 
-/** @param {string[]} texts */
-export const warnings = (texts) => texts.map((text) => notice('warn', sentence(text)));
-
 /** @type {(title: string, ...content: Child[]) => Child} */
 export const empty = (title, ...content) => h('div.empty', {}, h('p.empty-title', {}, title), content);
 
@@ -56,16 +55,28 @@ export function facts(style, pairs) {
  * @param {string} name
  * @param {string[]} columns The headings. `>` before one aligns its column to the right.
  * @param {{key: string | number, cells: Child[]}[]} rows The first cell names the row.
+ * @param {Sorting} [sorting]
  */
-export function table(name, columns, rows) {
+export function table(name, columns, rows, sorting) {
   const headings = columns.map((column) => column.replace('>', ''));
   const classes = columns.map((column) => column.startsWith('>') && 'number');
   /** @type {(content: Child, index: number) => Child} */
   const cell = (content, index) => index === 0
     ? h('th', { scope: 'row' }, content)
     : h('td', { class: classes[index], 'data-heading': headings[index] }, content);
+  const order = chosenOrder(sorting?.headings ?? []);
+  /** @type {(text: string, index: number) => Child} */
+  const heading = (text, index) => {
+    const onclick = () => {
+      nextOrder(text, Boolean(classes[index]));
+      sorting?.changed?.();
+    };
+    const direction = order?.heading === text && (order.descending ? 'descending' : 'ascending');
+    return h('th', { scope: 'col', class: classes[index], 'aria-sort': direction },
+      sorting?.headings.includes(text) ? h('button.sort', { title: `Sort by ${text}`, onclick }, text) : text);
+  };
   return h('table.rows', { key: name, 'aria-label': name },
-    h('thead', {}, h('tr', {}, headings.map((text, index) => h('th', { scope: 'col', class: classes[index] }, text)))),
+    h('thead', {}, h('tr', {}, headings.map(heading))),
     h('tbody', {}, rows.map(({ key, cells }) => h('tr', { key }, cells.map(cell)))));
 }
 

@@ -15,7 +15,9 @@ impl Admin {
         self.context.require_caught_up()?;
         let route_revision = self.context.applied_view(service)?.route_revision.0;
         let services = std::slice::from_ref(service);
-        let cluster = self.context.ack_collector.collect(services).await;
+        let collector = &self.context.ack_collector;
+        let (cluster, dependencies) =
+            tokio::join!(collector.collect(services), collector.dependencies(service));
         let changes = self.stored(service).await.changes;
         let _describing = self.describing.lock().await;
         let acks = cluster.acks(services, route_revision);
@@ -38,6 +40,7 @@ impl Admin {
             });
         Ok(CallerList {
             callers: callers.collect(),
+            dependencies,
             total: acks.callers as u32,
             confirmed: acks.confirmed() as u32,
             route_revision,

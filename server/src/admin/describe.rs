@@ -20,12 +20,11 @@ use trimtab_registry::service::Service;
 use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
 
-use crate::admin::Admin;
 use crate::admin::alarms::callers::CallerFacts;
 use crate::admin::alarms::{self, other_replicas};
 use crate::admin::service_details::ServiceDetails;
 use crate::admin::stored_state::StoredState;
-use crate::admin::{callers_behind, health, unsupported_settings};
+use crate::admin::{Admin, callers_behind, health, unsupported_settings};
 use crate::callers::cluster_acks::ClusterAcks;
 use crate::callers::connected::acked_revisions::CallerCount;
 use crate::convert;
@@ -301,7 +300,16 @@ fn detail(instance: &Instance, load: &ServiceLoad) -> InstanceDetail {
     let faults = of_group.and_then(|instances| instances.get(instance.id()));
     let has_lease = instance.origin().is_none();
     let ttl = Duration::from_millis(instance.ttl().as_millis());
+    let not_ready = instance.not_ready.as_deref();
+    let reason = match not_ready {
+        Some(_) if has_lease && instance.suspect_since().is_some() => "its keepalives have stopped",
+        Some(not_ready) => not_ready.reason.as_str(),
+        None if instance.is_torn_down => "its group is being torn down",
+        None => "",
+    };
     InstanceDetail {
+        not_ready_reason: reason.to_owned(),
+        not_ready_since: not_ready.map(|not_ready| convert::timestamp(not_ready.since_ms)),
         errors: faults.map_or(0, |faults| faults.errors),
         instance: Some(convert::instance(instance)),
         lease: if has_lease { instance.lease.0 } else { 0 },

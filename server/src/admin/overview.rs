@@ -1,13 +1,15 @@
 //! Describes all services at one time, and selects pages of them.
 
+use std::cmp::Ordering;
 use std::collections::HashSet;
 use std::fmt::Write;
 
+use serde::Deserialize;
 use tokio::time::Instant;
 use tonic::Status;
 use trimtab_proto::HIDDEN_AFTER;
 use trimtab_proto::v1::{
-    Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth,
+    Alarm, DescribeAllRequest, DescribeResponse, Overview, Rollout, ServiceHealth, ServiceTotals,
 };
 use trimtab_registry::state::Registry;
 
@@ -42,6 +44,42 @@ pub(crate) struct Selection {
     pub(crate) limit: usize,
     /// Includes the services that had no instance for a day.
     pub(crate) all: bool,
+    /// `None`: the most urgent first, then by name. Unhealthy services are always first.
+    pub(crate) sort: Option<Column>,
+    pub(crate) descending: bool,
+}
+
+/// What services can be sorted by.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Column {
+    Service,
+    Ready,
+    Callers,
+    Calls,
+    /// The share of failed calls.
+    Failed,
+}
+
+impl Column {
+    fn compare(self, a: &DescribeResponse, b: &DescribeResponse) -> Ordering {
+        let [of_a, of_b] = [a, b].map(|service| service.totals.unwrap_or_default());
+        let failed = |totals: ServiceTotals| totals.errors as f64 / totals.calls.max(1) as f64;
+        match self {
+            Self::Service => a.service.cmp(&b.service),
+            Self::Ready => of_a.ready.cmp(&of_b.ready),
+            Self::Callers => a.callers.cmp(&b.callers),
+            Self::Calls => of_a.calls.cmp(&of_b.calls),
+            Self::Failed => failed(of_a).total_cmp(&failed(of_b)),
+        }
+    }
+}
+
+fn is_unhealthy(service: &DescribeResponse) -> bool {
+    matches!(
+        service.health(),
+        ServiceHealth::Down | ServiceHealth::Degraded
+    )
 }
 
 impl Admin {
@@ -109,16 +147,19 @@ impl Survey {
         let is_shown =
             |service: &&DescribeResponse| selection.all || service.gone_for() < Some(HIDDEN_AFTER);
         let shown = self.services.iter().filter(is_shown);
-        let unhealthy = shown.clone().filter(|service| {
-            matches!(
-                service.health(),
-                ServiceHealth::Down | ServiceHealth::Degraded
-            )
-        });
+        let unhealthy = shown.clone().filter(|service| is_unhealthy(service));
         let search = selection.search.to_ascii_lowercase();
-        let found = Vec::from_iter(shown.clone().filter(|service| {
+        let mut found = Vec::from_iter(shown.clone().filter(|service| {
             service.service.contains(&search) || self.has_instance_with(service, &search)
         }));
+        if let Some(column) = selection.sort {
+            found.sort_by(|a, b| {
+                let (first, second) = if selection.descending { (b, a) } else { (a, b) };
+                is_unhealthy(b)
+                    .cmp(&is_unhealthy(a))
+                    .then(column.compare(first, second))
+            });
+        }
         let (total, matching) = (shown.count(), found.len());
         let page = found
             .into_iter()

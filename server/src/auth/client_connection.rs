@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use trimtab_registry::name::{InstanceId, ServiceName};
+use trimtab_registry::name::{InstanceId, PartOf, ServiceName};
 use trimtab_registry::printable::chosen_name;
 use trimtab_registry::source::SourceName;
 use trimtab_registry::text;
@@ -172,6 +172,14 @@ impl ClientConnection {
             None if self.subject == Subject::Anonymous => format!("{chosen} without certificate"),
             None => chosen,
         }
+    }
+
+    /// The release that a caller has named, or else the service of its certificate.
+    pub fn part_of(&self, named: &str) -> Option<PartOf> {
+        named.parse().ok().or_else(|| match &self.subject {
+            Subject::Role(Role::Service(service)) => service.parse().ok(),
+            _ => None,
+        })
     }
 
     pub fn identity(&self) -> Option<&Identity> {

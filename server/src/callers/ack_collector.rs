@@ -1,11 +1,13 @@
 //! Asks all replicas for the acks of their callers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
 use tokio::time::{Instant, timeout};
 use trimtab_proto::internal::v1::{AcksRequest, AcksResponse, CallerAck, CallerCount};
+use trimtab_proto::v1::Dependency;
 use trimtab_registry::name::ServiceName;
 
 use crate::callers::cluster_acks::ClusterAcks;
@@ -73,6 +75,40 @@ impl AckCollector {
         self.merge(self.own_counts(services, &revisions), answers)
     }
 
+    /// The sums of [`Callers::dependencies`] at the replicas that answer.
+    pub async fn dependencies(&self, service: &ServiceName) -> Vec<Dependency> {
+        let call = |mut client: Client| {
+            let request = AcksRequest {
+                cluster_id: self.peers.own().cluster_id,
+                dependencies_of: service.to_string(),
+                ..AcksRequest::default()
+            };
+            async move { client.acks(request).await }
+        };
+        let answers = self.peers.ask_all(ASK_TIMEOUT, call).await;
+        let answers = answers.into_iter().filter_map(|(_, answer)| answer);
+        let mut sums = BTreeMap::<_, u32>::new();
+        for one in answers
+            .flat_map(|answer| answer.dependencies)
+            .chain(self.callers.dependencies(service))
+        {
+            let sum = sums
+                .entry((one.caller_service, one.caller_group, one.service))
+                .or_default();
+            *sum = sum.saturating_add(one.callers);
+        }
+        let sums =
+            sums.into_iter().map(
+                |((caller_service, caller_group, service), callers)| Dependency {
+                    caller_service,
+                    caller_group,
+                    service,
+                    callers,
+                },
+            );
+        sums.collect()
+    }
+
     async fn ask_others(
         &self,
         services: &[ServiceName],
@@ -84,6 +120,7 @@ impl AckCollector {
             services: services.iter().map(ToString::to_string).collect(),
             when_confirmed,
             route_revisions,
+            ..AcksRequest::default()
         };
         let call = |mut client: Client| {
             let request = request.clone();

@@ -9,7 +9,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::internal::v1::CallerAck;
-use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::name::{GroupName, PartOf, ServiceName};
 use trimtab_tls::Identity;
 
 use self::in_flight::CallsByGroup;
@@ -19,6 +19,7 @@ use crate::callers::eureka::EurekaCallers;
 use crate::sparse_map;
 
 pub mod acked_revisions;
+mod dependencies;
 pub mod in_flight;
 mod polling;
 
@@ -160,6 +161,7 @@ struct Caller {
     name: String,
     kind: String,
     zone: Box<str>,
+    part_of: Option<PartOf>,
     origin: Origin,
     confirmed: HashMap<ServiceName, u64>,
     refusals: HashMap<ServiceName, String>,
@@ -171,6 +173,7 @@ impl Caller {
         Caller {
             origin: Origin::default(),
             zone: Box::default(),
+            part_of: None,
             id,
             secret,
             name,
@@ -228,10 +231,11 @@ impl Callers {
         self.open(Caller::new(caller_id, secret.max(1), name, String::new()))
     }
 
-    /// Sets the zone that a caller has named. It is only shown.
-    pub fn set_zone(&self, connection: ConnectionId, zone: &str) {
+    /// Sets what a caller says about itself. It is only shown.
+    pub fn set_details(&self, connection: ConnectionId, zone: &str, part_of: Option<PartOf>) {
         if let Some(caller) = self.lock().callers.get_mut(&connection) {
             caller.zone = zone.into();
+            caller.part_of = part_of;
         }
     }
 

@@ -12,7 +12,7 @@ use trimtab_registry::instance::{
 use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 
 use super::route::reported_route;
 
@@ -189,6 +189,7 @@ pub(crate) fn set_status(request: &v1::SetStatusRequest, at_ms: u64) -> Result<S
     Ok(SetStatus {
         lease: lease_key(lease)?,
         status,
+        reason: Reason::shortened(&request.reason),
         sequence: request.sequence,
         at_ms,
     })

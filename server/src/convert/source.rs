@@ -10,7 +10,7 @@ use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, TlsIde
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Exit;
 use trimtab_registry::source::{Namespace, Origin, SourceName, SourceNamespace, Workload};
-use trimtab_registry::text::Identity;
+use trimtab_registry::text::{Identity, Reason};
 use trimtab_tls::roles::TRUST_DOMAIN;
 
 use super::instance::new_service;
@@ -43,6 +43,7 @@ pub(crate) fn synced_instance(
         tls_identity: wire.tls.then(identity).transpose()?,
         namespace: Namespace::parse(&wire.namespace)?,
         workload: Workload::parse(&wire.workload)?,
+        reason: Reason::shortened(&wire.reason),
         last_exit: wire.last_exit.and_then(|exit| {
             let at = exit.at()?.duration_since(UNIX_EPOCH).ok()?;
             Some(Exit {

@@ -59,6 +59,7 @@ impl Endpoints {
             zone: "".into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            part_of: String::new(),
         };
         let (loads, now) = (Arc::new(Loads::new(&SERVICE.into())), Instant::now());
         let mut endpoint_set = EndpointSet::new(Arc::new(caller), loads, now);

@@ -68,13 +68,13 @@ pub(crate) enum RegistryEvent {
 }
 
 /// The desired status of the instance in the registry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DesiredStatus {
     Absent,
     /// Absent, because the program has ended by itself.
     Exited(ChildExit),
-    /// STARTING.
-    Unready,
+    /// STARTING, with the reason. It is empty in the first seconds.
+    Unready(String),
     Ready,
     Draining,
 }

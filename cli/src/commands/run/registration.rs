@@ -36,6 +36,8 @@ struct Registered {
     registration: Registration,
     /// `None`: a change failed, so the registry may have either one.
     readiness: Option<Readiness>,
+    /// The reason that was sent with it.
+    reason: String,
     /// Whether [`RegistryEvent::Registered`] was sent.
     was_ready: bool,
     /// Whether [`RegistryEvent::Retired`] was sent.
@@ -87,7 +89,7 @@ impl RegistrationTask {
             return;
         }
         loop {
-            let desired = *self.desired.borrow_and_update();
+            let desired = self.desired.borrow_and_update().clone();
             let is_done = self.apply(desired).await;
             if !self.wait(is_done).await {
                 return;
@@ -104,8 +106,8 @@ impl RegistrationTask {
                 self.drain().await;
                 true
             }
-            DesiredStatus::Ready => self.set(Readiness::Ready).await,
-            DesiredStatus::Unready => self.set(Readiness::Starting).await,
+            DesiredStatus::Ready => self.set(Readiness::Ready, String::new()).await,
+            DesiredStatus::Unready(reason) => self.set(Readiness::Starting, reason).await,
         }
     }
 
@@ -156,6 +158,7 @@ impl RegistrationTask {
                 self.registered = Some(Registered {
                     registration,
                     readiness: Some(readiness),
+                    reason: String::new(),
                     was_ready: is_ready,
                     retired: false,
                     is_away: false,
@@ -182,16 +185,25 @@ impl RegistrationTask {
         true
     }
 
-    async fn set(&mut self, readiness: Readiness) -> bool {
+    async fn set(&mut self, readiness: Readiness, reason: String) -> bool {
+        if self.registered.is_none() && !self.register(readiness).await {
+            return false;
+        }
         let Some(registered) = &mut self.registered else {
-            return self.register(readiness).await;
+            return true;
         };
-        if registered.readiness == Some(readiness) {
+        if registered.readiness == Some(readiness) && registered.reason == reason {
             return true;
         }
         registered.readiness = None;
-        match registered.registration.set_readiness(readiness).await {
+        let sent = if readiness == Readiness::Ready {
+            registered.registration.set_readiness(readiness).await
+        } else {
+            registered.registration.set_not_ready(&reason).await
+        };
+        match sent {
             Ok(()) => {
+                registered.reason = reason;
                 registered.readiness = Some(readiness);
                 if readiness == Readiness::Ready && !mem::replace(&mut registered.was_ready, true) {
                     self.send(RegistryEvent::Registered).await;

@@ -25,6 +25,9 @@ const STARTING_INTERVAL: Duration = Duration::from_millis(250);
 /// If no check has passed after this time, the error is logged.
 const PENDING_AFTER: Duration = Duration::from_secs(5);
 
+/// Each new reason is a write to the registry, and a check can alternate between two failures.
+const REASON_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The time limit of the deregistration. If it takes longer, the lease expires by itself.
 pub(crate) const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
@@ -80,6 +83,8 @@ pub(crate) struct Supervisor {
     /// The end of the certificate that the program serves, if it is due for renewal.
     certificate_ends: Option<SystemTime>,
     is_pending_logged: bool,
+    /// From this time on, another failure of the check is sent to the registry.
+    next_reason_at: Moment,
     /// Whether an error about the desired status was logged.
     is_trouble_logged: bool,
     desired: DesiredStatus,
@@ -103,6 +108,7 @@ impl Supervisor {
             last_failure: None,
             certificate_ends: None,
             is_pending_logged: false,
+            next_reason_at: PENDING_AFTER,
             is_trouble_logged: false,
             desired: DesiredStatus::Absent,
             may_be_registered: false,
@@ -177,7 +183,7 @@ impl Supervisor {
         // A live process may have the port. Its instance must stay until this program is ready.
         if !self.rules.is_port_open {
             self.may_be_registered = true;
-            self.set_desired(DesiredStatus::Unready);
+            self.set_desired(DesiredStatus::Unready(String::new()));
         }
     }
 
@@ -203,12 +209,24 @@ impl Supervisor {
                 self.rules.check_interval.min(STARTING_INTERVAL)
             }
             State::Serving => {
-                self.judge(passed);
+                self.judge(now, passed);
                 self.rules.check_interval
             }
             _ => return,
         };
         self.check_at = Some(now.max(self.checked_at + interval));
+        if let DesiredStatus::Unready(reported) = &self.desired
+            && self.last_failure.as_ref() != Some(reported)
+            && now >= self.next_reason_at
+        {
+            self.set_unready(now);
+        }
+    }
+
+    fn set_unready(&mut self, now: Moment) {
+        self.next_reason_at = now + REASON_INTERVAL;
+        let reason = self.last_failure.clone().unwrap_or_default();
+        self.set_desired(DesiredStatus::Unready(reason));
     }
 
     fn served(&mut self, ends: Option<SystemTime>) {
@@ -237,7 +255,7 @@ impl Supervisor {
         self.set_desired(DesiredStatus::Ready);
     }
 
-    fn judge(&mut self, passed: bool) {
+    fn judge(&mut self, now: Moment, passed: bool) {
         if !self.readiness.take(passed, self.rules.thresholds) {
             return;
         }
@@ -249,7 +267,7 @@ impl Supervisor {
                 checks: self.rules.thresholds.unready_after.get(),
                 reason: self.last_failure.clone().unwrap_or_default(),
             });
-            self.set_desired(DesiredStatus::Unready);
+            self.set_unready(now);
         }
     }
 
@@ -447,7 +465,7 @@ impl Supervisor {
     }
 
     fn set_desired(&mut self, status: DesiredStatus) {
-        self.desired = status;
+        self.desired = status.clone();
         self.is_trouble_logged = false;
         self.effects.push_back(Effect::SetStatus(status));
     }

@@ -11,17 +11,15 @@ use trimtab_proto::v1::{
 };
 
 use super::{HIDDEN_AFTER, error_cell, rollout_line};
-use crate::output::alarm;
 use crate::output::format::{author, format_age, format_count, format_duration};
 use crate::output::instance::status_cell;
-use crate::output::route;
 use crate::output::route::route_line;
-use crate::output::rules;
 use crate::output::table::{
     BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, with_command, wrapped,
 };
+use crate::output::{alarm, route, rules};
 
-/// The maximum number of failing instances, and of statuses, that are shown.
+/// The maximum number of instances or statuses in one list.
 const FAILING_SHOWN: usize = 5;
 
 /// `all` also shows groups that have had no instance for more than a day. `uses_tls`: this command
@@ -80,6 +78,7 @@ pub(super) fn text(status: &DescribeResponse, all: bool, uses_tls: bool) -> Stri
     }
     text + &statuses(status)
         + &failing_instances(status)
+        + &not_ready(status)
         + &drained(status, uses_tls)
         + &stock_callers(status)
 }
@@ -239,6 +238,36 @@ fn failing_instances(status: &DescribeResponse) -> String {
     }
     table.fit(1, 8);
     table.render()
+}
+
+/// Says why instances are not ready, and since when. The longest come first.
+fn not_ready(status: &DescribeResponse) -> String {
+    let instances = status.instances.iter();
+    let mut all = Vec::from_iter(instances.filter(|detail| detail.not_ready_since.is_some()));
+    all.sort_by_key(|detail| detail.not_ready_since());
+    let mut text = String::new();
+    for detail in all.iter().take(FAILING_SHOWN) {
+        let instance = detail.instance();
+        let age = detail
+            .not_ready_since()
+            .and_then(|since| since.elapsed().ok());
+        let mut line = format!(
+            "{} of {}, for {}",
+            instance.id,
+            instance.group,
+            format_duration(age.unwrap_or_default())
+        );
+        if !detail.not_ready_reason.is_empty() {
+            // In quotes, because the instance chose the text.
+            line += &format!(": {:?}", detail.not_ready_reason);
+        }
+        text += &wrapped("not ready:", NOTICE, &line);
+    }
+    if all.len() > FAILING_SHOWN {
+        let more = format!("{} more; see --output json", all.len() - FAILING_SHOWN);
+        text += &wrapped("not ready:", NOTICE, &more);
+    }
+    text
 }
 
 /// Lists the instances that operators drained, with the command that ends the drain.

@@ -371,6 +371,7 @@ fn hello(caller: &CallerInfo) -> wire::Hello {
         caller_id: caller.id.to_string(),
         name: caller.name.clone(),
         zone: caller.zone.to_string(),
+        part_of: caller.part_of.clone(),
         observer: false,
         secret: caller.secret,
     }
@@ -412,6 +413,7 @@ mod tests {
             zone: "".into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            part_of: String::new(),
         };
         let accepted = AcceptedReplicas {
             stale: false,

@@ -1,20 +1,26 @@
 // The tab with the callers of a service, and the revision that each of them uses.
 
 /** @import { CallerDetail, CallerList, DescribeResponse } from 'trimtab-api' */
-import { get, servicePath } from '../api.js';
+/** @import { Polled } from '../polled.js' */
+import { warnings } from '../dialog.js';
 import { h } from '../dom.js';
 import { NOTHING, count, duration, plural } from '../format.js';
-import { badge, empty, loadingState, pager, table, warnings } from '../parts.js';
-import { Polled } from '../polled.js';
+import { badge, empty, loadingState, pager, table } from '../parts.js';
 import { redraw } from '../redraw.js';
+import { sortingBy } from '../sorting.js';
 
 const PAGE_SIZE = 25;
 const COLUMNS = ['Caller', 'Route', 'Kind', 'Zone', '>Revision', '>Replica'];
+const SORTING = sortingBy({
+  Caller: (/** @type {CallerDetail} */ { name, caller_id }) => name || caller_id,
+  Kind: ({ kind }) => kind,
+  Zone: ({ zone }) => zone,
+  Revision: ({ revision }) => revision,
+  Replica: ({ replica_id }) => replica_id,
+});
 
-/** @param {string} service */
-export function callersTab(service) {
-  /** @type {Polled<CallerList>} */
-  const list = new Polled(2000, () => get(`${servicePath(service)}/callers`));
+/** @param {Polled<CallerList>} list */
+export function callersTab(list) {
   let offset = 0;
   const turnPage = (/** @type {number} */ first) => {
     offset = first;
@@ -28,7 +34,7 @@ export function callersTab(service) {
     const cut = callers.length < total && ` The list has the ${count(callers.length)} that are furthest behind.`;
     return [
       h('p.toolbar.muted', {}, `The route of revision ${route_revision} is in effect on ${following}.`, cut),
-      table('Callers', COLUMNS, callers.slice(offset, offset + PAGE_SIZE).map(row)),
+      table('Callers', COLUMNS, SORTING.sorted(callers).slice(offset, offset + PAGE_SIZE).map(row), SORTING),
       pager({ offset, size: PAGE_SIZE, total: callers.length }, turnPage),
     ];
   };

@@ -3,11 +3,11 @@
 /** @import { Child } from '../dom.js' */
 /** @import { CheckFigure, CheckResult, Rollout } from 'trimtab-api' */
 import { steering } from '../actions.js';
-import { actionButton } from '../dialog.js';
+import { actionButton, prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { NOTHING, author, bytes, count, duration, label, latency, percent, sentence, share } from '../format.js';
+import { NOTHING, author, bytes, count, duration, label, latency, percent, share } from '../format.js';
 import { groupName } from '../groups.js';
-import { ago, badge, card, notice, warnings } from '../parts.js';
+import { ago, badge, card, notice } from '../parts.js';
 import { isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
@@ -30,7 +30,7 @@ export function rolloutCard(rollout) {
     h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
     isLive(rollout) && rollout.step !== null && evidence(rollout),
-    rollout.message && h('p', {}, sentence(rollout.message)),
+    rollout.message && h('p', {}, prose(rollout.message)),
     isLive(rollout) && !can_roll_back &&
       notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
     rollout.check_output && h('details', {}, h('summary', {}, 'Output of the last --check'), h('pre.output', {}, rollout.check_output)),
@@ -82,7 +82,7 @@ function checkRows({ name, answer, message, figures }, shown) {
       h('th', { scope: 'rowgroup' }, label(name)),
       h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
     figures.map(figureRow),
-    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, sentence(message))));
+    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
 }
 
 /** @param {CheckFigure} figure */

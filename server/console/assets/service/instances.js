@@ -12,13 +12,22 @@ import { groupName } from '../groups.js';
 import { ago, badge, empty, loadingState, pager, searchField, table } from '../parts.js';
 import { Polled } from '../polled.js';
 import { redraw } from '../redraw.js';
+import { byName, sortingBy } from '../sorting.js';
 import { links } from './links.js';
 
 const PAGE_SIZE = 25;
 const COLUMNS = ['Instance', 'Group', 'Status', 'Address', 'Zone', '>Capacity', '>Failed calls', '>Action'];
 /** @type {Record<string, Tone>} The most urgent status first. */
 const TONES = { suspect: 'bad', draining: 'warn', starting: 'info', ready: 'good' };
-const byName = new Intl.Collator('en', { numeric: true }).compare;
+const SORTING = sortingBy({
+  Instance: (/** @type {InstanceDetail} */ { id }) => id,
+  Group: ({ group }) => group,
+  Status: ({ status }) => Object.keys(TONES).indexOf(status),
+  Address: ({ address }) => address,
+  Zone: ({ zone }) => zone,
+  Capacity: ({ capacity, capacity_override }) => capacity_override ?? capacity,
+  'Failed calls': ({ errors }) => errors,
+});
 
 /** @param {string} service */
 export function instancesTab(service) {
@@ -42,7 +51,7 @@ export function instancesTab(service) {
       h('div.toolbar', {}, searchField('Filter instances', filter, (text) => show(text, 0))),
       isCut && loadingState('all instances', complete),
       rows.length > 0
-        ? table('Instances', COLUMNS, rows.slice(offset, offset + PAGE_SIZE).map((make) => make()))
+        ? table('Instances', COLUMNS, rows.slice(offset, offset + PAGE_SIZE).map((make) => make()), SORTING)
         : empty('No instance matches the filter'),
       pager({ offset, size: PAGE_SIZE, total: rows.length }, (first) => show(filter, first)),
     ];
@@ -58,14 +67,14 @@ function matches({ id, group, status, address, zone, metadata }, text) {
 const pairs = (metadata) => Object.entries(metadata).map(([key, value]) => `${key}=${value}`).sort();
 
 /**
- * Problems first. The number of failed calls is not used, because the rows would move each second.
+ * By default, problems come first. The number of failed calls is not used, because the rows would move each second.
  * @type {(status: DescribeResponse, instances: InstanceDetail[]) => InstanceDetail[]}
  */
 function sorted({ alarms }, instances) {
   const failing = alarms.map(({ action }) => action?.drain?.instance_id);
   const order = Object.keys(TONES);
   const rank = (/** @type {InstanceDetail} */ { id, status }) => (failing.includes(id) ? -1 : order.indexOf(status));
-  return instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id));
+  return SORTING.sorted(instances.sort((a, b) => rank(a) - rank(b) || byName(a.group, b.group) || byName(a.id, b.id)));
 }
 
 /** @type {(status: DescribeResponse, instance: InstanceDetail) => {key: string, cells: Child[]}} */
@@ -81,7 +90,7 @@ function row(status, instance) {
         h('p.detail', {}, pairs(instance.metadata).join(', ')),
       ],
       groupName(status.service, group),
-      [badge(TONES[instance.status] ?? 'plain', label(instance.status)), drainNote(status, id)],
+      [badge(TONES[instance.status] ?? 'plain', label(instance.status)), notReadyNote(instance), drainNote(status, id)],
       h('code', {}, instance.address),
       instance.zone || NOTHING,
       count(instance.capacity_override ?? instance.capacity),
@@ -112,4 +121,9 @@ function drainNote({ drained }, id) {
   const entry = drained.find((candidate) => candidate.instance_id === id);
   const by = entry && author(entry);
   return entry && h('p.detail', {}, 'Drained ', ago(entry.at), by && ` by ${by}`, entry.reason && `: ${entry.reason}`);
+}
+
+/** @param {InstanceDetail} instance */
+function notReadyNote({ not_ready_since: since, not_ready_reason: reason }) {
+  return (since || reason) && h('p.detail', {}, since && ['Not ready since ', ago(since), reason && ': '], reason);
 }

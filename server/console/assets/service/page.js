@@ -2,17 +2,19 @@
 
 /** @import { Child } from '../dom.js' */
 /** @import { Page } from '../frame.js' */
-/** @import { DescribeResponse, HistoryResponse } from 'trimtab-api' */
+/** @import { CallerList, DescribeResponse, HistoryResponse } from 'trimtab-api' */
 import { parameter, setParameters } from '../address.js';
 import { alarmList, healthBadge } from '../alarms.js';
 import { ROOT, get, servicePath } from '../api.js';
+import { prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
-import { count, percent, rate, ratio, sentence } from '../format.js';
-import { empty, facts, warnings } from '../parts.js';
+import { count, percent, rate, ratio } from '../format.js';
+import { empty, facts } from '../parts.js';
 import { Polled } from '../polled.js';
 import { Stream } from '../stream.js';
 import { callersTab } from './callers.js';
 import { chartsCard } from './charts.js';
+import { dependenciesTab } from './dependencies.js';
 import { rolloutCard } from './evidence.js';
 import { historyTab } from './history.js';
 import { instancesTab } from './instances.js';
@@ -32,8 +34,10 @@ export function servicePage(service) {
   const stream = new Stream({ service });
   /** @type {Polled<HistoryResponse>} */
   const history = new Polled(30_000, () => get(`${servicePath(service)}/history`));
+  /** @type {Polled<CallerList>} */
+  const list = new Polled(2000, () => get(`${servicePath(service)}/callers`));
   const charts = chartsCard(service);
-  const [instances, callers, events] = [instancesTab(service), callersTab(service), historyTab(service, history)];
+  const [instances, callers, events] = [instancesTab(service), callersTab(list), historyTab(service, history)];
 
   /** @param {DescribeResponse} status */
   const content = (status) => {
@@ -46,6 +50,7 @@ export function servicePage(service) {
       tabs(status, [
         { id: 'instances', name: 'Instances', total: status.totals?.instances, view: instances },
         { id: 'callers', name: 'Callers', total: status.callers, view: callers },
+        { id: 'dependencies', name: 'Dependencies', view: () => dependenciesTab(service, list) },
         { id: 'statuses', name: 'Statuses', total: statusesOf(status).length, view: statusesTab },
         { id: 'history', name: 'History', view: events },
         { id: 'policy', name: 'Policy', view: policyTab },
@@ -56,7 +61,7 @@ export function servicePage(service) {
     head(service, stream.value),
     stream.value && content(stream.value),
     stream.error?.code === 'not_found' && h('div.card', {}, empty('No such service',
-      h('p', {}, sentence(stream.error.message)), h('a.button', { href: `${ROOT}/` }, 'All services'))),
+      h('p', {}, prose(stream.error.message)), h('a.button', { href: `${ROOT}/` }, 'All services'))),
   ];
   return { title: service, section: '/', stream, view };
 }

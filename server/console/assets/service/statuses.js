@@ -5,6 +5,16 @@ import { h } from '../dom.js';
 import { count, duration, percent, ratio } from '../format.js';
 import { groupName } from '../groups.js';
 import { empty, table } from '../parts.js';
+import { sortingBy } from '../sorting.js';
+
+const COLUMNS = ['Method', 'Group', 'Status', '>Calls', '>Of the method'];
+const SORTING = sortingBy({
+  Method: (/** @type {ReturnType<typeof statusesOf>[0]} */ { method }) => method,
+  Group: ({ group }) => group,
+  Status: ({ status }) => status,
+  Calls: ({ calls }) => calls,
+  'Of the method': ({ calls, method_calls }) => calls / method_calls,
+});
 
 /** @param {DescribeResponse} status */
 export function statusesOf({ groups }) {
@@ -14,7 +24,8 @@ export function statusesOf({ groups }) {
 
 /** @param {DescribeResponse} described */
 export function statusesTab(described) {
-  const rows = statusesOf(described).map(({ group, method, status, is_failure, calls, method_calls }) => ({
+  const entries = SORTING.sorted(statusesOf(described));
+  const rows = entries.map(({ group, method, status, is_failure, calls, method_calls }) => ({
     key: `${group} ${method} ${status}`,
     cells: [
       h('code', {}, method),
@@ -24,7 +35,7 @@ export function statusesTab(described) {
       percent(ratio(calls, method_calls)),
     ],
   }));
-  if (rows.length > 0) return table('Statuses', ['Method', 'Group', 'Status', '>Calls', '>Of the method'], rows);
+  if (rows.length > 0) return table('Statuses', COLUMNS, rows, SORTING);
   return empty(`No error status was reported in the last ${duration(described.window_ms ?? 0)}`,
     h('p', {}, 'The client crate and Envoy report methods and statuses. gRPC clients do not.'));
 }

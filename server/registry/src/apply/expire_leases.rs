@@ -7,8 +7,7 @@ use crate::model::command::{ExpireLeases, LEASES_PER_EXPIRY_MAX};
 use crate::model::event::{Event, InstanceChangeKind};
 use crate::model::instance::LeaseKey;
 use crate::model::name::{InstanceId, ServiceName};
-use crate::model::outcome::Done;
-use crate::model::outcome::{ExpiryResult, Outcome};
+use crate::model::outcome::{Done, ExpiryResult, Outcome};
 use crate::model::rejection::Rejection;
 use crate::model::revision::{Position, Revision};
 use crate::model::rollout::Exit;
@@ -31,7 +30,7 @@ impl Registry {
         let mut events = Vec::new();
         if asked.term == at.term {
             judged.suspected = self.suspect(at, asked, &mut events);
-            judged.revived = self.revive(at, &asked.revive, &mut events);
+            judged.revived = self.revive(at, asked, &mut events);
             judged.expired = self.expire(at, asked, &mut events);
         }
         judged.stale = count as u32 - judged.suspected - judged.revived - judged.expired;
@@ -56,7 +55,7 @@ impl Registry {
                 code: None,
             };
             self.record_restart(&key.service, &key.instance, exit);
-            if self.set_suspect(at, key, events, true) {
+            if self.set_suspect(at, asked.at_ms, key, events, true) {
                 if self.has_lost_address(key) {
                     reused.push(key.clone());
                 }
@@ -69,11 +68,11 @@ impl Registry {
         suspected
     }
 
-    fn revive(&mut self, at: Position, keys: &[LeaseKey], events: &mut Vec<Event>) -> u32 {
+    fn revive(&mut self, at: Position, asked: &ExpireLeases, events: &mut Vec<Event>) -> u32 {
         let mut revived = 0;
-        for key in keys {
+        for key in &asked.revive {
             let suspect = |key| Some(self.leased_instance(key)?.suspect_since().is_some());
-            if suspect(key) == Some(true) && self.set_suspect(at, key, events, false) {
+            if suspect(key) == Some(true) && self.set_suspect(at, asked.at_ms, key, events, false) {
                 self.forget_restart(&key.service, &key.instance);
                 events.push(Event::LeaseRevived { key: key.clone() });
                 revived += 1;
@@ -107,6 +106,7 @@ impl Registry {
     fn set_suspect(
         &mut self,
         at: Position,
+        at_ms: u64,
         key: &LeaseKey,
         events: &mut Vec<Event>,
         suspect: bool,
@@ -116,6 +116,7 @@ impl Registry {
         };
         events.extend(service.edit(&key.instance, |instance| {
             instance.suspect_since = if suspect { at.revision() } else { Revision(0) };
+            instance.note_status(at_ms, None);
         }));
         service.revision = at.revision();
         events.extend(service.changed());

@@ -14,8 +14,7 @@ use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
 use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
-use crate::model::outcome::Done;
-use crate::model::outcome::Outcome;
+use crate::model::outcome::{Done, Outcome};
 use crate::model::policy::RoutePolicy;
 use crate::model::rejection::{Missing, Rejection};
 use crate::model::revision::{Position, Revision};
@@ -133,6 +132,7 @@ impl Registry {
             if !unchanged {
                 events.extend(service.edit(&key.instance, |instance| {
                     instance.declared_status = asked.status;
+                    instance.note_status(asked.at_ms, Some(&asked.reason));
                     instance.status_sequence = asked.sequence.max(instance.status_sequence);
                 }));
                 create_route(service, at.revision(), &key.instance, asked.at_ms);
@@ -324,6 +324,7 @@ fn insert_instance(
             instance.capacity_override = before.capacity_override;
         }
     }
+    instance.note_status(at_ms, None);
     service.inherit_drain(&mut instance, at_ms);
     events.push(Event::LeaseGranted {
         key: instance.lease_key(&service.name),

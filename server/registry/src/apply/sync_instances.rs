@@ -229,6 +229,10 @@ impl SyncInstances {
         service.instance(&instance.id).is_some_and(|old| {
             old.address == instance.address
                 && (old.declared_status, old.suspect_since().is_some()) == status(instance)
+                && old
+                    .not_ready
+                    .as_ref()
+                    .is_none_or(|old| old.reason == instance.reason)
                 && old.attributes.matches(&self.attributes(instance))
         })
     }
@@ -312,6 +316,8 @@ fn replace(
     if is_suspect {
         instance.suspect_since = same.and_then(|old| old.suspect_since()).unwrap_or(at);
     }
+    instance.not_ready = same.and_then(|old| old.not_ready.clone());
+    instance.note_status(asked.at_ms, Some(&new.reason));
     service.inherit_drain(&mut instance, asked.at_ms);
     let instance = Arc::new(instance);
     service.insert(Arc::clone(&instance));

@@ -95,6 +95,7 @@ message!(SetStatus {
     2 status: u32 = [uint32],
     3 sequence: u32 = [uint32],
     4 at_ms: u64 = [uint64],
+    5 reason: String = [string],
 });
 
 message!(LeaseKey {

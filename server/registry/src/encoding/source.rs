@@ -33,6 +33,7 @@ message!(SyncedInstance {
     9 namespace: String = [string],
     10 workload: String = [string],
     11 last_exit: Option<Wire<Exit>> = [message, optional],
+    12 reason: String = [string],
 });
 
 enumeration!(Status {

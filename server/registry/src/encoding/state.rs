@@ -18,7 +18,7 @@ use crate::model::drain::Drain;
 use crate::model::group::Group;
 use crate::model::history::{ChangeKind, RouteChange};
 use crate::model::instance::shared_attributes::SharedAttributes;
-use crate::model::instance::{Capacity, Metadata, Ttl};
+use crate::model::instance::{Capacity, Metadata, NotReady, Ttl};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::policy::{Balancing, Count, FallbackPolicy, OutlierPolicy, RoutePolicy, Span};
 use crate::model::rejection::{Refusal, RefusalKind};
@@ -121,6 +121,12 @@ message!(StoredInstance {
     11 status_sequence: u32 = [uint32],
     12 own_metadata: BTreeMap<String, String> = [btree_map = "string, string"],
     13 is_torn_down: bool = [bool],
+    14 not_ready: Option<Wire<NotReady>> = [message, optional],
+});
+
+message!(NotReady {
+    1 since_ms: u64 = [uint64],
+    2 reason: String = [string],
 });
 
 message!(Group {

@@ -10,7 +10,7 @@ use crate::model::drain::Drain;
 use crate::model::group::Group;
 use crate::model::history::RouteChange;
 use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
-use crate::model::instance::{Capacity, DeclaredStatus, Instance, Metadata};
+use crate::model::instance::{Capacity, DeclaredStatus, Instance, Metadata, NotReady};
 use crate::model::limits::{DRAINS_MAX, GROUPS_MAX, HISTORY_MAX, INSTANCES_MAX, REQUESTS_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::revision::Revision;
@@ -57,6 +57,7 @@ pub(crate) struct StoredInstance {
     pub(crate) force_drained: bool,
     pub(crate) is_torn_down: bool,
     pub(crate) status_sequence: u32,
+    pub(crate) not_ready: Option<Box<NotReady>>,
     pub(crate) own_metadata: Metadata,
 }
 
@@ -110,6 +111,7 @@ impl StoredInstance {
             force_drained: instance.force_drained,
             is_torn_down: instance.is_torn_down,
             status_sequence: instance.status_sequence,
+            not_ready: instance.not_ready.clone(),
             own_metadata: instance.attributes.own_metadata.clone(),
         }
     }
@@ -131,6 +133,7 @@ impl StoredInstance {
             force_drained: self.force_drained,
             is_torn_down: self.is_torn_down,
             status_sequence: self.status_sequence,
+            not_ready: self.not_ready,
         }
     }
 }

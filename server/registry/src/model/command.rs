@@ -180,6 +180,8 @@ pub struct SetStatus {
     pub lease: LeaseKey,
     /// Whether it can serve.
     pub status: DeclaredStatus,
+    /// Why it is not READY.
+    pub reason: Reason,
     /// The sequence number of the report. It grows with each status that the
     /// instance reports under one lease. All attempts to send a report have the
     /// same number. 0: unknown.

@@ -11,7 +11,7 @@ use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentit
 use crate::model::printable::quoted;
 use crate::model::revision::Revision;
 use crate::model::source::{Origin, SourceName};
-use crate::model::text::Identity;
+use crate::model::text::{Identity, Reason};
 use crate::model::validation_error::Invalid;
 
 pub use crate::model::metadata::{
@@ -207,9 +207,20 @@ pub struct Instance {
     pub force_drained: bool,
     /// Whether it is synced, and its group is being torn down. Its source cannot stop it, so it
     /// drains.
-    pub(crate) is_torn_down: bool,
+    pub is_torn_down: bool,
     /// The sequence number of the latest reported status.
     pub(crate) status_sequence: u32,
+    /// Set while it is SUSPECT, or reports another status than READY.
+    pub not_ready: Option<Box<NotReady>>,
+}
+
+/// Since when an instance is not ready, and why.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NotReady {
+    /// In milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// What the instance or its source has reported. May be empty.
+    pub reason: Reason,
 }
 
 impl Instance {
@@ -233,6 +244,24 @@ impl Instance {
             force_drained: false,
             is_torn_down: false,
             status_sequence: 0,
+            not_ready: None,
+        }
+    }
+
+    /// Updates `not_ready` after a change of the status. Without `reason`, the last one stays.
+    pub(crate) fn note_status(&mut self, at_ms: u64, reason: Option<&Reason>) {
+        if self.declared_status == DeclaredStatus::Ready && self.suspect_since().is_none() {
+            self.not_ready = None;
+            return;
+        }
+        let not_ready = self.not_ready.get_or_insert_with(|| {
+            Box::new(NotReady {
+                since_ms: at_ms,
+                reason: Reason::default(),
+            })
+        });
+        if let Some(reason) = reason {
+            not_ready.reason = reason.clone();
         }
     }
 

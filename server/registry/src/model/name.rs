@@ -135,3 +135,25 @@ pub(crate) fn check_name(
             .all(|&byte| alphanumeric(byte) || b"._-".contains(&byte));
     if valid { Ok(()) } else { Err(rule) }
 }
+
+/// The service that a caller is part of, and its group if it is known.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PartOf {
+    /// The caller's own service.
+    pub service: ServiceName,
+    /// The caller's own release.
+    pub group: Option<GroupName>,
+}
+
+/// Parses `SERVICE` or `SERVICE/GROUP`.
+impl std::str::FromStr for PartOf {
+    type Err = Invalid;
+
+    fn from_str(text: &str) -> Result<Self, Invalid> {
+        let mut parts = text.splitn(2, '/');
+        Ok(Self {
+            service: parts.next().unwrap_or_default().parse()?,
+            group: parts.next().map(str::parse).transpose()?,
+        })
+    }
+}

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::iter;
 
-use crate::model::printable::is_printable;
+use crate::model::printable::{is_printable, shortened};
 
 /// Defines a newtype over a shared string that only `parse` can create.
 ///
@@ -99,7 +99,7 @@ checked_text!(
     )
 );
 checked_text!(
-    /// The reason for a change; may be empty.
+    /// The reason for a change or a status; may be empty.
     Reason,
     "reason",
     |value| check_line(
@@ -142,6 +142,13 @@ impl Identity {
         let dns_names = dns_names.into_iter().flat_map(|names| names.split(','));
         let dns_names = dns_names.map(|name| Cow::Owned(format!("dns:{name}")));
         iter::once(Cow::Borrowed(self.as_str())).chain(dns_names)
+    }
+}
+
+impl Reason {
+    /// Makes a valid reason of any text, by removing characters.
+    pub fn shortened(text: &str) -> Self {
+        Self(shortened(text, REASON_BYTES_MAX).into())
     }
 }
 

@@ -5,7 +5,7 @@ use trimtab_registry::instance::{DeclaredStatus, Status};
 use trimtab_registry::outcome::{Effect, Outcome};
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::revision::{Position, Revision};
-use trimtab_registry::text::RequestId;
+use trimtab_registry::text::{Reason, RequestId};
 
 use crate::world::*;
 
@@ -107,6 +107,7 @@ fn old_report_of_a_status_does_not_replace_a_newer_one() {
             status,
             sequence,
             at_ms: 0,
+            reason: Reason::default(),
         })
     };
     world.ask(&report(DeclaredStatus::Ready, 2)).unwrap();

@@ -10,6 +10,7 @@ use trimtab_registry::name::Address;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
 use trimtab_registry::source::SourceNamespace;
+use trimtab_registry::text::Reason;
 
 use crate::properties::reborn;
 use crate::registration::{known, register_knowing};
@@ -29,6 +30,7 @@ pub(crate) fn pod(in_group: &str, id: &str, status: Status) -> SyncedInstance {
         namespace: "shop".parse().unwrap(),
         workload: format!("deployment/{in_group}").parse().unwrap(),
         last_exit: None,
+        reason: Reason::default(),
     }
 }
 

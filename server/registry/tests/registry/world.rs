@@ -290,6 +290,7 @@ pub(crate) fn set_status(lease: LeaseKey, status: DeclaredStatus) -> Command {
         status,
         sequence: 0,
         at_ms: 1_700_000_000_000,
+        reason: Reason::default(),
     })
 }
 

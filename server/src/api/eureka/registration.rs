@@ -114,6 +114,7 @@ impl Target<'_> {
             let status = SetStatus {
                 lease,
                 status: DeclaredStatus::Draining,
+                reason: Reason::shortened("the application reports that it is not UP"),
                 sequence: 0,
                 at_ms: context.now_ms(),
             };

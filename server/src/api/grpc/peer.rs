@@ -21,11 +21,9 @@ use trimtab_registry::limits::OPEN_ROLLOUTS_MAX;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rejection::Invalid;
 
-use crate::admin::alarms::other_replicas;
-use crate::admin::alarms::replica;
-use crate::admin::clients;
+use crate::admin::alarms::{other_replicas, replica};
 use crate::admin::cluster_status::own_status;
-use crate::admin::rollouts;
+use crate::admin::{clients, rollouts};
 use crate::auth::client_connection::ClientConnection;
 use crate::convert;
 use crate::net::connection_limit::ConnectionLimit;
@@ -185,6 +183,12 @@ impl Peer for PeerService {
         let request = request.into_inner();
         self.check_cluster(request.cluster_id)?;
         let services = service_names(&request.services)?;
+        if let Ok(service) = request.dependencies_of.parse() {
+            return Ok(Response::new(AcksResponse {
+                dependencies: self.context.callers.dependencies(&service),
+                ..AcksResponse::default()
+            }));
+        }
         let collector = &self.context.ack_collector;
         Ok(Response::new(if request.route_revisions.is_empty() {
             collector.confirmed(&services, request.when_confirmed).await;

@@ -224,7 +224,11 @@ impl WatchStream {
             callers.connect_observer()
         } else {
             let connection = callers.connect_client(caller_id, hello.secret, name);
-            callers.set_zone(connection, &chosen_name(&hello.zone));
+            callers.set_details(
+                connection,
+                &chosen_name(&hello.zone),
+                self.client.part_of(&hello.part_of),
+            );
             connection
         });
         Ok(watch_response::Kind::Welcome(Welcome {

@@ -22,7 +22,7 @@ use trimtab_proto::v1::{DescribeRequest, DescribeResponse, InstanceDetail, Insta
 use trimtab_registry::name::ServiceName;
 
 use crate::admin::Admin;
-use crate::admin::overview::Selection;
+use crate::admin::overview::{Column, Selection};
 use crate::admission::http_error::HttpError;
 use crate::api::http::extract::Query;
 use crate::api::http::reads::page_size;
@@ -53,6 +53,8 @@ pub(super) struct EventsQuery {
     service: Option<String>,
     cluster: bool,
     search: String,
+    sort: Option<Column>,
+    descending: bool,
     offset: u32,
     limit: Option<u32>,
 }
@@ -84,6 +86,8 @@ pub(super) async fn get(
         (None, true) => Topic::Cluster,
         (None, false) => Topic::Overview(Selection {
             search: query.search,
+            sort: query.sort,
+            descending: query.descending,
             offset: query.offset as usize,
             limit,
             all: false,

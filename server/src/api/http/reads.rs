@@ -19,7 +19,7 @@ use trimtab_proto::v1::{
 use trimtab_registry::name::ServiceName;
 
 use crate::admin::Admin;
-use crate::admin::overview::Selection;
+use crate::admin::overview::{Column, Selection};
 use crate::admission::http_error::HttpError;
 use crate::admission::quota::Quota;
 use crate::api::http::extract::{Empty, Query, Service};
@@ -40,6 +40,8 @@ pub(super) type Answer<T> = Result<Json<T>, HttpError>;
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ServicesQuery {
     search: String,
+    sort: Option<Column>,
+    descending: bool,
     offset: u32,
     limit: Option<u32>,
     all: bool,
@@ -93,6 +95,8 @@ pub(super) async fn services(
 ) -> Result<Response, HttpError> {
     let selection = Selection {
         search: query.search,
+        sort: query.sort,
+        descending: query.descending,
         offset: query.offset as usize,
         limit: page_size(query.limit, SERVICES_PER_PAGE_MAX, SERVICES_PER_PAGE_MAX)?,
         all: query.all,

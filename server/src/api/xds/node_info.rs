@@ -7,7 +7,7 @@ use prost_types::value::Kind;
 use trimtab_proto::eureka::CALLER_KIND;
 use trimtab_proto::xds::discovery::v3::Node;
 use trimtab_proto::xds::discovery::v3::node::UserAgentVersionType;
-use trimtab_registry::printable::chosen_name;
+use trimtab_registry::printable::{chosen_name, shortened};
 
 use crate::api::xds::edge_config::{EdgeConfig, text};
 use crate::api::xds::error::XdsError;
@@ -22,6 +22,9 @@ const KIND_LENGTH_MAX: usize = 64;
 /// has it twice.
 const PATH_BYTES_MAX: usize = 256;
 
+/// More than the names of a service and a group have.
+const PART_OF_BYTES_MAX: usize = 256;
+
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ClientInfo {
     /// The node id. Several processes can have the same.
@@ -31,6 +34,8 @@ pub struct ClientInfo {
     pub program: Program,
     /// The zone of its locality. May be empty.
     pub zone: String,
+    /// `trimtab.part_of` in the node metadata, as in `trimtab.v1.Hello`.
+    pub part_of: String,
     /// Settings for an Envoy at the edge.
     pub edge: EdgeConfig,
     /// `trimtab.certificates` in the node metadata: `provider`, or a directory. `None`: the client
@@ -73,6 +78,10 @@ impl ClientInfo {
             program: Program::of(&kind),
             kind,
             zone: chosen_name(&node.locality.unwrap_or_default().zone),
+            part_of: match fields.get("part_of").and_then(|value| value.kind.as_ref()) {
+                Some(Kind::StringValue(text)) => shortened(text, PART_OF_BYTES_MAX),
+                _ => String::new(),
+            },
             edge: EdgeConfig::of(&fields)?,
             certificates: fields.get("certificates").map(certificates).transpose()?,
         })

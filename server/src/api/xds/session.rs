@@ -204,7 +204,11 @@ impl Session {
             let host = self.client.address.ip().to_canonical();
             let callers = &self.shared.callers;
             let connection = callers.connect_stock(id, name, kind, host);
-            callers.set_zone(connection, &client.zone);
+            callers.set_details(
+                connection,
+                &client.zone,
+                self.client.part_of(&client.part_of),
+            );
             self.connection = Some(connection);
         }
         if self.service_list.is_none() && self.stream.wants_registered() {

@@ -1,5 +1,7 @@
 //! Tests of mass-expiry protection: which removals it delays, and for how long.
 
+use trimtab_registry::text::Reason;
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -224,6 +226,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             status,
             sequence: 0,
             at_ms: 0,
+            reason: Reason::default(),
         }));
     }
     leader.live(&keys[9..], TTL);
@@ -240,6 +243,7 @@ fn draining_instances_are_neither_delayed_nor_counted() {
             status,
             sequence: 0,
             at_ms: 0,
+            reason: Reason::default(),
         }));
     }
     let registry = leader.registry.clone();

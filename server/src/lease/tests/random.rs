@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use trimtab_registry::text::Reason;
 
 use super::*;
 use crate::lease::expiry_stats::ExpiryStats;
@@ -189,7 +190,7 @@ proptest! {
                 Step::Drain(i) => {
                     let (lease, status) = (keys[i].clone(), DeclaredStatus::Draining);
                     if leader.status(&lease).is_some() {
-                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0, at_ms: 0 }));
+                        leader.apply(&Command::SetStatus(SetStatus { lease, status, sequence: 0, at_ms: 0, reason: Reason::default() }));
                     }
                 }
                 Step::Lead => {

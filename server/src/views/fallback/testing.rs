@@ -151,6 +151,7 @@ impl Catalog {
             status,
             sequence: 0,
             at_ms: 0,
+            reason: Reason::default(),
         }));
     }
 

@@ -97,10 +97,10 @@ impl World {
                 Effect::SetStatus(status) => {
                     if *status != DesiredStatus::Absent {
                         assert!(self.lives, "{status:?} of one that is dead");
-                        let is_starting = *status == DesiredStatus::Unready;
+                        let is_starting = matches!(status, DesiredStatus::Unready(_));
                         assert!(self.passed || is_starting, "{status:?} without a check");
                     }
-                    self.status = *status;
+                    self.status = status.clone();
                 }
                 Effect::Stop | Effect::Kill => assert!(self.lives),
                 Effect::Log(event) => self.logged.push(event.clone()),

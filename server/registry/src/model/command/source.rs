@@ -5,7 +5,7 @@ use crate::model::instance::{Capacity, Metadata, Status};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName, TlsIdentity, Zone};
 use crate::model::rollout::Exit;
 use crate::model::source::{Namespace, SourceName, SourceNamespace, Workload};
-use crate::model::text::Identity;
+use crate::model::text::{Identity, Reason};
 
 /// An instance as its source describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub struct SyncedInstance {
     pub workload: Workload,
     /// The last end of its program.
     pub last_exit: Option<Exit>,
+    /// Why it is not READY.
+    pub reason: Reason,
 }
 
 /// What a source stored about a service of a lost cluster.

@@ -1,0 +1,45 @@
+// The order of a table. It is in the URL: `?sort=Calls`, or `?sort=-Calls` for the descending order.
+
+import { parameter, setParameters } from './address.js';
+
+/** Puts web-2 before web-10. */
+export const byName = new Intl.Collator('en', { numeric: true }).compare;
+
+/**
+ * @typedef {object} Sorting
+ * @property {string[]} headings The columns that can be sorted.
+ * @property {() => void} [changed]
+ */
+
+/** @param {string[]} headings */
+export function chosenOrder(headings) {
+  const heading = parameter('sort').replace(/^-/, '');
+  return headings.includes(heading) ? { heading, descending: heading !== parameter('sort') } : undefined;
+}
+
+/**
+ * Numbers begin with the highest. The third click restores the default order.
+ * @type {(heading: string, isNumber: boolean) => void}
+ */
+export function nextOrder(heading, isNumber) {
+  const orders = isNumber ? [`-${heading}`, heading, ''] : [heading, `-${heading}`, ''];
+  setParameters({ sort: orders[(orders.indexOf(parameter('sort')) + 1) % orders.length] });
+}
+
+/**
+ * Sorts a list that the page has completely.
+ * @template T
+ * @param {Record<string, (item: T) => string | number>} values The value of an item in each column.
+ */
+export function sortingBy(values) {
+  const headings = Object.keys(values);
+  const sorted = (/** @type {T[]} */ items) => {
+    const order = chosenOrder(headings);
+    if (!order) return items;
+    return [...items].sort((first, second) => {
+      const [a, b] = (order.descending ? [second, first] : [first, second]).map(values[order.heading]);
+      return typeof a === 'number' ? a - Number(b) : byName(a, String(b));
+    });
+  };
+  return { headings, sorted };
+}
