@@ -26,6 +26,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       # As root, because the script installs packages, and tests create network namespaces.
       - run: sudo env CI=true "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" .ci/run
+      - uses: actions/upload-artifact@v4
+        with:
+          name: site
+          path: target/site/book
 
   # The image has only Rust and a C compiler. So this job fails if `cargo test` needs another program.
   readme:

@@ -1,4 +1,4 @@
-# Makes the packages of a tag, and attaches them to a draft release. docs/install.md has the other steps.
+# Makes the packages of a tag, and attaches them to a draft release. docs/internals/releasing.md has the other steps.
 name: Release
 
 on:

@@ -26,7 +26,7 @@ use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
 pub(crate) const EXAMPLES: &str = "\
 Servers run on loopback, and their data is removed afterwards. Only addresses in 127.0.0.0/8 are
-registered. etcd (Debian: apt-get install etcd-server), consul (conda-forge) and rnacos (cargo install
+registered. etcd 3.7 (docs/internals/performance.md), consul (conda-forge) and rnacos (cargo install
 rnacos --locked) must be on PATH. A backend that is missing is left out, with a notice.
 
 Examples:

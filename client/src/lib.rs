@@ -51,8 +51,8 @@
 //! # struct Items;
 //! # #[tonic::async_trait]
 //! # impl Catalog for Items {
-//! #     async fn get_item(&self, _: Request<GetItemRequest>) -> Result<Response<GetItemResponse>,
-//! Status> {
+//! #     async fn get_item(&self, _: Request<GetItemRequest>)
+//! #         -> Result<Response<GetItemResponse>, Status> {
 //! #         Ok(Response::new(GetItemResponse::default()))
 //! #     }
 //! # }
@@ -175,7 +175,7 @@
 //!
 //! The crate reports to the [`metrics`](https://docs.rs/metrics) and
 //! [`tracing`](https://docs.rs/tracing) facades. Install a recorder before the first call.
-//! `docs/rust.md` lists the metrics, spans and events.
+//! The [`guide`] lists the metrics, spans and events.
 //!
 //! # Examples and tests
 //!
@@ -183,6 +183,9 @@
 //! caller. The crate `trimtab-testing` is a fake registry for your tests. Deploy scripts use the
 //! `trimtab` command or the crate `trimtab-admin`.
 
+#[cfg(any(doc, doctest))]
+#[doc = include_str!("guide.md")]
+pub mod guide {}
 pub mod incoming;
 pub mod layer;
 pub mod propagation;

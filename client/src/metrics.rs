@@ -1,4 +1,4 @@
-//! Metrics of retries. `docs/rust.md` lists all metrics.
+//! Metrics of retries. `trimtab_client::guide` lists all metrics.
 
 use std::sync::Arc;
 

@@ -80,7 +80,7 @@ groups:
           summary: No replica reports that it leads. Without a leader, no changes are possible. Calls continue
           command: trimtab cluster status
 
-      # Such as a second cluster, logs that differ, or a replica near its memory limit. docs/alarms.md has all kinds.
+      # Such as a second cluster, logs that differ, or a replica near its memory limit. docs/reference/alarms.md has all kinds.
       - alert: TrimtabRegistryHasAlarm
         expr: trimtab_alarms > 0
         for: 30s

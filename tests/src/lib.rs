@@ -27,8 +27,8 @@ pub mod time_limit;
 pub mod traffic;
 pub mod watch_stream;
 
-/// Compiles the examples of `docs/rust.md`. A published crate cannot include a file outside
+/// Compiles the examples of `docs/start/rust.md`. A published crate cannot include a file outside
 /// its directory.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/rust.md")]
+#[doc = include_str!("../../docs/start/rust.md")]
 struct RustPage;

@@ -41,7 +41,7 @@ fn links_lead_to_files_and_headings() {
 }
 
 /// Comments and messages name a page by its path from the root of the project, such as
-/// docs/limits.md.
+/// docs/reference/limits.md.
 #[test]
 fn pages_named_in_the_source_exist() {
     let is_of_path = |letter: char| letter.is_ascii_alphanumeric() || "/_-.".contains(letter);

@@ -11,6 +11,7 @@ use prost_types::FileDescriptorSet;
 
 mod json;
 mod openapi;
+mod pages;
 
 /// The `.proto` files of Trimtab's own protocols, and of the supported part of xDS.
 const PROTO: &[&str] = &[

@@ -22,7 +22,7 @@ mod pkcs12;
 pub(crate) const EXAMPLES: &str = "\
 A certificate is a directory with three files: tls.crt, tls.key and ca.crt. Every command, replica,
 caller and instance uses one with --tls DIR or TRIMTAB_TLS=DIR. Files of another CA work too:
-docs/security.md.
+docs/guides/certificates.md.
 
 Examples:
   trimtab cert cluster registry-1 registry-2 registry-3   a CA, three replicas, and an operator
@@ -208,7 +208,7 @@ fn check_replacement(
             args.ca.display()
         );
         return Err(CliError::new(ExitCode::Refused, message)
-            .hint("name the right CA with --ca, or first add it to all ca.crt: docs/security.md"));
+            .hint("name the right CA with --ca, or first add it to all ca.crt: docs/guides/certificates.md"));
     }
     let Ok(before) = Credentials::load(out, GRACE_MAX) else {
         return Ok(None);

@@ -11,7 +11,7 @@ from stage import NEW, OLD, ROOT, Failed, free_addresses, listens, require, unti
 OPENER = build_opener(ProxyHandler({}))
 # Many JVMs share two cores.
 JAVA = "java -XX:TieredStopAtLevel=1 -XX:+UseSerialGC -Xmx256m".split()
-# The two properties of docs/eureka.md.
+# The two properties of docs/guides/eureka.md.
 FAST = {"eureka.client.registry-fetch-interval-seconds": 2, "spring.cloud.loadbalancer.cache.enabled": "false"}
 
 

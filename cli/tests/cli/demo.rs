@@ -114,7 +114,7 @@ impl Playground {
         status["route"]["weights"].clone()
     }
 
-    /// Runs the script of docs/shipping.md with one short step. Returns its exit code and its
+    /// Runs the script of docs/guides/ship.md with one short step. Returns its exit code and its
     /// output.
     fn ship(&self, new: &str, bake: &str) -> (Option<i32>, String) {
         let mut ship = ship_script(&self.endpoints, new, "4");

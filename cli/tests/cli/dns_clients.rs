@@ -1,4 +1,5 @@
-//! HAProxy, unbound and dig as clients of the DNS port, with the configurations of docs/dns.md.
+//! HAProxy, unbound and dig as clients of the DNS port, with the configurations of
+//! docs/guides/dns.md.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -21,9 +22,9 @@ const DNS: &[&str] = &["--dns", "127.0.0.1:0"];
 /// The instances of v1 have ports from this one, and those of v2 from twice this one.
 const FIRST_PORT: u16 = 10_000;
 
-/// The code block of docs/dns.md that begins with `# FILE`.
+/// The code block of docs/guides/dns.md that begins with `# FILE`.
 fn documented(file: &str) -> String {
-    let page = include_str!("../../../docs/dns.md");
+    let page = include_str!("../../../docs/guides/dns.md");
     let (_, rest) = page.split_once(&format!("# {file}\n")).unwrap();
     rest.split_once("```").unwrap().0.to_owned()
 }

@@ -1,68 +1,75 @@
-//! Compares the help texts with a golden file, so that they do not change by accident.
+//! Generates the reference of the commands, and checks the man pages and the completions.
 
 use std::fs;
 
 use crate::golden;
 use crate::process::run;
 
-const VERBS: &[&str] = &[
-    "serve",
-    "status",
-    "services",
-    "resolve",
-    "watch",
-    "register",
-    "run",
-    "wait",
-    "rollout",
-    "canary",
-    "shift",
-    "switch",
-    "reroute",
-    "rules",
-    "policy",
-    "rollback",
-    "teardown",
-    "history",
-    "forget",
-    "instance",
-    "cluster",
-    "cert",
-    "auth",
-    "xds",
-    "snapshot",
-    "demo",
-    "completions",
-    "man",
-];
+/// From the directory of the golden files.
+const REFERENCE: &str = "../../../../docs/reference";
 
-const SUBCOMMANDS: &[[&str; 2]] = &[
-    ["rollout", "start"],
-    ["rollout", "status"],
-    ["rollout", "wait"],
-    ["rollout", "promote"],
-    ["snapshot", "save"],
-    ["snapshot", "inspect"],
-    ["snapshot", "restore"],
-    ["demo", "server"],
-    ["demo", "caller"],
-    ["xds", "bootstrap"],
-];
+const COMMANDS: &str = "# Commands
+
+Generated from `--help`. Each command also takes the options of `trimtab` itself. `[env: NAME]` is the variable of a flag.
+";
+
+const EXIT_CODES: &str = "# Exit codes
+
+Generated from `trimtab --help`. The first word is the `code` of the error in JSON.
+[In an emergency](../guides/emergency.md) says what to do.
+
+| code | meaning |
+|---|---|
+";
+
+/// The commands that a help text lists before its options.
+fn subcommands(help: &str) -> Vec<&str> {
+    let sections = help
+        .split("\n\n")
+        .skip_while(|section| !section.starts_with("Usage:"));
+    let lists = sections
+        .skip(1)
+        .take_while(|section| !section.starts_with("Options") && !section.starts_with("Arguments"));
+    let lines = lists.flat_map(str::lines);
+    let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    names.filter(|name| !["", "help"].contains(name)).collect()
+}
+
+fn add_command(page: &mut String, words: &[&str]) {
+    let help = run(&[&words[1..], &["--help"]].concat());
+    assert_eq!(help.code, Some(0), "{words:?}");
+    let sections = help.stdout.trim_end().split("\n\n");
+    let own = Vec::from_iter(sections.filter(|section| !section.starts_with("Global options:")));
+    let (level, name) = ("#".repeat(words.len().max(2)), words.join(" "));
+    page.push_str(&format!(
+        "\n{level} {name}\n\n```text\n{}\n```\n",
+        own.join("\n\n")
+    ));
+    for subcommand in subcommands(&help.stdout) {
+        add_command(page, &[words, &[subcommand]].concat());
+    }
+}
 
 #[test]
-fn help_of_every_command_is_unchanged() {
-    let mut text = run(&["--help"]).stdout;
-    for verb in VERBS {
-        let help = run(&[verb, "--help"]);
-        assert_eq!(help.code, Some(0));
-        assert!(text.contains(verb), "{verb} is not in the overview");
-        text.push_str(&format!("\n=== trimtab {verb} --help\n\n{}", help.stdout));
+fn reference_has_the_help_of_every_command() {
+    let mut page = COMMANDS.to_owned();
+    add_command(&mut page, &["trimtab"]);
+    assert!(page.contains("### trimtab cluster readmit\n"));
+    golden::check(&format!("{REFERENCE}/commands.md"), &page);
+}
+
+#[test]
+fn reference_has_the_exit_codes() {
+    let help = run(&["--help"]).stdout;
+    let (_, codes) = help.split_once("\nExit codes").unwrap();
+    let mut page = EXIT_CODES.to_owned();
+    for line in codes.lines().skip(1) {
+        page += &match line.strip_prefix("  ").and_then(|row| row.split_once(' ')) {
+            Some((code, meaning)) => format!("| {code} | {} |\n", meaning.trim()),
+            None => format!("\ntrimtab {line}:\n\n| code | meaning |\n|---|---|\n"),
+        };
     }
-    for [noun, verb] in SUBCOMMANDS {
-        let help = run(&[noun, verb, "--help"]).stdout;
-        text.push_str(&format!("\n=== trimtab {noun} {verb} --help\n\n{help}"));
-    }
-    golden::check("help.txt", &text);
+    golden::check(&format!("{REFERENCE}/exit-codes.md"), &page);
 }
 
 #[test]
@@ -82,7 +89,7 @@ fn each_command_has_a_man_page_with_its_flags_and_examples() {
     let done = run(&["man", directory.to_str().unwrap()]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     let page = |name: &str| fs::read_to_string(directory.join(format!("{name}.1"))).unwrap();
-    for verb in VERBS {
+    for verb in subcommands(&run(&["--help"]).stdout) {
         assert!(page("trimtab").contains(&format!("trimtab\\-{verb}(1)")));
         let text = page(&format!("trimtab-{verb}"));
         let (_, examples) = text.split_once("\n.nf\n").expect(verb);

@@ -44,6 +44,11 @@ async fn a_flapping_check_makes_it_unready_and_never_takes_it_out() {
         assert!(message.contains("2 checks failed"), "{message}");
         assert!(message.contains("answered 503"), "{message}");
         assert_eq!(fixture.until_status(InstanceStatus::Starting).await, lease);
+        let reason = &fixture.instances().await[0].not_ready_reason;
+        assert!(
+            reason.ends_with("/health: answered 503 Service Unavailable"),
+            "{reason}"
+        );
         program.tell("well").await;
         supervisor.event("ready").await;
         assert_eq!(fixture.until_status(InstanceStatus::Ready).await, lease);

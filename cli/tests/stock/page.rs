@@ -1,12 +1,15 @@
-//! Compares the conformance table with its copy in docs/xds.md. With `TRIMTAB_BLESS=1`, it writes
-//! the copy.
+//! Compares the conformance table with its copy in docs/reference/client-tests.md. With
+//! `TRIMTAB_BLESS=1`, it writes the copy.
 
 use std::fs;
 
 use crate::callers::Kind;
 use crate::table::Row;
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/xds.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../docs/reference/client-tests.md"
+);
 
 /// Returns a message for each row that failed, or that differs from the page. `is_whole`: all
 /// scenarios have passed, so the page must have exactly these rows.
@@ -16,9 +19,11 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
     if !problems.is_empty() {
         return problems;
     }
-    let page = fs::read_to_string(PAGE).expect("docs/xds.md");
+    let page = fs::read_to_string(PAGE).expect("docs/reference/client-tests.md");
     let head = head();
-    let (before, rest) = page.split_once(&head).expect("the table in docs/xds.md");
+    let (before, rest) = page
+        .split_once(&head)
+        .expect("the table in docs/reference/client-tests.md");
     let (table, after) = rest.split_once("\n\n").expect("a line after the table");
     let printed: Vec<Row> = table.lines().filter_map(Row::parse).collect();
 
@@ -36,13 +41,19 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
     for row in rows {
         let agrees = find(&printed, row).map_or(!is_whole, |old| old.marks() == row.marks());
         if !agrees {
-            problems.push(format!("not in docs/xds.md (set TRIMTAB_BLESS=1): {row}"));
+            problems.push(format!(
+                "not in docs/reference/client-tests.md (set TRIMTAB_BLESS=1): {row}"
+            ));
         }
     }
     let stale = printed
         .iter()
         .filter(|old| is_whole && find(rows, old).is_none());
-    problems.extend(stale.map(|old| format!("only in docs/xds.md (set TRIMTAB_BLESS=1): {old}")));
+    problems.extend(
+        stale.map(|old| {
+            format!("only in docs/reference/client-tests.md (set TRIMTAB_BLESS=1): {old}")
+        }),
+    );
     problems
 }
 

@@ -108,6 +108,10 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: tutorials::go,
     },
     Scenario {
+        name: "tutorial_for_plain_http",
+        play: tutorials::http,
+    },
+    Scenario {
         name: "edge_and_crate_report_outcomes_alike",
         play: outcomes::play,
     },

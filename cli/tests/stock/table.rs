@@ -1,5 +1,5 @@
-//! The conformance table of docs/xds.md. It has a row for each check, and a column for each kind of
-//! caller. All scenarios add their rows to the same table.
+//! The conformance table of docs/reference/client-tests.md. It has a row for each check, and a
+//! column for each kind of caller. All scenarios add their rows to the same table.
 
 use std::collections::HashMap;
 use std::fmt;

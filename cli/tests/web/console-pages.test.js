@@ -101,7 +101,7 @@ test('axe finds no violation, light and wide or dark and narrow, and nothing scr
   await check('dialog', page.getByRole('dialog').getByText('After'), 'dialog');
   await page.goto(`${origin}/services/pay`);
   await check('service', page.getByRole('slider'));
-  for (const [tab, text] of [['Callers', 'Client crate'], ['History', 'Created'], ['Policy', 'Balancing']]) {
+  for (const [tab, text] of [['Callers', 'Client crate'], ['Dependencies', 'Not named'], ['History', 'Created'], ['Policy', 'Balancing']]) {
     await page.getByRole('tab', { name: tab }).click();
     await check(tab, page.getByRole('tabpanel').getByText(text), '[role=tabpanel]');
   }

@@ -9,7 +9,7 @@ import { open, request, tlsOptions } from './http.js';
 import { Registry, until } from './processes.js';
 
 const ALLOWED = 'allowed';
-/** The table of docs/http-api.md. The proxy uses the main port, which has no probes and no metrics. */
+/** The roles of docs/guides/http-api.md. The proxy uses the main port, which has no probes and no metrics. */
 const RIGHTS = {
   'operator': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: ALLOWED },
   'deployer': { probe: ALLOWED, metrics: ALLOWED, read: ALLOWED, change: ALLOWED, forget: 403 },

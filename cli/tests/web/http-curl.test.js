@@ -1,4 +1,4 @@
-// Runs the shell blocks of docs/http-api.md as they stand, with curl over TLS.
+// Runs the shell blocks of docs/guides/http-api.md as they stand, with curl over TLS.
 
 import assert from 'node:assert/strict';
 import { readFileSync, writeFileSync } from 'node:fs';
@@ -7,7 +7,7 @@ import { after, before, describe, test } from 'node:test';
 import { ROOT } from './packages.js';
 import { Registry, until } from './processes.js';
 
-const page = readFileSync(`${ROOT}docs/http-api.md`, 'utf8');
+const page = readFileSync(`${ROOT}docs/guides/http-api.md`, 'utf8');
 const [functions, ship, ...examples] = [...page.matchAll(/^```sh\n(.*?)^```$/gms)].map(([, block]) => block);
 const OPERATOR = /\/operator\/deploy$/;
 

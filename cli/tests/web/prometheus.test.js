@@ -23,6 +23,14 @@ test('the alert rules pass their tests, and each says what to do', () => {
   }
 });
 
+/** A row of the reference for each metric that has a series. */
+function metricRows(text) {
+  return [...text.matchAll(/^# HELP (\w+) (.*)\n# TYPE \w+ (\w+)\n(\w.*)/gm)].map(([, name, help, type, series]) => {
+    const labels = [...names(series, /(\w+)="/g)].filter((label) => label !== 'le');
+    return `| \`${name}\` | ${type} | ${labels.join(', ')} | ${help.replace(/\.$/, '')} |`;
+  });
+}
+
 describe('a Prometheus with the example configuration', () => {
   let registry, reader, address;
 
@@ -113,17 +121,21 @@ describe('a Prometheus with the example configuration', () => {
     });
   });
 
-  test('gets valid metrics, and those that docs/metrics.md names', async () => {
+  test('gets valid metrics, and those that docs/reference/metrics.md names', async () => {
     const { body: text } = await request(`${registry.replicas[0].url}/metrics`, reader);
     promtool(['check', 'metrics'], { input: text });
     assert.doesNotMatch(text, /le="[\d.]+e\+?308"/, 'the last bucket is +Inf');
-    const served = names(text, /^# TYPE (\w+)/gm);
-    const documented = names(read('docs/metrics.md'), /`((?:trimtab|process)_\w+)[`{]/g);
+    const path = 'docs/reference/metrics.md';
+    const rows = () => read(path).match(/^\| `.*/gm);
+    const served = metricRows(text);
+    // These need a DNS query, a recent Linux, or a checkpoint of a live rollout.
+    const optional = ['trimtab_dns_answers_total', 'process_open_fds', 'process_resident_memory_bytes', 'trimtab_rollout_evidence_ratio'];
+    const absent = rows().filter((row) => optional.some((name) => row.includes(name) && !text.includes(`\n${name}`)));
+    const expected = [...served, ...absent].sort();
+    if (process.env.TRIMTAB_BLESS) writeFileSync(ROOT + path, `${read(path).split(/^\| `/m)[0]}${expected.join('\n')}\n`);
+    assert.deepEqual(rows(), expected, `TRIMTAB_BLESS=1 updates ${path}`);
     const used = names(read('deploy/prometheus/alerts.yaml'), /(?<!:)\b(trimtab_\w+)/g);
-    assert.deepEqual([...served, ...used].filter((name) => !documented.has(name)), []);
-    // These need a DNS query, and a recent Linux.
-    const optional = ['trimtab_dns_answers_total', 'process_open_fds', 'process_resident_memory_bytes'];
-    assert.deepEqual([...documented].filter((name) => !served.has(name) && !optional.includes(name)), []);
+    assert.deepEqual([...used].filter((name) => !read(path).includes(`\`${name}\``)), []);
   });
 });
 

@@ -1,4 +1,4 @@
-//! Metrics of calls and endpoints. `docs/rust.md` lists them.
+//! Metrics of calls and endpoints. `trimtab_client::guide` lists them.
 //!
 //! Handles that calls use are created once. A recorder that is installed later does not receive
 //! them.

@@ -1,6 +1,6 @@
 //! Decides from a response or an error how a call ended.
 //!
-//! docs/rust.md has the table of all statuses.
+//! docs/reference/reports.md has the table of all statuses.
 
 use std::error::Error;
 

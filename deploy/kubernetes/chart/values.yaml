@@ -1,4 +1,4 @@
-# docs/kubernetes.md shows how to install this chart. The names of all objects begin with the name of the release.
+# docs/start/kubernetes.md shows how to install this chart. The names of all objects begin with the name of the release.
 
 image:
   # deploy/release makes the image. No registry has it, so push it to yours.
@@ -30,7 +30,7 @@ console:
   clusterName: ""
   # Such as "Logs=https://logs.example.com/?q={service}".
   links: []
-  # For the users of a login proxy (docs/login.md), such as "deployer/cart=group:shop".
+  # For the users of a login proxy (docs/guides/login.md), such as "deployer/cart=group:shop".
   roleMapping: []
 
 # For the Prometheus Operator.
@@ -50,7 +50,7 @@ replicas:
     size: 10Gi
     # Empty: the default StorageClass.
     className: ""
-  # Near the memory limit, a replica refuses new callers (docs/limits.md).
+  # Near the memory limit, a replica refuses new callers (docs/reference/limits.md).
   resources:
     requests: { cpu: 100m, memory: 1Gi }
     limits: { memory: 1Gi }

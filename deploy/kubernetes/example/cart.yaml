@@ -1,4 +1,4 @@
-# An HTTP service behind an ordinary Service. docs/kubernetes.md uses it.
+# An HTTP service behind an ordinary Service. docs/start/kubernetes.md uses it.
 apiVersion: v1
 kind: Service
 metadata: { name: cart, namespace: shop }

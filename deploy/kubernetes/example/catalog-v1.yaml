@@ -1,4 +1,4 @@
-# The first release of the service catalog. docs/kubernetes/deployments.md uses it.
+# The first release of the service catalog. docs/guides/kubernetes-deployments.md uses it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: catalog-v1, namespace: shop }

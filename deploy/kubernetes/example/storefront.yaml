@@ -1,4 +1,4 @@
-# A caller of catalog. It needs the Secret storefront-tls: docs/kubernetes/deployments.md makes it.
+# A caller of catalog. It needs the Secret storefront-tls: docs/guides/kubernetes-deployments.md makes it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: { name: storefront, namespace: shop }

@@ -320,3 +320,20 @@ fn port_of_a_sidecar_is_not_guessed_and_a_job_is_no_instance() {
     let job = pod_with(json!({ "metadata": { "ownerReferences": [owner] } }));
     assert!(Summary::of(&job).running.is_none());
 }
+
+#[test]
+fn instance_that_is_not_ready_has_the_reason_of_its_pod() {
+    let reason = |conditions: &[Value], state: Value| {
+        let status = json!({ "conditions": conditions, "containerStatuses": [{ "state": state }] });
+        source_instance(json!({ "status": status }), 0).reason
+    };
+    let running = || json!({ "running": { "startedAt": time(0) } });
+    let unready = [unmet("ContainersReady", None, 0)];
+    assert!(reason(&unready, running()).contains("probe"));
+    assert_eq!(
+        reason(&unready, json!({ "waiting": { "reason": "ErrImagePull" } })),
+        "ErrImagePull"
+    );
+    let lost = [met("ContainersReady"), unmet("Ready", None, 0)];
+    assert!(reason(&lost, running()).contains("its node"));
+}

@@ -32,7 +32,7 @@ impl Pods {
         }
     }
 
-    /// A Pod of the Deployment `SERVICE-GROUP`, as docs/kubernetes.md recommends it.
+    /// A Pod of the Deployment `SERVICE-GROUP`, as docs/start/kubernetes.md recommends it.
     pub(crate) fn manifest(&self, name: &str, service: &str, group: &str) -> Value {
         json!({
             "metadata": {

@@ -4,7 +4,8 @@
 //!
 //! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Judge`] for
 //! each rollout passes them to the checks of each service (`checks.rs` has the list), and decides
-//! on a move. The registry applies the move. docs/shipping.md describes the rules for users.
+//! on a move. The registry applies the move. docs/concepts/rollouts.md describes the rules for
+//! users.
 
 mod analysis;
 mod check;

@@ -1,4 +1,4 @@
-//! All alarms, one file for each subject. docs/alarms.md lists the kinds.
+//! All alarms, one file for each subject. docs/reference/alarms.md lists the kinds.
 //!
 //! Other modules expose facts. The modules here decide whether a fact is a problem, and what the
 //! operator should do.

@@ -210,7 +210,7 @@ fn refuse_member(context: &Context, identity: &Identity) -> Result<(), Status> {
                 "{identity} belongs to replica {id}, which is a member. First remove it: trimtab cluster remove {id}"
             ),
             Some(Role::Replica(_)) if own_role == Some(Role::Replica(None)) => {
-                "all replicas have the same identity. To refuse a certificate, give them another CA: docs/security.md".to_owned()
+                "all replicas have the same identity. To refuse a certificate, give them another CA: docs/guides/certificates.md".to_owned()
             }
             _ if is_own => format!("{identity} is also in the certificate of this replica"),
             _ => return Ok(()),

@@ -1,4 +1,4 @@
-//! All numbers that limit connections and requests. docs/limits.md lists them for users.
+//! All numbers that limit connections and requests. docs/reference/limits.md lists them for users.
 
 use std::time::Duration;
 

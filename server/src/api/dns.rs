@@ -1,6 +1,6 @@
 //! Serves DNS: each service is a name in the zone `trimtab.`.
 //!
-//! docs/dns.md describes the records and the limits of DNS.
+//! docs/guides/dns.md describes the records and the limits of DNS.
 
 pub mod cached_responses;
 pub mod query;

@@ -1,4 +1,4 @@
-//! Eureka's REST API, for Spring Cloud applications. docs/eureka.md describes it for users.
+//! Eureka's REST API, for Spring Cloud applications. docs/guides/eureka.md describes it for users.
 
 mod bridge;
 mod fetch;

@@ -1,4 +1,4 @@
-//! HTTP: probes, metrics, the API and the console. docs/http-api.md describes it for users.
+//! HTTP: probes, metrics, the API and the console. docs/guides/http-api.md describes it for users.
 
 mod changes;
 mod console;

@@ -30,7 +30,7 @@ impl Edge {
         Edge::listening(address, process)
     }
 
-    /// As [`Edge::start_with`], with a user's own listener, as in docs/xds/envoy.md.
+    /// As [`Edge::start_with`], with a user's own listener, as in docs/guides/envoy.md.
     pub(crate) fn with_own_listener(ground: &Ground<'_>, name: &str, flags: &[&str]) -> Self {
         let address = unused_address();
         let arguments = [&["xds", "bootstrap", "--for", "envoy"], flags].concat();

@@ -11,7 +11,7 @@ const xds = require("@grpc/grpc-js-xds");
 const METHOD = "/trimtab.demo.v1.Catalog/GetItem";
 const CALL_MILLIS_MAX = 30_000;
 
-require("../../../../docs/xds/registry-tls.js");
+require("../../../../docs/guides/registry-tls.js");
 xds.register();
 const credentials = new xds.XdsChannelCredentials(grpc.credentials.createInsecure());
 const client = new grpc.Client(process.argv[2], credentials);

@@ -38,8 +38,8 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     table::row("TLS to the registry", &probes, |probe| {
         let has_answer = probe.call(&Request::default()).error.is_none();
         let text = match probe.kind {
-            Kind::GrpcJs => "with [one file](xds/node.md#use-tls)",
-            Kind::GrpcJava => "with [one file](xds/java.md#use-tls)",
+            Kind::GrpcJs => "with [one file](../guides/grpc-clients.md#nodejs)",
+            Kind::GrpcJava => "with [one file](../start/java.md#use-tls)",
             _ => "yes",
         };
         Cell::judged(text.to_owned(), has_answer)

@@ -44,7 +44,7 @@ pub(crate) fn ejection(installs: &Installs, directory: &Path) {
                 unsupported
                     .any(|found| found.setting == "eject-after" && found.kind.contains("Java"))
             );
-            return Cell::cannot("[no ejection](xds/java.md#no-ejection)");
+            return Cell::cannot("[no ejection](../start/java.md#no-ejection)");
         }
         wait_until("a failed call", || probe.call(&Request::default()).error);
         let begun = Instant::now();

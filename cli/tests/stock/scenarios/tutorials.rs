@@ -1,4 +1,4 @@
-//! Runs the code blocks of docs/tutorial.md, and of the tutorials in docs/xds.
+//! Runs the code blocks of the tutorials in docs/start, and of docs/guides/chain.md.
 //!
 //! | first line of a block | use |
 //! |---|---|
@@ -31,18 +31,18 @@ const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub(crate) fn first_release(installs: &Installs, directory: &Path) {
-    follow_in_each_language("tutorial.md", installs, directory);
+    follow_in_each_language("start/python-node.md", installs, directory);
 }
 
 pub(crate) fn chain(installs: &Installs, directory: &Path) {
-    follow_in_each_language("xds/chain.md", installs, directory);
+    follow_in_each_language("guides/chain.md", installs, directory);
 }
 
 pub(crate) fn go(installs: &Installs, directory: &Path) {
     for file in ["go.mod", "go.sum"] {
         fs::copy(installs.go.join(file), directory.join(file)).expect("copied");
     }
-    follow("xds/go.md", "go", installs, directory);
+    follow("start/go.md", "go", installs, directory);
 }
 
 pub(crate) fn java(installs: &Installs, directory: &Path) {
@@ -50,7 +50,11 @@ pub(crate) fn java(installs: &Installs, directory: &Path) {
     for libraries in ["lib", "spring/lib"] {
         symlink(installs.java.join(libraries), directory.join(libraries)).expect("a link");
     }
-    follow("xds/java.md", "java", installs, directory);
+    follow("start/java.md", "java", installs, directory);
+}
+
+pub(crate) fn http(installs: &Installs, directory: &Path) {
+    follow("start/http.md", "http", installs, directory);
 }
 
 fn follow_in_each_language(name: &str, installs: &Installs, directory: &Path) {
@@ -93,12 +97,13 @@ fn follow(name: &str, language: &str, installs: &Installs, directory: &Path) {
 
 /// Runs a script. Then kills all processes that it started.
 fn run(script: &str, installs: &Installs, directory: &Path) {
-    let programs = [Path::new(TRIMTAB), &installs.python];
-    let [trimtab, python] = programs.map(|path| path.parent().expect("a directory").display());
+    let programs = [Path::new(TRIMTAB), &installs.python, &installs.envoy];
+    let [trimtab, python, envoy] =
+        programs.map(|path| path.parent().expect("a directory").display());
     let path = std::env::var("PATH").expect("a PATH");
     let mut shell = command("sh");
     shell.args(["-euxc", script]).current_dir(directory);
-    shell.env("PATH", format!("{trimtab}:{python}:{path}"));
+    shell.env("PATH", format!("{trimtab}:{python}:{path}:{envoy}"));
     shell.env("JAVA_TOOL_OPTIONS", JVM_OPTIONS.join(" "));
     // The directory is in the Git tree of Trimtab.
     shell.env("GOFLAGS", "-buildvcs=false");

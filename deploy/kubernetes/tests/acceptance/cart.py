@@ -1,4 +1,4 @@
-"""Reads and changes the service cart of docs/kubernetes.md: a Rollout behind the gateway."""
+"""Reads and changes the service cart of docs/start/kubernetes.md: a Rollout behind the gateway."""
 
 import itertools
 import json

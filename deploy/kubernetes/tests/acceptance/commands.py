@@ -79,8 +79,8 @@ def trimtab_json(line):
 
 def follow_guide(*headings):
     """Runs the shell blocks below these headings of the pages about Kubernetes, in one shell."""
-    page = "".join(path.read_text() for path in [ROOT / "docs/kubernetes.md", *ROOT.glob("docs/kubernetes/*.md")])
+    page = "".join(path.read_text() for path in sorted(ROOT.glob("docs/*/kubernetes*.md"), reverse=True))
     sections = dict(section.split("\n", 1) for section in re.split(r"^#+ ", page, flags=re.MULTILINE)[1:])
     blocks = [block for heading in headings for block in re.findall(r"```sh\n(.*?)```", sections[heading], re.DOTALL)]
-    require(len(blocks) >= len(headings), f"docs/kubernetes.md has too few commands below {headings}")
+    require(len(blocks) >= len(headings), f"docs/start/kubernetes.md has too few commands below {headings}")
     execute(["bash", "-euo", "pipefail", "-c", "".join(blocks)])

@@ -1,4 +1,4 @@
-"""The checks of the gateway, and the rest of docs/kubernetes.md."""
+"""The checks of the gateway, and the rest of docs/start/kubernetes.md."""
 
 import http.client
 import sys

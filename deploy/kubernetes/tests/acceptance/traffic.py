@@ -18,7 +18,7 @@ CALLERS = {
 
 
 def is_bad(release):
-    """`three` is the bad release of docs/kubernetes.md."""
+    """`three` is the bad release of docs/start/kubernetes.md."""
     return (release or "").startswith(("bad", "three"))
 
 

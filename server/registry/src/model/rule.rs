@@ -207,7 +207,7 @@ fn check_header_name(name: &str) -> Result<(), Invalid> {
     let rule = if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
         "must have a name in lower case"
     } else if is_reserved {
-        "must be a header that all clients can match (docs/rules.md lists the others)"
+        "must be a header that all clients can match (docs/reference/rules.md lists the others)"
     } else {
         return Ok(());
     };

@@ -331,3 +331,36 @@ fn removal_of_a_source_needs_force_if_a_service_has_no_other_instance() {
     world.ask(&remove_source("a", forced())).unwrap();
     assert!(world.ids().is_empty());
 }
+
+#[test]
+fn instance_keeps_the_time_at_which_it_stopped_being_ready() {
+    let mut world = World::default();
+    for (at_ms, status, reason, since_ms) in [
+        (1, Status::Starting, "pulls its image", Some(1)),
+        (2, Status::Starting, "crashes", Some(1)),
+        (3, Status::Ready, "", None),
+        (4, Status::Suspect, "lost its node", Some(4)),
+        (5, Status::Draining, "is deleted", Some(4)),
+    ] {
+        let put = SyncedInstance {
+            reason: Reason::shortened(reason),
+            ..pod("v1", "a", status)
+        };
+        let command = SyncInstances {
+            at_ms,
+            ..set("prod", "s", vec![put])
+        };
+        world.ask(&Command::SyncInstances(command)).unwrap();
+        let restored = reborn(&world.registry);
+        let stored = restored
+            .service(&service("s"))
+            .unwrap()
+            .instance(&instance("a"))
+            .unwrap();
+        let not_ready = stored.not_ready.as_ref();
+        assert_eq!(
+            not_ready.map(|own| (own.since_ms, own.reason.as_str())),
+            since_ms.map(|since_ms| (since_ms, reason))
+        );
+    }
+}

@@ -8,7 +8,10 @@ use trimtab_registry::rollout::State;
 
 use crate::noisy_service::{Case, End, IDENTICAL, run};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/shipping.md");
+const PAGE: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../../docs/concepts/rollouts.md"
+);
 const HEAD: &str =
     "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s |\n|---|---|---|---|\n";
 const RATES: [f64; 3] = [10.0, 100.0, 3_000.0];

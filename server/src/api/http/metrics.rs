@@ -1,4 +1,4 @@
-//! `/metrics`, for Prometheus. docs/metrics.md lists them.
+//! `/metrics`, for Prometheus. docs/reference/metrics.md lists them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

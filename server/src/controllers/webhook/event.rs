@@ -1,4 +1,4 @@
-//! The events of the webhook, with their JSON (pure). docs/webhook.md describes them.
+//! The events of the webhook, with their JSON (pure). docs/guides/webhook.md describes them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, UNIX_EPOCH};

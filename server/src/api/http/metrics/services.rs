@@ -37,19 +37,17 @@ const COUNTERS: [Definition<CallTotals, u64>; 7] = [
     }),
     (
         "group_failed_calls",
-        "Those of the calls that failed",
+        "Calls that followed the weights and failed",
         |totals| totals.errors,
     ),
     (
         "group_client_errors",
-        "Those of the calls that got a response such as 404, if callers report that apart",
+        "Calls that got a response such as 404, if callers report that apart",
         |totals| totals.client_errors,
     ),
-    (
-        "group_redirects",
-        "Those of the calls that got a redirect",
-        |totals| totals.redirects,
-    ),
+    ("group_redirects", "Calls that got a redirect", |totals| {
+        totals.redirects
+    }),
     (
         "group_cancelled_calls",
         "Calls that their callers gave up early. They are not among the calls",
@@ -73,7 +71,7 @@ const DIRECT_COUNTERS: [Definition<CallTotals, u64>; 2] = [
     }),
     (
         "group_direct_failed_calls",
-        "Those of the calls by rule or by name that failed",
+        "Calls by rule or by name that failed",
         |totals| totals.errors,
     ),
 ];

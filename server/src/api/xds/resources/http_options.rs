@@ -1,4 +1,4 @@
-//! The HTTP settings of Envoy that differ from its defaults. `docs/xds/envoy.md` lists them all.
+//! The HTTP settings of Envoy that differ from its defaults. `docs/guides/envoy.md` lists them all.
 //!
 //! A request that an instance accepts directly should also pass the Envoy.
 

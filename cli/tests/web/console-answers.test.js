@@ -1,0 +1,66 @@
+// Checks the answers to an operator's next question: reasons, dependencies, the order of tables, and advice.
+
+import assert from 'node:assert/strict';
+import { after, before, test } from 'node:test';
+import { launchBrowser, live, openPage } from './browser.js';
+import { BINARY, Registry, until, unusedAddresses } from './processes.js';
+
+let registry, browser, origin;
+
+// The program of cart v7 calls pay, and never opens its port. It uses another replica than the console.
+before(async () => {
+  [registry, browser] = await Promise.all([Registry.start({ replicas: 3 }), launchBrowser()]);
+  origin = registry.replicas[0].url;
+  await Promise.all([registry.servers('pay', 'v1', 3), registry.servers('cart', 'v6', 1), registry.servers('mail', 'v1', 2)]);
+  const [address] = await unusedAddresses(1);
+  registry.spawn(BINARY, ['run', '--endpoints', registry.replicas[1].address, '--service', 'cart', '--group', 'v7',
+    '--id', 'slow', '--address', address, '--start-timeout', '1h', '--', BINARY, 'demo', 'caller', 'pay', '--rate', '1']);
+});
+after(() => Promise.all([browser?.close(), registry?.stop()]));
+
+test('an instance says why it is not ready, and since when', async (t) => {
+  const page = await openPage(t, browser, `${origin}/services/cart`);
+  await page.getByRole('row', { name: 'slow' }).getByText(/Not ready since .* ago: .*refused/).waitFor();
+  const status = registry.background('status', 'cart', '--timeout', '1m');
+  await status.ended;
+  assert.match(status.stdout, /not ready: slow of v7, for .*refused/s);
+});
+
+test('both services show a dependency', async (t) => {
+  const page = await openPage(t, browser, `${origin}/services/pay?tab=dependencies`);
+  await page.getByRole('table', { name: 'Called by' }).getByRole('row', { name: 'cart v7 1' }).getByRole('link').click();
+  await page.getByRole('table', { name: 'Calls' }).getByRole('row', { name: 'pay v7 1' }).waitFor();
+  assert.equal(await page.getByRole('table', { name: 'Called by' }).count(), 0);
+});
+
+test('a heading sorts its table, and the URL keeps the order', async (t) => {
+  const page = await openPage(t, browser, origin);
+  const shows = (name, order) => until(order, async () =>
+    (await page.getByRole('table', { name }).getByRole('rowheader').allTextContents()).join(' ') === order);
+  await shows('Services', 'cart mail pay');
+  await page.getByRole('button', { name: 'Ready' }).click();
+  await shows('Services', 'pay mail cart');
+  await page.reload();
+  await shows('Services', 'pay mail cart');
+  await page.goto(`${origin}/services/pay`);
+  await page.getByRole('button', { name: 'Instance', exact: true }).dblclick();
+  await shows('Instances', 'v1-3 v1-2 v1-1');
+});
+
+test('a command in a message becomes a button, unless a client wrote it', async (t) => {
+  await registry.servers('mail', 'v2', 2);
+  await registry.cli('rollout', 'start', 'mail', 'v2', '--step-time', '1h');
+  const refusal = await registry.cli('switch', 'mail', 'v2').catch(({ stdout, stderr }) => JSON.parse(stdout || stderr));
+  const page = await openPage(t, browser, origin);
+  await live(page);
+  await page.evaluate(async (text) => {
+    const [{ prose }, { patch }] = await Promise.all([import('/assets/dialog.js'), import('/assets/dom.js')]);
+    patch(document.body.appendChild(document.createElement('aside')), prose(text));
+  }, `"x: trimtab rollback pay v1. " ${refusal.error.message}`);
+  const buttons = page.getByRole('complementary').getByRole('button');
+  assert.deepEqual(await buttons.allTextContents(), ['Promote', 'Roll back v2']);
+  await buttons.last().click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Roll back v2', disabled: false }).click();
+  await page.getByText('The change is made.').waitFor();
+  assert.equal((await registry.cli('rollout', 'status', 'mail')).rollout.state, 'rolled_back');
+});

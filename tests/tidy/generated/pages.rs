@@ -1,0 +1,117 @@
+//! Generates the reference pages of the alarms and of the HTTP API.
+
+use std::fmt::Write;
+use std::fs;
+
+use serde_json::Value;
+
+use crate::root;
+
+const ALARMS: &str = "# Alarms
+
+Generated from `alarm.proto`. [Monitor Trimtab](../guides/monitor.md#read-alarms) explains the severities.
+The alarms of services come first, then those of the registry.
+";
+
+const PATHS: &str = "# HTTP paths
+
+Generated from `/openapi.json`, which also describes the responses. [The guide](../guides/http-api.md) has examples and errors.
+";
+
+#[test]
+fn page_of_the_alarms_is_that_of_the_proto_file() {
+    let proto = read("proto/trimtab/v1/alarm.proto");
+    let (_, kinds) = proto.split_once("ALARM_KIND_UNSPECIFIED").expect("kinds");
+    let (mut page, mut comment) = (ALARMS.to_owned(), String::new());
+    for line in kinds.lines().map(str::trim) {
+        if let Some(path) = line.strip_prefix("// See docs/") {
+            writeln!(comment, "[Details](../{path})").expect("written");
+        } else if let Some(text) = line.strip_prefix("// ") {
+            writeln!(comment, "{text}").expect("written");
+        } else if let Some((kind, _)) = line.trim_start_matches("ALARM_KIND_").split_once(" = ") {
+            let (cause, action) = comment.split_once("Action: ").expect(kind);
+            let (severity, cause) = cause.split_once(' ').expect(kind);
+            let kind = kind.to_lowercase();
+            write!(
+                page,
+                "\n## `{kind}`\n\n**{severity}** {cause}\n**Action:** {action}"
+            )
+            .expect("written");
+            comment.clear();
+        }
+    }
+    check("alarms.md", &page);
+}
+
+#[test]
+fn page_of_the_http_paths_is_that_of_the_openapi_file() {
+    let api: Value = read("server/src/api/http/openapi.json")
+        .parse()
+        .expect("JSON");
+    let mut page = PATHS.to_owned();
+    for (path, methods) in entries(&api["paths"]) {
+        for (method, operation) in entries(methods) {
+            let (method, summary) = (method.to_uppercase(), text(&operation["summary"]));
+            write!(page, "\n## `{method} {path}`\n\n{summary}.\n").expect("written");
+            let rows = field_rows(&api, operation);
+            if !rows.is_empty() {
+                write!(page, "\n| field | type | meaning |\n|---|---|---|\n{rows}")
+                    .expect("written");
+            }
+        }
+    }
+    check("http.md", &page);
+}
+
+/// A row for each field of the query or the body.
+fn field_rows(api: &Value, operation: &Value) -> String {
+    let parameters = operation["parameters"].as_array().into_iter().flatten();
+    let query = parameters.filter(|parameter| parameter["in"] == "query");
+    let query = query.map(|parameter| (text(&parameter["name"]), &parameter["schema"]));
+    let body = &operation["requestBody"]["content"]["application/json"]["schema"];
+    let mut rows = String::new();
+    for (name, schema) in query.chain(entries(&body["properties"])) {
+        let pointer = text(&schema["$ref"]).strip_prefix('#');
+        let schema = pointer
+            .and_then(|pointer| api.pointer(pointer))
+            .unwrap_or(schema);
+        let is_required = body["required"]
+            .as_array()
+            .is_some_and(|names| names.contains(&name.into()));
+        let required = if is_required { ", required" } else { "" };
+        let kind = match schema["enum"].as_array() {
+            Some(values) => Vec::from_iter(values.iter().map(text)).join(", "),
+            None => text(&schema["type"]).to_owned(),
+        };
+        let meaning = text(&schema["description"]);
+        writeln!(rows, "| `{name}` | {kind}{required} | {meaning} |").expect("written");
+    }
+    rows
+}
+
+/// Sorted, because the order of an object depends on a feature of `serde_json`.
+fn entries(object: &Value) -> Vec<(&str, &Value)> {
+    let entries = object.as_object().into_iter().flatten();
+    let mut entries = Vec::from_iter(entries.map(|(name, value)| (name.as_str(), value)));
+    entries.sort_by_key(|(name, _)| *name);
+    entries
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).expect(path)
+}
+
+fn check(name: &str, page: &str) {
+    let path = format!("docs/reference/{name}");
+    if std::env::var_os("TRIMTAB_BLESS").is_some() {
+        fs::write(root().join(&path), page).expect("writable");
+    }
+    assert!(
+        read(&path) == page,
+        "{path} is old. To update it: TRIMTAB_BLESS=1 cargo test --test tidy -- page_of"
+    );
+}
