@@ -1,7 +1,8 @@
 //! Tests of stock clients against real replicas: grpcio, grpc-js, grpc-go, grpc-java, Envoy and
 //! `dig`. The client crate of Trimtab runs beside them.
 //!
-//! `cli/tests/stock/install` installs the clients. Scenarios add rows to the table in docs/reference/client-tests.md.
+//! `cli/tests/stock/install` installs the clients. Scenarios add rows to the table in
+//! docs/reference/client-tests.md.
 //! `TRIMTAB_BLESS=1` writes it.
 //!
 //! `cargo full --test stock [NAME]` runs the scenarios whose names contain NAME.
