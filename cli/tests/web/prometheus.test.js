@@ -128,9 +128,12 @@ describe('a Prometheus with the example configuration', () => {
     const path = 'docs/reference/metrics.md';
     const rows = () => read(path).match(/^\| `.*/gm);
     const served = metricRows(text);
-    // These need a DNS query, a recent Linux, or a checkpoint of a live rollout.
-    const optional = ['trimtab_dns_answers_total', 'process_open_fds', 'process_resident_memory_bytes', 'trimtab_rollout_evidence_ratio'];
-    const absent = rows().filter((row) => optional.some((name) => row.includes(name) && !text.includes(`\n${name}`)));
+    // These need a DNS query, and a recent Linux.
+    const optional = ['trimtab_dns_answers_total', 'process_open_fds', 'process_resident_memory_bytes'];
+    const known = [...names(text, /^# TYPE (\w+)/gm), ...optional];
+    // Only a series shows the labels. So a metric without one keeps its row.
+    const absent = [...new Set(known)].filter((name) => !served.some((row) => row.includes(`\`${name}\``)))
+      .map((name) => rows().find((row) => row.includes(`\`${name}\``)) ?? name);
     const expected = [...served, ...absent].sort();
     if (process.env.TRIMTAB_BLESS) writeFileSync(ROOT + path, `${read(path).split(/^\| `/m)[0]}${expected.join('\n')}\n`);
     assert.deepEqual(rows(), expected, `TRIMTAB_BLESS=1 updates ${path}`);

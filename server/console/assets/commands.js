@@ -10,7 +10,7 @@ import { h } from './dom.js';
 const COMMAND = /("(?:[^"\\]|\\.)*"|`trimtab [^`]+`|(?<=^|: )trimtab .+?(?=\.?$|\. ))/;
 
 /** @type {(text: string, path: string) => Child} */
-const link = (text, path) => h('a', { href: ROOT + path }, text);
+const link = (text, path) => h('a.link', { href: ROOT + path }, text);
 
 /** @type {Record<string, (...names: string[]) => Action>} Each `*` stands for a name. */
 const ACTIONS = {

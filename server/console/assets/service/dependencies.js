@@ -27,7 +27,7 @@ function direction(title, other, entries) {
   const rows = entries.map(({ [other]: name, caller_group: group, callers }) => ({
     key: `${name} ${group}`,
     cells: [
-      name ? h('a', { href: `${ROOT}${servicePath(name)}?tab=dependencies` }, name) : h('span.muted', {}, 'Not named'),
+      name ? h('a.link', { href: `${ROOT}${servicePath(name)}?tab=dependencies` }, name) : h('span.muted', {}, 'Not named'),
       group || NOTHING,
       count(callers),
     ],
