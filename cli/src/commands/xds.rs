@@ -92,12 +92,23 @@ struct Node<'a> {
 
 /// The registry would ignore a value that is not valid.
 fn part_of(text: &str) -> Result<String, &'static str> {
-    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
-    let is_name = |name: &str| (1..=63).contains(&name.len()) && name.bytes().all(is_plain);
-    if text.splitn(2, '/').all(is_name) {
-        Ok(text.to_owned())
+    let is_name = |name: &str| {
+        let signs = ['.', '_', '-'];
+        (1..=63).contains(&name.len())
+            && name.trim_matches(signs) == name
+            && name
+                .chars()
+                .all(|letter| letter.is_ascii_alphanumeric() || signs.contains(&letter))
+    };
+    let service = text.split('/').next().unwrap_or_default();
+    if !text.splitn(2, '/').all(is_name) {
+        Err(
+            "each name must be 1 to 63 of [A-Za-z0-9._-], starting and ending with a letter or digit",
+        )
+    } else if service.contains(|letter: char| letter == '.' || letter.is_ascii_uppercase()) {
+        Err("the service must be in lower case, without a dot")
     } else {
-        Err("each name must be 1 to 63 of [a-z0-9._-]")
+        Ok(text.to_owned())
     }
 }
 

@@ -47,7 +47,7 @@ test('a heading sorts its table, and the URL keeps the order', async (t) => {
   await shows('Instances', 'v1-3 v1-2 v1-1');
 });
 
-test('a command in a message becomes a button, unless a client wrote it', async (t) => {
+test('a command in a message becomes a button, unless it is quoted or for another service', async (t) => {
   await registry.servers('mail', 'v2', 2);
   await registry.cli('rollout', 'start', 'mail', 'v2', '--step-time', '1h');
   const refusal = await registry.cli('switch', 'mail', 'v2').catch(({ stdout, stderr }) => JSON.parse(stdout || stderr));
@@ -55,10 +55,10 @@ test('a command in a message becomes a button, unless a client wrote it', async 
   await live(page);
   await page.evaluate(async (text) => {
     const [{ prose }, { patch }] = await Promise.all([import('/assets/dialog.js'), import('/assets/dom.js')]);
-    patch(document.body.appendChild(document.createElement('aside')), prose(text));
-  }, `"x: trimtab rollback pay v1. " ${refusal.error.message}`);
+    patch(document.body.appendChild(document.createElement('aside')), prose(text, [{ service: 'mail' }]));
+  }, `"x: trimtab rollback mail v1. " y: trimtab rollback pay v1. ${refusal.error.message}`);
   const buttons = page.getByRole('complementary').getByRole('button');
-  assert.deepEqual(await buttons.allTextContents(), ['Promote', 'Roll back v2']);
+  assert.deepEqual(await buttons.allTextContents(), ['Promote the rollout of v2 in mail', 'Roll back v2 of mail']);
   await buttons.last().click();
   await page.getByRole('dialog').getByRole('button', { name: 'Roll back v2', disabled: false }).click();
   await page.getByText('The change is made.').waitFor();

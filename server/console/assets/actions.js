@@ -103,7 +103,7 @@ export function steering({ id, targets: [{ service, canary }] }) {
     effect,
     path: `rollout/${verb}`,
     body: id ? { expected_id: id } : { group: canary },
-    words: ['rollout', verb, service],
+    words: ['rollout', verb, service, canary],
   });
   const { label, title } = rollBack(service, canary);
   const promote = steer('promote', 'Promote', 'The rollout makes its next step now, whatever the evidence says.');

@@ -34,7 +34,7 @@ function alarmItem(alarm) {
   return h('li.alarm', { key: `${alarm.kind} ${alarm.group} ${alarm.replica_id}`, class: tone },
     icon(tone),
     h('div.alarm-text', {},
-      h('p.alarm-message', {}, prose(alarm.message)),
+      h('p.alarm-message', {}, prose(alarm.message, [alarm])),
       h('p.muted', {}, label(alarm.severity), since)),
     (alarm.advice || alarm.action) && h('div.alarm-action', { class: !action && 'below' },
       alarm.advice && h('span', {}, prose(alarm.action ? `${alarm.advice}:` : alarm.advice)),

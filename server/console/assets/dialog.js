@@ -47,8 +47,17 @@ export function actionButton(action, style) {
   return h('button.button', { ...attributes, onclick: () => open(action) }, action.label);
 }
 
-/** @param {string} text A message of the registry. Its commands become buttons and links. */
-export const prose = (text) => withControls(sentence(text), (action) => actionButton(action, 'small'));
+/**
+ * Shows a message of the registry, with buttons and links in place of its commands.
+ * A message can have a method or a reason that a client chose. So each button names its service.
+ * @param {string} text
+ * @param {{service: string}[]} [subjects] If set, only these services get buttons.
+ */
+export function prose(text, subjects) {
+  return withControls(sentence(text), (action) => (subjects?.every(({ service }) => service !== action.service)
+    ? undefined
+    : actionButton({ ...action, label: action.title }, 'small')));
+}
 
 /** @param {string[]} texts */
 export const warnings = (texts) => texts.map((text) => notice('warn', prose(text)));

@@ -179,7 +179,7 @@ function rolloutItem(rollout) {
     h('div.rollout-text', {},
       h('div.titled', {}, rollout.targets.map((target) => serviceLink(target.service)), rolloutBadge(rollout)),
       h('p', {}, rolloutState(rollout)),
-      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message))),
+      rollout.message && h('p', { class: isFailing(rollout) ? 'over' : 'muted' }, prose(rollout.message, rollout.targets))),
     steps(rollout),
     h('div.actions', {}, isLive(rollout)
       ? actionButton(steering(rollout).abort, isFailing(rollout) ? 'danger' : '')

@@ -30,7 +30,7 @@ export function rolloutCard(rollout) {
     h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
     isLive(rollout) && rollout.step !== null && evidence(rollout),
-    rollout.message && h('p', {}, prose(rollout.message)),
+    rollout.message && h('p', {}, prose(rollout.message, rollout.targets)),
     isLive(rollout) && !can_roll_back &&
       notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
     rollout.check_output && h('details', {}, h('summary', {}, 'Output of the last --check'), h('pre.output', {}, rollout.check_output)),
@@ -82,7 +82,7 @@ function checkRows({ name, answer, message, figures }, shown) {
       h('th', { scope: 'rowgroup' }, label(name)),
       h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
     figures.map(figureRow),
-    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message))));
+    !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message, []))));
 }
 
 /** @param {CheckFigure} figure */

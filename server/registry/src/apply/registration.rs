@@ -11,7 +11,7 @@ use crate::model::command::{Change, Deregister, Register, SetStatus};
 use crate::model::event::{Event, InstanceChange, InstanceChangeKind};
 use crate::model::history::ChangeKind;
 use crate::model::instance::shared_attributes::{Attributes, SharedAttributes};
-use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey};
+use crate::model::instance::{BatchInstance, DeclaredStatus, Instance, LeaseKey, NotReady};
 use crate::model::limits::{INSTANCES_PER_ADDRESS_MAX, SERVICES_MAX};
 use crate::model::name::{Address, GroupName, InstanceId, ServiceName};
 use crate::model::outcome::{Done, Outcome};
@@ -23,6 +23,7 @@ use crate::model::route::Route;
 use crate::model::service::{NewRoute, Service};
 use crate::model::state::Registry;
 use crate::model::state::address_index::Addresses;
+use crate::model::text::Reason;
 use crate::model::validation_error::Invalid;
 
 /// The number of instances on each side of a new one that are compared with it.
@@ -319,9 +320,15 @@ fn insert_instance(
         addresses.remove(&service.name, before);
         let key = before.lease_key(&service.name);
         events.push(Event::LeaseEnded { key });
-        // An operator's capacity survives a new registration in the same group.
+        // These survive a new registration in the same group.
         if before.group() == instance.group() {
             instance.capacity_override = before.capacity_override;
+            instance.not_ready = before.not_ready.as_ref().map(|old| {
+                Box::new(NotReady {
+                    since_ms: old.since_ms,
+                    reason: Reason::default(),
+                })
+            });
         }
     }
     instance.note_status(at_ms, None);

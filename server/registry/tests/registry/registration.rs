@@ -472,3 +472,22 @@ fn reported_route_counts_only_shortly_after_the_first_registration() {
         assert_eq!(world.weights("s"), "v2=10000", "after {minutes} minutes");
     }
 }
+
+#[test]
+fn instance_that_restarts_is_not_ready_since_its_first_start() {
+    let mut world = World::default();
+    for at_ms in [1, 2] {
+        let Command::Register(mut asked) = register("s", "v1", "a") else {
+            unreachable!()
+        };
+        (asked.at_ms, asked.instance.status) = (at_ms, DeclaredStatus::Starting);
+        world.ask(&Command::Register(asked)).unwrap();
+    }
+    let stored = world
+        .registry
+        .service(&service("s"))
+        .unwrap()
+        .instance(&instance("a"))
+        .unwrap();
+    assert_eq!(stored.not_ready.as_ref().unwrap().since_ms, 1);
+}

@@ -72,7 +72,7 @@ fn of_claim(claim: &UnprovenClaim) -> Alarm {
     } else {
         (
             format!(
-                "Check which process listens there, and stop the other one. Or drain it: {drain}, or"
+                "Check which process listens there, and stop the other one. Or drain it: `{drain}`, or"
             ),
             format!("trimtab instance drain {later_service} {later_id}"),
         )
