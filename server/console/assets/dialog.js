@@ -56,7 +56,7 @@ export function actionButton(action, style) {
 export function prose(text, subjects) {
   return withControls(sentence(text), (action) => (subjects?.every(({ service }) => service !== action.service)
     ? undefined
-    : actionButton({ ...action, label: action.title }, 'small')));
+    : actionButton({ ...action, label: action.title }, 'small inline')));
 }
 
 /** @param {string[]} texts */
