@@ -184,8 +184,13 @@ fn already_undone(service: &Service, current: &Route, group: Option<&GroupName>)
     };
     let since = by.map_or_else(String::new, |by| format!(" since {by}"));
     let name = service.name();
-    let others = rollbacks(service, current, false);
-    let stays = match group.and_then(|group| service.group_state(group)) {
+    let state = group.and_then(|group| service.group_state(group));
+    // After a repeated command, the other groups are the good releases.
+    let others = match state {
+        Some(GroupState::RolledBack) => Vec::new(),
+        _ => rollbacks(service, current, false),
+    };
+    let stays = match state {
         Some(GroupState::Standby) => ", and it stays a standby group",
         _ => "",
     };

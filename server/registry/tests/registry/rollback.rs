@@ -69,6 +69,17 @@ fn all_steps_of_a_release_are_taken_back_at_once() {
 }
 
 #[test]
+fn repeated_rollback_of_a_group_does_not_advise_a_rollback_of_the_good_release() {
+    let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
+    world.shift(switch("v1")).unwrap();
+    world.shift(canary("v2", 100)).unwrap();
+    world.routed(&rollback("s", group_of("v2"))).unwrap();
+    let said = unchanged(&mut world, group_of("v2"));
+    assert!(said.contains("no calls of s go to v2"), "{said}");
+    assert!(!said.contains("trimtab rollback"), "{said}");
+}
+
+#[test]
 fn later_changes_do_not_push_out_what_a_rollback_needs() {
     let mut world = World::with(&[("v0", 1), ("v1", 1), ("v2", 1)]);
     world.shift(switch("v1")).unwrap();
