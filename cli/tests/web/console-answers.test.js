@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { after, before, test } from 'node:test';
-import { launchBrowser, live, openPage } from './browser.js';
+import { NARROW, launchBrowser, live, openPage } from './browser.js';
 import { BINARY, Registry, until, unusedAddresses } from './processes.js';
 
 let registry, browser, origin;
@@ -45,6 +45,10 @@ test('a heading sorts its table, and the URL keeps the order', async (t) => {
   await page.goto(`${origin}/services/pay`);
   await page.getByRole('button', { name: 'Instance', exact: true }).dblclick();
   await shows('Instances', 'v1-3 v1-2 v1-1');
+  await page.setViewportSize(NARROW);
+  await page.goto(origin);
+  await page.getByRole('button', { name: 'Ready' }).click();
+  await shows('Services', 'pay mail cart');
 });
 
 test('a command in a message becomes a button, unless it is quoted or for another service', async (t) => {
