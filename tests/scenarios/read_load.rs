@@ -1,8 +1,10 @@
 //! Many concurrent reads do not cause an election.
 
 use futures_util::future::{join, join_all};
+use tonic::{Code, Status};
 use trimtab_proto::v1::{Instance, ListServicesRequest, RegisterBatchRequest, RegisterRequest};
-use trimtab_tests::cluster::Cluster;
+use trimtab_tests::cluster::{Cluster, address_of};
+use trimtab_tests::eventually::eventually;
 
 const SERVICES: usize = 500;
 
@@ -10,14 +12,15 @@ const SERVICES: usize = 500;
 /// thread served reads, almost every attempt had an election.
 const ATTEMPTS: usize = 4;
 
-/// Registers one instance in each of [`SERVICES`] services.
-async fn register_in_all(cluster: &Cluster, id: u64, instance: &str) {
-    let requests = (0..SERVICES).map(|number| RegisterRequest {
+/// Registers one instance in each of the first `services` services. Like each client, it sends the
+/// request again after UNAVAILABLE or UNKNOWN, which are the responses during an election.
+async fn register(cluster: &Cluster, id: u64, services: usize, instance: &str) {
+    let requests = (0..services).map(|number| RegisterRequest {
         service: format!("service-{number}"),
         instance: Some(Instance {
             id: instance.to_owned(),
             group: "v1".to_owned(),
-            address: "127.0.0.1:1".to_owned(),
+            address: address_of(&format!("{instance}-{number}")),
             ..Instance::default()
         }),
         ttl: Some(prost_types::Duration {
@@ -29,7 +32,16 @@ async fn register_in_all(cluster: &Cluster, id: u64, instance: &str) {
     let request = RegisterBatchRequest {
         requests: requests.collect(),
     };
-    let registered = cluster.registration(id).register_batch(request).await;
+    let mut registration = cluster.registration(id);
+    let registered = eventually(
+        "a leader for the registrations",
+        async || registration.register_batch(request.clone()).await,
+        |result| {
+            let code = result.as_ref().err().map(Status::code);
+            !matches!(code, Some(Code::Unavailable | Code::Unknown))
+        },
+    )
+    .await;
     registered.expect("registered");
 }
 
@@ -38,15 +50,17 @@ async fn hundreds_of_concurrent_lists_do_not_depose_the_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for instance in ["i1", "i2", "i3", "i4"] {
-        register_in_all(&cluster, leader, instance).await;
+        register(&cluster, leader, SERVICES, instance).await;
     }
     let terms = async || -> Vec<u64> {
         let replicas = cluster.status(leader).await;
         replicas.iter().map(|replica| replica.term).collect()
     };
-    let discovery = cluster.discovery(leader);
     for attempt in 1..=ATTEMPTS {
         let before = terms().await;
+        // After an election, the lists must go to the new leader.
+        let leader = cluster.leader().await;
+        let discovery = cluster.discovery(leader);
         let lists = join_all((0..200).map(|_| {
             let mut discovery = discovery.clone();
             async move {
@@ -55,8 +69,8 @@ async fn hundreds_of_concurrent_lists_do_not_depose_the_leader() {
                     .await
             }
         }));
-        let write = cluster.register(leader, "catalog", "v1", "i1");
-        let (lists, _) = join(lists, write).await;
+        let write = register(&cluster, leader, 1, "i5");
+        let (lists, ()) = join(lists, write).await;
         for list in lists {
             let list = list.expect("answered").into_inner();
             assert!(list.services.len() >= SERVICES);
