@@ -128,13 +128,16 @@ pub(crate) async fn run(args: &AuthArgs, context: &Context) -> Result<(), CliErr
                 identity: args.identity.to_string(),
                 changed: by(&args.author).restore(args.identity.as_str()).await?,
             };
-            context.output.result(&restored, |restored| if restored.changed {
-format!(
-                    "{0} is accepted again, with all its certificates. If one of its keys was stolen: trimtab auth revoke {0}\n",
-                    restored.identity
-                )
-} else {
-format!("{} was not revoked\n", restored.identity)
+            context.output.result(&restored, |restored| {
+                let identity = &restored.identity;
+                if restored.changed {
+                    format!(
+                        "{identity} is accepted again, with all its certificates. If one of its \
+                         keys was stolen: trimtab auth revoke {identity}\n"
+                    )
+                } else {
+                    format!("{identity} was not revoked\n")
+                }
             })
         }
         Verb::Callers(args) => callers::run(args, context).await,

@@ -47,9 +47,9 @@ checked_text!(
         let rule = "must be host:port, or 1 to 253 of [A-Za-z0-9._-], starting and ending with a \
                     letter or digit";
         if value.contains(':') {
-crate::model::address::check(value).map_err(|_| rule)
-} else {
-check_name(value, ID_BYTES_MAX, rule)
+            crate::model::address::check(value).map_err(|_| rule)
+        } else {
+            check_name(value, ID_BYTES_MAX, rule)
         }
     }
 );
@@ -75,9 +75,9 @@ checked_text!(
     |value: &str| {
         let length = 1..=TLS_IDENTITY_BYTES_MAX;
         if length.contains(&value.len()) && value.chars().all(is_printable) {
-Ok(())
-} else {
-Err("must be 1 to 512 bytes, without control characters")
+            Ok(())
+        } else {
+            Err("must be 1 to 512 bytes, without control characters")
         }
     }
 );
