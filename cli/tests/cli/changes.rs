@@ -10,7 +10,7 @@ use trimtab_proto::v1::{Hello, Subscribe, WatchRequest};
 use trimtab_tests::process::Process;
 
 use crate::golden;
-use crate::process::Registry;
+use crate::process::{Registry, SHORT_TIMEOUT};
 
 /// Registers one instance of v41 and one of v42 in `catalog`. v41 has all calls, v42 is dark.
 fn registry() -> (Registry, Vec<Process>) {
@@ -193,10 +193,10 @@ fn a_group_that_cannot_carry_the_calls_is_refused_with_the_numbers() {
 fn wait_ends_when_enough_instances_are_ready() {
     let (registry, _held) = registry();
     let early = ["wait", "catalog", "v42", "--ready", "2"];
-    let early = registry.run(&[&early[..], &["--timeout", "300ms"]].concat());
+    let early = registry.run(&[&early[..], &["--timeout", SHORT_TIMEOUT]].concat());
     assert_eq!(early.code, Some(12), "{}", early.stderr);
     assert!(early.stderr.contains("1 ready"), "{}", early.stderr);
-    let unknown = registry.run(&["wait", "cart", "v1", "--timeout", "300ms"]);
+    let unknown = registry.run(&["wait", "cart", "v1", "--timeout", SHORT_TIMEOUT]);
     assert_eq!(unknown.code, Some(12), "{}", unknown.stderr);
 
     let mut waits = registry.start_command(&["wait", "catalog", "v42", "--ready", "2"]);
@@ -243,7 +243,7 @@ fn caller_without_ack_is_named() {
     let _laggard = Laggard::watch(&registry.endpoint, "catalog");
     let watched = |status: &Value| status["callers"] == 1;
     registry.until(&["status", "catalog"], watched);
-    let wait = ["--wait", "--timeout", "600ms"];
+    let wait = ["--wait", "--timeout", SHORT_TIMEOUT];
     let done = registry.run(&[&["canary", "catalog", "v42"], &wait[..]].concat());
     assert_eq!(done.code, Some(7), "{}", done.stderr);
     assert!(done.stderr.contains("web-12/4711"), "{}", done.stderr);
@@ -270,7 +270,7 @@ fn caller_without_ack_is_named() {
         "--retry",
         "--wait",
         "--timeout",
-        "3s",
+        "60s",
     ];
     let mut waits = registry.start_command(&waits);
     assert!(waits.line().contains("AFTER"));

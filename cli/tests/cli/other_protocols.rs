@@ -108,9 +108,9 @@ fn dns_follows_a_switch_and_is_waited_for() {
     let elsewhere = ask(dns, "example.com.", RecordType::A).metadata;
     assert_eq!(elsewhere.response_code, ResponseCode::Refused);
 
-    // A DNS client may have cached the earlier response.
+    // A DNS client may have cached the earlier response, for 5 seconds.
     let switch = ["switch", "catalog", "v42", "--min-ready", "1"];
-    let early = registry.run(&[&switch[..], &["--wait", "--timeout", "1s"]].concat());
+    let early = registry.run(&[&switch[..], &["--wait", "--timeout", "2s"]].concat());
     assert_eq!(early.code, Some(7), "{}", early.stderr);
     assert!(
         early.stderr.contains("DNS clients may use older answers"),

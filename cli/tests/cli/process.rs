@@ -14,6 +14,10 @@ use trimtab_tests::replica_processes::ReplicaProcesses;
 
 pub(crate) const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
+/// The `--timeout` of a command that must get a response before it times out. On a busy machine, a
+/// change and one more response have taken over 600 ms.
+pub(crate) const SHORT_TIMEOUT: &str = "3s";
+
 /// A `trimtab` command with these arguments.
 pub(crate) fn trimtab(arguments: &[&str]) -> Command {
     bare(TRIMTAB, arguments)

@@ -1,6 +1,6 @@
 //! `trimtab serve`: start, stop, crash, and a lost data directory.
 
-use crate::process::{Registry, run, start};
+use crate::process::{Registry, SHORT_TIMEOUT, run, start};
 
 #[test]
 fn a_replica_stops_in_order_when_asked() {
@@ -82,7 +82,7 @@ fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
             .to_string()
             .contains("it was deleted or moved")
     });
-    let refused = registry.run(&["switch", "catalog", "v41", "--timeout", "1s"]);
+    let refused = registry.run(&["switch", "catalog", "v41", "--timeout", SHORT_TIMEOUT]);
     assert_ne!(refused.code, Some(0));
     assert!(
         refused.stderr.contains("snapshot save"),
