@@ -22,6 +22,7 @@ pub(crate) struct Registry {
     /// A TCP load balancer for the xDS ports.
     front: Option<Proxy>,
     dns: BTreeMap<u64, String>,
+    http: BTreeMap<u64, String>,
     directory: PathBuf,
     /// The directory with the certificate of the replicas. All commands use it too. Empty without
     /// TLS.
@@ -90,6 +91,7 @@ impl Registry {
             xds: addresses(),
             front: None,
             dns: addresses(),
+            http: addresses(),
             directory: directory.to_owned(),
             tls: PathBuf::new(),
         }
@@ -106,7 +108,8 @@ impl Registry {
             let mut trimtab = command(TRIMTAB);
             trimtab.stderr(log_file(&format!("replica-{id}"), &self.directory));
             trimtab.arg("--tls").arg(&self.tls);
-            let flags = ["--xds", &self.xds[id], "--dns", &self.dns[id]];
+            let (xds, dns, http) = (&self.xds[id], &self.dns[id], &self.http[id]);
+            let flags = ["--xds", xds, "--dns", dns, "--http", http];
             self.processes.start(*id, trimtab, &flags);
             self.running.insert(*id);
         }
@@ -130,6 +133,11 @@ impl Registry {
     /// The DNS addresses of the running replicas.
     pub(crate) fn dns(&self) -> Vec<String> {
         self.running.iter().map(|id| self.dns[id].clone()).collect()
+    }
+
+    /// The address of the HTTP API of a replica.
+    pub(crate) fn http(&self, id: u64) -> &str {
+        &self.http[&id]
     }
 
     /// The xDS address of the first running replica.

@@ -3,6 +3,7 @@
 mod by_metrics;
 mod by_name;
 mod conformance;
+mod dependencies;
 mod edge_hosts;
 mod faults;
 mod go_and_java;
@@ -138,6 +139,10 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "rules_route_calls_of_all_clients_alike",
         play: rules::play,
+    },
+    Scenario {
+        name: "callers_name_their_release",
+        play: dependencies::play,
     },
     Scenario {
         name: "users_stay_on_one_release",

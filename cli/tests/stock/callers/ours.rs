@@ -88,6 +88,9 @@ impl OnDemand {
         if !setup.zone.is_empty() {
             builder = builder.zone(setup.zone);
         }
+        if let Some((service, group)) = setup.part_of.and_then(|release| release.split_once('/')) {
+            builder = builder.part_of(service, group);
+        }
         if registry.tls.is_dir() {
             builder = builder.tls_dir(&registry.tls);
         }

@@ -26,6 +26,8 @@ pub(crate) struct Setup<'a> {
     pub(crate) target: &'a str,
     /// The zone of the caller. Empty: it has none.
     pub(crate) zone: &'a str,
+    /// The release of the caller, as `SERVICE/GROUP`.
+    pub(crate) part_of: Option<&'a str>,
     /// Further arguments of `trimtab xds bootstrap --for envoy`.
     pub(crate) envoy_flags: &'a [&'a str],
 }
@@ -51,11 +53,23 @@ enum Client {
     Program(Process),
 }
 
+impl Setup<'_> {
+    /// The arguments of `trimtab xds bootstrap` for each kind of client.
+    pub(super) fn bootstrap_flags(&self) -> Vec<&str> {
+        let mut flags = vec!["--zone", self.zone];
+        if let Some(release) = self.part_of {
+            flags.extend(["--part-of", release]);
+        }
+        flags
+    }
+}
+
 impl Default for Setup<'_> {
     fn default() -> Self {
         Setup {
             target: SERVICE,
             zone: "",
+            part_of: None,
             envoy_flags: &[],
         }
     }
@@ -75,7 +89,7 @@ impl Probe {
     pub(crate) fn start(kind: Kind, ground: &Ground<'_>, setup: &Setup<'_>) -> Self {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("{kind}-{}", STARTED.fetch_add(1, Ordering::Relaxed));
-        let zone = ["--zone", setup.zone];
+        let flags = setup.bootstrap_flags();
         let target = format!("xds:///{}", setup.target);
         let start = |mut program: Command, bootstrap: Option<PathBuf>| {
             program.envs(bootstrap.map(|path| (BOOTSTRAP_VARIABLE, path)));
@@ -88,19 +102,19 @@ impl Probe {
             Kind::Crate => Client::Ours(OnDemand::start(ground.registry, setup)),
             Kind::Grpcio => {
                 python.args([PYTHON, &target]);
-                start(python, Some(bootstrap(ground, &name, &zone)))
+                start(python, Some(bootstrap(ground, &name, &flags)))
             }
             Kind::GrpcJs => {
                 let mut node = command(&ground.installs.node);
                 node.args([JAVA_SCRIPT, &target]);
                 node.env("NODE_PATH", &ground.installs.node_path);
-                start(node, Some(bootstrap(ground, &name, &zone)))
+                start(node, Some(bootstrap(ground, &name, &flags)))
             }
             Kind::GrpcGo | Kind::GrpcJava => {
                 start(compiled_probe(kind, ground, &name, setup), None)
             }
             Kind::Envoy => {
-                let flags = [&zone, setup.envoy_flags].concat();
+                let flags = [&flags, setup.envoy_flags].concat();
                 let edge = edge.insert(Edge::start_with(ground, &name, &flags));
                 python.args([PYTHON, edge.address(), setup.target]);
                 start(python, None)

@@ -55,12 +55,9 @@ pub(super) fn compiled_probe(
             .args(["-cp", "classes:lib/*", "Probe"]);
         java
     };
-    let flags = [
-        "--servers",
-        &ground.registry.xds_front(),
-        "--zone",
-        setup.zone,
-    ];
+    let servers = ground.registry.xds_front();
+    let mut flags = setup.bootstrap_flags();
+    flags.extend(["--servers", &servers]);
     probe.arg(format!("xds:///{}", setup.target));
     probe.env(BOOTSTRAP_VARIABLE, bootstrap(ground, name, &flags));
     probe

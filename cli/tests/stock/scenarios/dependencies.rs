@@ -1,0 +1,50 @@
+//! Each client names its own release, and the registry lists that as a dependency.
+
+use std::path::Path;
+
+use serde_json::{Value, json};
+use trimtab_tests::eventually::wait_until;
+
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::callers::{Kind, plain};
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::stage::Stage;
+use crate::table::{self, Cell};
+
+pub(crate) fn play(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    stage.add("v1", "v1-1");
+    let probes = Kind::CLIENTS.map(|kind| {
+        let setup = Setup {
+            part_of: Some(&format!("shop/{kind:?}")),
+            ..Setup::default()
+        };
+        Probe::start(kind, &stage.ground(installs), &setup)
+    });
+    let http = stage.registry.http(1);
+    table::row("names its own service and release", &probes, |probe| {
+        let expected = json!({
+            "caller_service": "shop",
+            "caller_group": format!("{:?}", probe.kind),
+            "service": SERVICE,
+            "callers": 1,
+        });
+        probe.call(&Request::default());
+        wait_until(&format!("the dependency {expected}"), || {
+            let callers = callers(http);
+            let dependencies = callers["dependencies"].as_array()?;
+            dependencies.contains(&expected).then_some(())
+        });
+        Cell::judged("yes".to_owned(), true)
+    });
+}
+
+fn callers(http: &str) -> Value {
+    // With HTTP/1.0, the body is not chunked and ends with the connection.
+    let request =
+        format!("GET /api/v1/services/{SERVICE}/callers HTTP/1.0\r\nhost: {http}\r\n\r\n");
+    let response = plain::send(http, &request);
+    assert_eq!(response.status, 200);
+    serde_json::from_reader(response.connection).expect("JSON")
+}
