@@ -12,9 +12,8 @@ const SERVICES: usize = 500;
 /// thread served reads, almost every attempt had an election.
 const ATTEMPTS: usize = 4;
 
-/// Registers one instance in each of the first `services` services. Like each client, it sends the
-/// request again after UNAVAILABLE or UNKNOWN, which are the responses during an election.
-async fn register(cluster: &Cluster, id: u64, services: usize, instance: &str) {
+/// One instance for each of the first `services` services.
+fn batch(services: usize, instance: &str) -> RegisterBatchRequest {
     let requests = (0..services).map(|number| RegisterRequest {
         service: format!("service-{number}"),
         instance: Some(Instance {
@@ -29,13 +28,18 @@ async fn register(cluster: &Cluster, id: u64, services: usize, instance: &str) {
         }),
         ..RegisterRequest::default()
     });
-    let request = RegisterBatchRequest {
+    RegisterBatchRequest {
         requests: requests.collect(),
-    };
+    }
+}
+
+/// Registers one instance in each service. Like each client, it sends the request again after
+/// UNAVAILABLE or UNKNOWN, which are the responses during an election.
+async fn register_in_all(cluster: &Cluster, id: u64, instance: &str) {
     let mut registration = cluster.registration(id);
     let registered = eventually(
         "a leader for the registrations",
-        async || registration.register_batch(request.clone()).await,
+        async || registration.register_batch(batch(SERVICES, instance)).await,
         |result| {
             let code = result.as_ref().err().map(Status::code);
             !matches!(code, Some(Code::Unavailable | Code::Unknown))
@@ -50,7 +54,7 @@ async fn hundreds_of_concurrent_lists_do_not_depose_the_leader() {
     let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     for instance in ["i1", "i2", "i3", "i4"] {
-        register(&cluster, leader, SERVICES, instance).await;
+        register_in_all(&cluster, leader, instance).await;
     }
     let terms = async || -> Vec<u64> {
         let replicas = cluster.status(leader).await;
@@ -69,13 +73,15 @@ async fn hundreds_of_concurrent_lists_do_not_depose_the_leader() {
                     .await
             }
         }));
-        let write = register(&cluster, leader, 1, "i5");
-        let (lists, ()) = join(lists, write).await;
+        let mut registration = cluster.registration(leader);
+        let write = registration.register_batch(batch(1, "i5"));
+        let (lists, written) = join(lists, write).await;
         for list in lists {
             let list = list.expect("answered").into_inner();
             assert!(list.services.len() >= SERVICES);
         }
         if terms().await == before {
+            written.expect("without an election, the write succeeds");
             return;
         }
         assert!(attempt < ATTEMPTS, "every attempt had an election");
