@@ -137,21 +137,14 @@ fn requests() -> Vec<String> {
 }
 
 /// Whether an empty request is refused because of the role of the client.
-async fn is_refused(channel: &Channel, request: &str, is_allowed: bool) -> bool {
-    let mut client = Grpc::new(channel.clone());
+async fn is_refused(channel: Channel, request: &str) -> bool {
+    let mut client = Grpc::new(channel);
     client.ready().await.expect("connected");
     let path: PathAndQuery = format!("/{request}").parse().expect("a path");
     let codec: ProstCodec<(), ()> = ProstCodec::default();
-    let answer = client.unary(Request::new(()), path, codec);
-    // Some requests open a stream that does not end.
-    let limit = if is_allowed {
-        Duration::from_millis(500)
-    } else {
-        PATIENCE
-    };
-    let Ok(answer) = timeout(limit, answer).await else {
-        return false;
-    };
+    // This waits only for the headers. Some requests open a stream that does not end.
+    let answer = client.server_streaming(Request::new(()), path, codec);
+    let answer = timeout(PATIENCE, answer).await.expect(request);
     let refusal = format!("{} (", request.rsplit('/').next().unwrap_or_default());
     match answer {
         Err(status) if status.code() == Code::PermissionDenied => {
@@ -183,19 +176,15 @@ async fn each_role_may_send_its_requests_and_no_others() {
     }
     let mut wrong = Vec::new();
     for role in &all {
-        let mut channel = cluster.channel_as(1, role);
         for request in requests() {
             let Some(roles) = allowed.get(&*request) else {
                 panic!("{request} is not in the table: which roles may send it?");
             };
-            let is_allowed = roles.contains(role);
-            if is_refused(&channel, &request, is_allowed).await == is_allowed {
+            // The replica ends the connection after some errors, so that a renewed certificate is
+            // used. An allowed request can have such an error too: an empty one names replica 0.
+            let channel = cluster.channel_as(1, role);
+            if is_refused(channel, &request).await == roles.contains(role) {
                 wrong.push(format!("{role}: {request}"));
-            }
-            // After some refusals the replica ends the connection, so that a renewed certificate is
-            // used.
-            if !is_allowed {
-                channel = cluster.channel_as(1, role);
             }
         }
     }
