@@ -10,6 +10,10 @@ const CHOSEN_BYTES_MAX: usize = 64;
 /// characters can move the cursor. Others reverse the direction of the text, end the line or are
 /// invisible.
 pub fn is_printable(character: char) -> bool {
+    // Each registration checks all its metadata, which is almost always ASCII.
+    if character.is_ascii() {
+        return !character.is_ascii_control();
+    }
     // U+200C and U+200D are missing here: they are part of words and emoji.
     let is_hidden = matches!(
         character,
