@@ -78,8 +78,9 @@ impl Command {
 }
 
 impl Snapshot {
-    /// Appends the encoded snapshot to `buffer`.
-    pub fn encode(&self, buffer: &mut Vec<u8>) {
+    /// Encodes the snapshot in parts, so that it need not be in memory as a whole.
+    /// [`Self::decode`] takes all parts, concatenated.
+    pub fn encode(self) -> impl Iterator<Item = Vec<u8>> {
         let head = Wire::<Self> {
             applied: self.applied.to_wire(),
             cluster_version: self.cluster_version,
@@ -87,16 +88,13 @@ impl Snapshot {
             cluster: self.cluster.to_wire(),
             rollouts: self.rollouts.to_wire(),
         };
-        // Each service is a separate message: one message with all services would take as much
-        // memory as the buffer. A decoder merges the messages.
-        let services = self.services.iter().map(|service| Wire::<Self> {
+        // Each service is a separate message. A decoder merges the messages.
+        let services = self.services.into_iter().map(|service| Wire::<Self> {
             services: vec![service.to_wire()],
             ..Default::default()
         });
-        for part in std::iter::once(head).chain(services) {
-            // This fails only if the buffer is full, and a `Vec` grows.
-            let _ = prost::Message::encode(&part, buffer);
-        }
+        let parts = std::iter::once(head).chain(services);
+        parts.map(|part| prost::Message::encode_to_vec(&part))
     }
 
     /// Decodes a snapshot. [`crate::model::state::Registry::restore`] checks it further.

@@ -8,7 +8,6 @@ use trimtab_registry::snapshot::Snapshot;
 use trimtab_registry::state::Registry;
 
 use super::membership::Membership;
-use super::storage::buffers::room_for;
 
 /// Maximum size of a command in the log, in bytes. An entry must fit in one message, and a message
 /// in the limit of the transport.
@@ -89,11 +88,20 @@ pub fn decode_command(bytes: &[u8]) -> Result<Command, EntryError> {
 
 /// Encodes the data of a snapshot: the members with their length, and the registry.
 pub fn encode_state(membership: &Membership, registry: &Registry) -> Bytes {
-    // The size is not known, and may be large.
-    let mut bytes = Vec::with_capacity(room_for(COMMAND_BYTES_MAX as u64));
-    bytes.extend(membership.encode_length_delimited_to_vec());
-    registry.snapshot().encode(&mut bytes);
+    let mut bytes = Vec::new();
+    for part in state_parts(membership, registry) {
+        bytes.extend(part);
+    }
     bytes.into()
+}
+
+/// The result of [`encode_state`] in parts. Each is encoded when the iterator returns it.
+pub(super) fn state_parts(
+    membership: &Membership,
+    registry: &Registry,
+) -> impl Iterator<Item = Vec<u8>> {
+    let members = membership.encode_length_delimited_to_vec();
+    std::iter::once(members).chain(registry.snapshot().encode())
 }
 
 /// Decodes the data of a snapshot.

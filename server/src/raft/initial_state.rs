@@ -61,7 +61,7 @@ pub fn joining() -> Saved {
 }
 
 /// A snapshot of the log up to `at`.
-pub(super) fn snapshot_of(at: Position, members: ConfState, data: Bytes) -> Snapshot {
+fn snapshot_of(at: Position, members: ConfState, data: Bytes) -> Snapshot {
     let mut snapshot = Snapshot {
         data,
         ..Snapshot::default()

@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{GetEntriesContext, RaftState, StorageError};
 
 use super::membership::names;
@@ -104,12 +104,12 @@ impl Log {
     }
 
     /// Sets a newer snapshot of this replica, and removes the entries up to `base`.
-    pub fn compact(&mut self, snapshot: Snapshot, base: LogPosition) {
+    pub fn compact(&mut self, snapshot: SnapshotMetadata, snapshot_bytes: u64, base: LogPosition) {
         let cut = base.index.saturating_sub(self.base.index);
         let cut = usize::try_from(cut).unwrap_or(usize::MAX);
         self.entries.drain(..cut.min(self.entries.len()));
         self.base = base;
-        (self.snapshot, self.snapshot_bytes) = without_data(snapshot);
+        (self.snapshot.metadata, self.snapshot_bytes) = (Some(snapshot), snapshot_bytes);
         self.is_newer_wanted.set(false);
     }
 
@@ -317,7 +317,8 @@ mod tests {
             log.cut_before(9, 9, 50),
             Some(LogPosition { index: 8, term: 2 })
         );
-        log.compact(snapshot(9, 2), LogPosition { index: 7, term: 2 });
+        let metadata = snapshot(9, 2).get_metadata().clone();
+        log.compact(metadata, 0, LogPosition { index: 7, term: 2 });
         assert_eq!((log.first(), log.last()), (8, 9));
         assert_eq!(log.term_at(7), Some(2));
         assert_eq!(log.term_at(6), None);
@@ -345,7 +346,8 @@ mod tests {
         assert!(!log.is_newer_wanted());
         assert_eq!(log.snapshot(0, 2), Err(unavailable.into()));
         assert!(log.is_newer_wanted());
-        log.compact(snapshot(8, 2), LogPosition { index: 7, term: 2 });
+        let metadata = snapshot(8, 2).get_metadata().clone();
+        log.compact(metadata, 0, LogPosition { index: 7, term: 2 });
         assert!(!log.is_newer_wanted());
         assert!(log.snapshot(0, 2).is_ok());
     }

@@ -1,6 +1,6 @@
 //! The data that the Raft node needs saved and sent in one round, and the results.
 
-use raft::eraftpb::{Entry, HardState, Message, Snapshot};
+use raft::eraftpb::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
 use trimtab_registry::event::Event;
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::rejection::Rejection;
@@ -60,7 +60,9 @@ pub struct Effects {
 /// A snapshot of this replica to be made durable, and the position up to which the log is cut.
 #[derive(Debug, Clone)]
 pub struct Compaction {
-    pub snapshot: Snapshot,
+    pub snapshot: SnapshotMetadata,
+    /// The size of its data.
+    pub snapshot_bytes: u64,
     /// The last entry to remove.
     pub base: LogPosition,
     /// Written together with the position.

@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use raft::eraftpb::{Message, Snapshot};
+use raft::eraftpb::{Message, SnapshotMetadata};
 use trimtab_registry::state::Registry;
 
-use super::entry::encode_state;
+use super::entry::state_parts;
 use super::membership::Members;
-use crate::raft::initial_state::snapshot_of;
 use crate::raft::storage::error::StorageError;
 use crate::raft::storage::records::SnapshotFile;
 use crate::raft::storage::snapshot_files::SnapshotFiles;
@@ -27,12 +26,19 @@ impl SnapshotJob {
         self.registry.applied().index
     }
 
-    pub fn run(self) -> Snapshot {
-        let Members { membership, roles } = self.members.as_ref();
-        let data = encode_state(membership, &self.registry);
-        let mut snapshot = snapshot_of(self.registry.applied(), roles.clone(), data);
-        snapshot.mut_metadata().log_hash = self.log_hash;
-        snapshot
+    pub fn metadata(&self) -> SnapshotMetadata {
+        let applied = self.registry.applied();
+        SnapshotMetadata {
+            conf_state: Some(self.members.roles.clone()),
+            index: applied.index,
+            term: applied.term,
+            log_hash: self.log_hash,
+        }
+    }
+
+    /// Encodes the data, one part at a time.
+    pub fn parts(&self) -> impl Iterator<Item = Vec<u8>> {
+        state_parts(&self.members.membership, &self.registry)
     }
 }
 
@@ -60,7 +66,7 @@ pub struct SnapshotTaskDone {
 
 #[derive(Debug)]
 pub(super) enum SnapshotWorkDone {
-    Written(Box<(Snapshot, SnapshotFile)>),
+    Written(Box<SnapshotFile>),
     Read(Box<Message>),
 }
 
@@ -71,9 +77,8 @@ impl SnapshotTask {
         let files = self.files;
         let result = match self.work {
             SnapshotWork::Write(job) => {
-                let snapshot = job.run();
-                let file = files.write(&snapshot);
-                file.map(|file| SnapshotWorkDone::Written(Box::new((snapshot, file))))
+                let file = files.write_parts(job.metadata(), job.parts());
+                file.map(|file| SnapshotWorkDone::Written(Box::new(file)))
             }
             SnapshotWork::Read(mut message, file) => files.read(&file).map(|data| {
                 message.snapshot.get_or_insert_default().data = data;

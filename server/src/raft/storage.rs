@@ -17,7 +17,6 @@
 //! system's cache that look written and are not (`fsync(2)`). The cache is dropped, the directory
 //! is read again, and the last record is written again.
 
-pub(crate) mod buffers;
 pub mod disk_usage;
 pub mod error;
 pub mod files;

@@ -25,8 +25,7 @@ fn run(input: &[u8]) -> Option<()> {
 
 /// A replica must be able to start from each snapshot that it writes.
 pub(crate) fn assert_restorable(registry: &Registry) {
-    let mut bytes = Vec::new();
-    registry.snapshot().encode(&mut bytes);
+    let bytes: Vec<u8> = registry.snapshot().encode().flatten().collect();
     let snapshot = Snapshot::decode(bytes.into()).expect("its own snapshot is valid");
     Registry::restore(snapshot).expect("its own snapshot is consistent");
 }

@@ -40,8 +40,7 @@ pub(crate) fn full_world() -> World {
 }
 
 pub(crate) fn encode(registry: &Registry) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    registry.snapshot().encode(&mut bytes);
+    let bytes: Vec<u8> = registry.snapshot().encode().flatten().collect();
     bytes
 }
 
@@ -132,8 +131,7 @@ fn snapshot_does_not_change_with_the_registry() {
     let mut world = full_world();
     let snapshot = world.registry.snapshot();
     let encode = |snapshot: &Snapshot| {
-        let mut bytes = Vec::new();
-        snapshot.encode(&mut bytes);
+        let bytes: Vec<u8> = snapshot.clone().encode().flatten().collect();
         bytes
     };
     let before = encode(&snapshot);

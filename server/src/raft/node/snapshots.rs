@@ -1,6 +1,7 @@
 //! Decides when to take a snapshot, and installs snapshots of the leader.
 
 use raft::ProgressState;
+use raft::eraftpb::SnapshotMetadata;
 
 use super::*;
 
@@ -43,8 +44,12 @@ impl Replica {
 
     /// The position up to which the log can be cut when this snapshot is durable. `None` if there
     /// is a newer snapshot by now.
-    pub fn compaction(&self, snapshot: Snapshot) -> Result<Option<Compaction>, FatalError> {
-        let index = snapshot.get_metadata().index;
+    pub fn compaction(
+        &self,
+        snapshot: SnapshotMetadata,
+        snapshot_bytes: u64,
+    ) -> Result<Option<Compaction>, FatalError> {
+        let index = snapshot.index;
         if index <= self.snapshot_index() {
             return Ok(None);
         }
@@ -55,6 +60,7 @@ impl Replica {
             .ok_or_else(|| FatalError::Raft(format!("entry {index} is not in the log")))?;
         Ok(Some(Compaction {
             snapshot,
+            snapshot_bytes,
             base,
             hard_state: self.hard_state,
         }))
@@ -62,9 +68,13 @@ impl Replica {
 
     /// Replaces snapshot and log in memory after the compaction became durable.
     pub fn compacted(&mut self, compaction: Compaction) {
-        let index = compaction.snapshot.get_metadata().index;
+        let index = compaction.snapshot.index;
         let log = self.node.mut_store();
-        log.compact(compaction.snapshot, compaction.base);
+        log.compact(
+            compaction.snapshot,
+            compaction.snapshot_bytes,
+            compaction.base,
+        );
         self.log_bytes_since_snapshot = log.bytes_after(index);
     }
 

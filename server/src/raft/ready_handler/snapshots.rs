@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use raft::eraftpb::{Message, Snapshot};
+use raft::eraftpb::Message;
 
 use super::super::error::FatalError;
 use super::super::snapshot::{SnapshotTask, SnapshotTaskDone, SnapshotWork, SnapshotWorkDone};
@@ -91,10 +91,7 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
             return Ok(());
         };
         match done.result {
-            Ok(SnapshotWorkDone::Written(written)) => {
-                let (snapshot, file) = *written;
-                self.compact(snapshot, file)
-            }
+            Ok(SnapshotWorkDone::Written(file)) => self.compact(*file),
             Ok(SnapshotWorkDone::Read(message)) => {
                 self.parts.transport.send(*message);
                 Ok(())
@@ -103,9 +100,10 @@ impl<S: ReplicaStorage, O: ApplyListener, C: Transport> ReadyHandler<S, O, C> {
         }
     }
 
-    fn compact(&mut self, snapshot: Snapshot, file: SnapshotFile) -> Result<(), FatalError> {
+    fn compact(&mut self, file: SnapshotFile) -> Result<(), FatalError> {
+        let metadata = file.metadata.clone();
         // The leader may have sent a newer one meanwhile.
-        let Some(compaction) = self.replica.compaction(snapshot)? else {
+        let Some(compaction) = self.replica.compaction(metadata, file.length)? else {
             return Ok(());
         };
         let Compaction {

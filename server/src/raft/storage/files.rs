@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::private_files::{close_to_others, create_directory, create_file};
 
 /// The files of one data directory. Tests and the simulation use an implementation in memory.
@@ -118,10 +117,7 @@ impl Files for DataDir {
     }
 
     fn read(&self, name: &str) -> io::Result<Vec<u8>> {
-        let mut file = File::open(self.path.join(name))?;
-        let mut bytes = Vec::with_capacity(room_for(file.metadata()?.len()));
-        file.read_to_end(&mut bytes)?;
-        Ok(bytes)
+        fs::read(self.path.join(name))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn WriteAt>> {

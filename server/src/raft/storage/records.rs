@@ -60,9 +60,9 @@ pub struct LogPosition {
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct SnapshotFile {
     #[prost(message, required, tag = "1")]
-    pub(super) metadata: SnapshotMetadata,
+    pub(crate) metadata: SnapshotMetadata,
     #[prost(uint64, tag = "2")]
-    pub(super) length: u64,
+    pub(crate) length: u64,
     #[prost(fixed64, tag = "3")]
     pub(super) checksum: u64,
 }

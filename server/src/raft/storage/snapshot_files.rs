@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raft::eraftpb::Snapshot;
+use raft::eraftpb::{Snapshot, SnapshotMetadata};
+use trimtab_proto::Checksum;
 
 use super::error::StorageError;
 use super::files::{Files, snapshot_name, unfinished};
 use crate::raft::storage::records::SnapshotFile;
 
-/// The number of bytes written between two syncs. The log is on the same disk, and its syncs wait
+/// The most bytes written between two syncs. The log is on the same disk, and its syncs wait
 /// for this one.
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -25,8 +26,22 @@ impl SnapshotFiles {
     /// Writes a snapshot and makes it durable. It becomes valid when the log names it.
     pub fn write(&self, snapshot: &Snapshot) -> Result<SnapshotFile, StorageError> {
         let metadata = snapshot.metadata.clone().unwrap_or_default();
+        self.write_parts(metadata, [&snapshot.data])
+    }
+
+    /// Like [`Self::write`], with the data in parts of any size. It holds one part at a time.
+    pub fn write_parts(
+        &self,
+        metadata: SnapshotMetadata,
+        parts: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<SnapshotFile, StorageError> {
         let name = snapshot_name(metadata.index);
-        let written = self.write_file(&name, &snapshot.data);
+        let (mut length, mut checksum) = (0, Checksum::default());
+        let parts = parts.into_iter().inspect(|part| {
+            length += part.as_ref().len() as u64;
+            checksum.update(part.as_ref());
+        });
+        let written = self.write_file(&name, parts);
         if written.is_err() {
             // The disk may be full, and the next snapshot has another name, so it would not replace
             // this file.
@@ -35,18 +50,28 @@ impl SnapshotFiles {
         written.map_err(StorageError::io("write", &self.path.join(&name)))?;
         Ok(SnapshotFile {
             metadata,
-            length: snapshot.data.len() as u64,
-            checksum: trimtab_proto::checksum(&snapshot.data),
+            length,
+            checksum: checksum.finish(),
         })
     }
 
-    fn write_file(&self, name: &str, data: &[u8]) -> io::Result<()> {
+    fn write_file(&self, name: &str, parts: impl Iterator<Item: AsRef<[u8]>>) -> io::Result<()> {
         let new = unfinished(name);
         let mut file = self.files.create(&new)?;
-        for (number, piece) in data.chunks(PIECE_BYTES).enumerate() {
-            file.write_at(number * PIECE_BYTES, piece)?;
-            file.sync()?;
+        let (mut offset, mut piece) = (0, Vec::with_capacity(PIECE_BYTES));
+        for part in parts {
+            for bytes in part.as_ref().chunks(PIECE_BYTES) {
+                if piece.len() + bytes.len() > PIECE_BYTES {
+                    file.write_at(offset, &piece)?;
+                    file.sync()?;
+                    offset += piece.len();
+                    piece.clear();
+                }
+                piece.extend_from_slice(bytes);
+            }
         }
+        file.write_at(offset, &piece)?;
+        file.sync()?;
         self.files.rename(&new, name)?;
         self.files.sync()
     }

@@ -19,7 +19,6 @@ use super::recovery::{self, Log, Saved, Segment, check_unused};
 use super::snapshot_files::SnapshotFiles;
 use super::sync_times::SyncTimes;
 use super::torn_records::{self, SECTOR_BYTES, UNUSED};
-use crate::raft::storage::buffers::room_for;
 use crate::raft::storage::records::{Batch, Head, Identity, LogPosition, SnapshotFile};
 
 /// The length of a segment, unless one record needs more. A new segment is written completely,
@@ -402,7 +401,7 @@ impl Storage {
             .next_multiple_of(SECTOR_BYTES)
             .max(self.segment_bytes);
         self.head.segment_bytes = length as u64;
-        let mut content = Vec::with_capacity(room_for(length as u64));
+        let mut content = Vec::with_capacity(length);
         content.extend(torn_records::seal(number, 0, self.head.to_record()));
         if let Some(round) = round {
             content.extend(torn_records::seal(number, content.len(), round));

@@ -264,3 +264,15 @@ fn old_segments_and_snapshots_are_removed() {
     assert!(left.contains(&"180.snapshot".to_owned()), "{left:?}");
     assert!(left.len() < 10, "{left:?}");
 }
+
+#[test]
+fn snapshot_in_parts_of_any_size_is_read_as_a_whole() {
+    const MIB: usize = 1 << 20;
+    let directory = tempfile::tempdir().expect("a directory");
+    let files = founded(directory.path()).snapshot_files();
+    let sizes = [0, 1, MIB - 1, MIB, 7, 2 * MIB + 3, 0, MIB - 2];
+    let parts = sizes.map(|size| Vec::from_iter((0..size).map(|at| ((size + at) % 251) as u8)));
+    let metadata = snapshot(5, 2, 0).get_metadata().clone();
+    let file = files.write_parts(metadata, &parts).expect("writes");
+    assert!(files.read(&file).expect("reads") == parts.concat());
+}

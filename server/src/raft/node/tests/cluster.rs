@@ -57,8 +57,9 @@ impl Disk {
         self.hard_state = save.hard_state;
     }
 
-    pub(super) fn compact(&mut self, compaction: &Compaction) {
-        self.snapshot = compaction.snapshot.clone();
+    pub(super) fn compact(&mut self, compaction: &Compaction, data: Vec<u8>) {
+        self.snapshot.metadata = Some(compaction.snapshot.clone());
+        self.snapshot.data = data.into();
         self.base = compaction.base;
         self.entries
             .retain(|entry| entry.index > compaction.base.index);
@@ -228,10 +229,10 @@ impl Cluster {
         }
         let member = self.members.get_mut(&id).expect("a member");
         if let Some(job) = member.replica.due_snapshot() {
-            let snapshot = job.run();
-            let compaction = member.replica.compaction(snapshot).expect("fits");
-            let compaction = compaction.expect("is the newest");
-            member.disk.compact(&compaction);
+            let data: Vec<u8> = job.parts().flatten().collect();
+            let compaction = member.replica.compaction(job.metadata(), data.len() as u64);
+            let compaction = compaction.expect("fits").expect("is the newest");
+            member.disk.compact(&compaction, data);
             member.replica.compacted(compaction);
         }
     }
