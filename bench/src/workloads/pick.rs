@@ -24,8 +24,9 @@ pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for a call through the balancer.
 pub(crate) const BALANCER: &str = "balancer, us";
+const RULES_TIME: &str = "16 rules, ns";
 const ENDPOINTS: [usize; 3] = [10, 1_000, 10_000];
-/// Number of picks for each round of calls.
+/// Number of picks of one case in a round.
 const PICKS_PER_ROUND: usize = 4_000;
 /// Numbers of calls in flight: a sequential caller, and a busy process.
 const IN_FLIGHT: [u64; 2] = [1, 64];
@@ -42,6 +43,9 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
 type Measured = Vec<(String, &'static str, f64)>;
 
+/// Makes one round of picks. Returns the average CPU time of a pick, in nanoseconds.
+type Timer = Box<dyn FnMut() -> f64>;
+
 fn measure(rounds: usize) -> Result<Measured> {
     let mut measured = Measured::new();
     let calls = Calls::start()?;
@@ -55,59 +59,72 @@ fn measure(rounds: usize) -> Result<Measured> {
             call = balancer;
         }
     }
-    let picks = rounds * PICKS_PER_ROUND;
+    let mut picks = Vec::new();
     for endpoints in ENDPOINTS {
-        let mut add = |metric, value| {
-            measured.push((format!("{endpoints} endpoints"), metric, value));
-        };
-        for (metric, balancing) in [
-            (TIME, Balancing::LeastLoaded),
-            ("round robin, ns", Balancing::RoundRobin),
-            ("consistent hash, ns", Balancing::ConsistentHash),
-        ] {
-            let time = pick(endpoints, balancing, picks)?;
-            add(metric, time);
-            if metric == TIME {
-                add(PART_OF_CALL, time * 100.0 / call);
-            }
-        }
-        let time = pick_with_rules(endpoints, picks)?;
-        add("16 rules, ns", time);
-        add(RULES_PART_OF_CALL, time * 100.0 / call);
         let mut p2c = tower_p2c::balancer(endpoints);
-        add(
-            "tower's p2c, ns",
-            cpu_nanos(picks, || tower_p2c::pick(&mut p2c)),
-        );
+        let timers = [
+            (TIME, pick(endpoints, Balancing::LeastLoaded)?),
+            ("round robin, ns", pick(endpoints, Balancing::RoundRobin)?),
+            (
+                "consistent hash, ns",
+                pick(endpoints, Balancing::ConsistentHash)?,
+            ),
+            (RULES_TIME, pick_with_rules(endpoints)?),
+            ("tower's p2c, ns", timer(move || tower_p2c::pick(&mut p2c))),
+        ];
+        picks.extend(timers.map(|(metric, timer)| (endpoints, metric, timer, Vec::new())));
+    }
+    // The speed of a virtual machine changes within seconds. So each round measures all cases.
+    for _ in 0..rounds {
+        for (.., timer, times) in &mut picks {
+            times.push(timer());
+        }
+    }
+    for (endpoints, metric, _, times) in picks {
+        let (case, time) = (format!("{endpoints} endpoints"), median(times));
+        measured.push((case.clone(), metric, time));
+        let part = match metric {
+            TIME => PART_OF_CALL,
+            RULES_TIME => RULES_PART_OF_CALL,
+            _ => continue,
+        };
+        measured.push((case, part, time * 100.0 / call));
     }
     Ok(measured)
 }
 
-fn pick(count: usize, balancing: Balancing, picks: usize) -> Result<f64> {
+fn pick(count: usize, balancing: Balancing) -> Result<Timer> {
     let endpoints = Endpoints::canary(count, balancing).map_err(Error::other("a view"))?;
     let affinities = affinities(balancing);
     let mut next = 0;
-    Ok(cpu_nanos(picks, || {
+    Ok(timer(move || {
         black_box(endpoints.pick(&affinities[next]));
         next = (next + 1) % affinities.len();
     }))
 }
 
-fn pick_with_rules(count: usize, picks: usize) -> Result<f64> {
+fn pick_with_rules(count: usize) -> Result<Timer> {
     let endpoints = Endpoints::with_rules(count, Balancing::LeastLoaded, rules::sixteen());
     let endpoints = endpoints.map_err(Error::other("a view"))?;
     let request = rules::unmatched_request().map_err(Error::other("a request"))?;
-    Ok(cpu_nanos(picks, || {
+    Ok(timer(move || {
         black_box(endpoints.pick_for(black_box(&request)));
     }))
 }
 
-/// Runs `run` many times. Returns the average CPU time of a run in nanoseconds.
-fn cpu_nanos(times: usize, mut run: impl FnMut()) -> f64 {
-    (0..times / 10).for_each(|_| run());
-    let begun = thread_cpu();
-    (0..times).for_each(|_| run());
-    (thread_cpu() - begun).as_nanos() as f64 / times as f64
+fn timer(mut pick: impl FnMut() + 'static) -> Timer {
+    Box::new(move || {
+        // The other cases have replaced its data in the processor's caches.
+        (0..PICKS_PER_ROUND).for_each(|_| pick());
+        let begun = thread_cpu();
+        (0..PICKS_PER_ROUND).for_each(|_| pick());
+        (thread_cpu() - begun).as_nanos() as f64 / PICKS_PER_ROUND as f64
+    })
+}
+
+fn median(mut times: Vec<f64>) -> f64 {
+    times.sort_by(f64::total_cmp);
+    times[times.len() / 2]
 }
 
 /// The CPU time of this thread. It does not include other work on the machine.

@@ -18,7 +18,7 @@ use trimtab_proto::demo::v1::catalog_server::{Catalog, CatalogServer};
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
 
-use super::thread_cpu;
+use super::{median, thread_cpu};
 use crate::error::{Error, Result};
 
 /// Number of calls in a measurement. Measurements of the channel and of the balancer alternate.
@@ -87,10 +87,7 @@ impl Calls {
             channel.push(self.runtime.block_on(call(&self.channel, in_flight))?);
             balancer.push(self.runtime.block_on(call(&self.balancer, in_flight))?);
         }
-        Ok([channel, balancer].map(|mut times| {
-            times.sort_by(f64::total_cmp);
-            times[times.len() / 2]
-        }))
+        Ok([channel, balancer].map(median))
     }
 }
 
