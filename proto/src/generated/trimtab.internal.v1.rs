@@ -208,33 +208,38 @@ pub struct LoadRequest {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadResponse {
     #[prost(message, repeated, tag = "1")]
-    pub totals: ::prost::alloc::vec::Vec<LoadTotals>,
+    pub services: ::prost::alloc::vec::Vec<ServiceLoadTotals>,
     #[prost(fixed64, tag = "2")]
     pub process_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ServiceLoadTotals {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub by_weight: ::prost::alloc::vec::Vec<LoadTotals>,
     #[prost(message, repeated, tag = "3")]
     pub by_name: ::prost::alloc::vec::Vec<LoadTotals>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LoadTotals {
     #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
     pub group: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
+    #[prost(string, tag = "2")]
     pub instance_id: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
+    #[prost(string, tag = "3")]
     pub identity: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "5")]
+    #[prost(message, optional, tag = "4")]
     pub totals: ::core::option::Option<CallTotals>,
-    #[prost(message, optional, tag = "6")]
+    #[prost(message, optional, tag = "5")]
     pub before_window: ::core::option::Option<CallTotals>,
-    #[prost(message, optional, tag = "7")]
+    #[prost(message, optional, tag = "6")]
     pub last_call_age: ::core::option::Option<::prost_types::Duration>,
-    #[prost(uint64, tag = "8")]
+    #[prost(uint64, tag = "7")]
     pub earlier_calls: u64,
-    #[prost(uint64, tag = "9")]
+    #[prost(uint64, tag = "8")]
     pub earlier_errors: u64,
-    #[prost(message, repeated, tag = "10")]
+    #[prost(message, repeated, tag = "9")]
     pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodCalls>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

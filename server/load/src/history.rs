@@ -216,14 +216,13 @@ impl Row {
 
 #[cfg(test)]
 mod tests {
-    use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
+    use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 
     use super::*;
 
     /// An answer in which each of the services had no calls before the window.
     fn answer(process_id: u64, services: usize, calls: u64) -> Option<LoadResponse> {
-        let totals = (0..services).map(|number| LoadTotals {
-            service: format!("s{number}"),
+        let totals = LoadTotals {
             group: "v1".to_owned(),
             totals: Some(CallTotals {
                 calls,
@@ -231,11 +230,15 @@ mod tests {
             }),
             before_window: Some(CallTotals::default()),
             ..LoadTotals::default()
+        };
+        let services = (0..services).map(|number| ServiceLoadTotals {
+            service: format!("s{number}"),
+            by_weight: vec![totals.clone()],
+            by_name: Vec::new(),
         });
         Some(LoadResponse {
             process_id,
-            totals: totals.collect(),
-            by_name: Vec::new(),
+            services: services.collect(),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
+use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 
 use crate::service_load::{ClusterLoad, ServiceLoad};
 use crate::table::Table;
@@ -13,8 +13,8 @@ use crate::totals;
 pub struct Poll {
     /// The process id of each replica. `None` if it did not answer.
     replicas: BTreeMap<u64, Option<u64>>,
-    /// The totals by service, each with its replica and whether its calls named their group.
-    services: HashMap<String, Vec<(u64, bool, LoadTotals)>>,
+    /// The totals by service, each with its replica.
+    services: HashMap<String, Vec<(u64, ServiceLoadTotals)>>,
 }
 
 /// The totals at the last poll. With it, each reported call is in at most one period.
@@ -25,8 +25,8 @@ pub struct Cursor {
 }
 
 /// A replica, whether the calls named their group, and the names of a service, a group, an instance
-/// and an identity.
-type Row = (u64, bool, [String; 4]);
+/// and an identity. Spaces separate the names. Only the last name can have one.
+type Row = (u64, bool, String);
 
 /// The calls between two polls.
 #[derive(Debug, Default)]
@@ -47,13 +47,19 @@ impl Poll {
         if *known != process {
             *known = None;
         }
-        let answer = answer.unwrap_or_default();
-        for (is_by_name, rows) in [(false, answer.totals), (true, answer.by_name)] {
-            for totals in rows {
-                let of_service = self.services.entry(totals.service.clone());
-                of_service.or_default().push((replica, is_by_name, totals));
-            }
+        for totals in answer.unwrap_or_default().services {
+            let of_service = self.services.entry(totals.service.clone());
+            of_service.or_default().push((replica, totals));
         }
+    }
+
+    /// The rows of a service, each with its replica and whether its calls named their group.
+    fn rows(&self, service: &str) -> impl Iterator<Item = (u64, bool, &LoadTotals)> {
+        let answers = self.services.get(service).into_iter().flatten();
+        answers.flat_map(|(replica, totals)| {
+            let by_weight = totals.by_weight.iter().map(|row| (*replica, false, row));
+            by_weight.chain(totals.by_name.iter().map(|row| (*replica, true, row)))
+        })
     }
 
     /// Forgets the replicas that did not answer, unless they may have callers.
@@ -77,14 +83,12 @@ impl Poll {
         cluster
             .unreachable
             .extend(silent.map(|(replica, _)| replica));
-        for (_, is_by_name, row) in self.services.values().flatten() {
-            let service = cluster.services.entry(row.service.clone()).or_default();
-            service.add(
-                row,
-                totals::since(row, None),
-                &Table::from_messages(&row.methods),
-                *is_by_name,
-            );
+        for name in self.services() {
+            let service = cluster.services.entry(name.to_owned()).or_default();
+            for (_, is_by_name, row) in self.rows(name) {
+                let table = Table::from_messages(&row.methods);
+                service.add(row, totals::since(row, None), &table, is_by_name);
+            }
         }
         cluster
     }
@@ -99,25 +103,25 @@ impl Cursor {
     ) -> Option<Period> {
         let before = std::mem::take(self);
         self.replicas.clone_from(&poll.replicas);
+        self.totals.reserve(before.totals.len());
         let mut period = Period {
             services: Vec::new(),
-
             is_partial: poll.replicas.values().any(Option::is_none),
         };
         for service in services {
             let (mut by_weight, mut by_name) = <(ServiceLoad, ServiceLoad)>::default();
-            for (replica, is_by_name, row) in poll.services.get(service).into_iter().flatten() {
-                let names = [&row.service, &row.group, &row.instance_id, &row.identity];
-                let key = (*replica, *is_by_name, names.map(String::clone));
+            for (replica, is_by_name, row) in poll.rows(service) {
+                let names = [service, &row.group, &row.instance_id, &row.identity];
+                let key = (replica, is_by_name, names.join(" "));
                 let table = Table::from_messages(&row.methods);
-                let process = poll.replicas.get(replica).copied().flatten();
-                if process.is_some() && before.replicas.get(replica) == Some(&process) {
+                let process = poll.replicas.get(&replica).copied().flatten();
+                if process.is_some() && before.replicas.get(&replica) == Some(&process) {
                     let (earlier, mut growth) = (before.totals.get(&key), table.clone());
                     if let Some((_, earlier)) = earlier {
                         growth.subtract(earlier);
                     }
                     let load = totals::since(row, earlier.map(|(totals, _)| totals));
-                    let sum = if *is_by_name {
+                    let sum = if is_by_name {
                         &mut by_name
                     } else {
                         &mut by_weight

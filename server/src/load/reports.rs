@@ -11,7 +11,7 @@ use trimtab_load::methods::Methods;
 use trimtab_load::table::Table;
 use trimtab_load::totals::Series;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
-use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, TablePeriod};
+use trimtab_proto::internal::v1::{LoadResponse, LoadTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 use trimtab_registry::service::Service;
@@ -206,58 +206,42 @@ impl Reports {
         services: &[ServiceName],
         table: TablePeriod,
     ) -> LoadResponse {
-        let mut response = LoadResponse {
-            process_id: self.process_id,
-            ..LoadResponse::default()
-        };
-        for service in services {
-            let of_service = |message| LoadTotals {
-                service: service.to_string(),
-                ..message
-            };
-            // One service at a time, because the Raft thread takes this lock.
-            if let Some(ServiceTotals {
-                by_weight, by_name, ..
-            }) = self.services.lock().get(service)
-            {
-                response
-                    .totals
-                    .extend(by_weight.messages(now, table).map(of_service));
-                response
-                    .by_name
-                    .extend(by_name.messages(now, table).map(of_service));
-            }
-        }
-        response
+        self.response(services, |totals| totals.messages(now, table).collect())
     }
 
     /// The totals of each group with a recent report.
     pub fn active_groups(&self, now: Duration) -> LoadResponse {
         let names: Vec<ServiceName> = self.services.lock().keys().cloned().collect();
-        let mut response = LoadResponse {
-            process_id: self.process_id,
-            ..LoadResponse::default()
-        };
-        for name in names {
+        self.response(&names, |totals| {
+            let groups = totals.groups.iter();
+            let active = groups.filter(|(_, series)| series.is_active(now));
+            active
+                .map(|(called, series)| group_message(now, called, series))
+                .collect()
+        })
+    }
+
+    /// Leaves out the services without rows.
+    fn response(
+        &self,
+        names: &[ServiceName],
+        rows: impl Fn(&Totals) -> Vec<LoadTotals>,
+    ) -> LoadResponse {
+        let services = names.iter().filter_map(|name| {
+            // One service at a time, because the Raft thread takes this lock.
             let services = self.services.lock();
-            let Some(service) = services.get(&name) else {
-                continue;
-            };
-            for (totals, rows) in [
-                (&service.by_weight, &mut response.totals),
-                (&service.by_name, &mut response.by_name),
-            ] {
-                let active = totals
-                    .groups
-                    .iter()
-                    .filter(|(_, series)| series.is_active(now));
-                rows.extend(active.map(|(called, series)| LoadTotals {
-                    service: name.to_string(),
-                    ..group_message(now, called, series)
-                }));
-            }
+            let service = services.get(name)?;
+            let (by_weight, by_name) = (rows(&service.by_weight), rows(&service.by_name));
+            (!by_weight.is_empty() || !by_name.is_empty()).then(|| ServiceLoadTotals {
+                service: name.to_string(),
+                by_weight,
+                by_name,
+            })
+        });
+        LoadResponse {
+            services: services.collect(),
+            process_id: self.process_id,
         }
-        response
     }
 }
 

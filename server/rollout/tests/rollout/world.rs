@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use trimtab_load::history::History;
 use trimtab_load::poll::Poll;
-use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals};
+use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
 use trimtab_proto::v1::{CallCount, CheckResult, MethodCalls};
 use trimtab_registry::command::Command;
@@ -350,27 +350,29 @@ impl Replica {
         let totals = self
             .totals
             .iter()
-            .map(|((service, group, instance), totals)| LoadTotals {
+            .map(|((service, group, instance), totals)| ServiceLoadTotals {
                 service: service.clone(),
-                group: (*group).to_owned(),
-                instance_id: instance.clone(),
-                totals: Some(CallTotals {
-                    calls: totals.calls as u64,
-                    errors: totals.errors as u64,
-                    client_errors: totals.client_errors as u64,
-                    unreachable: totals.unreachable as u64,
-                    in_flight_millis: totals.in_flight_millis as u64,
-                    latency_buckets: totals.buckets.iter().map(|count| *count as u64).collect(),
-                    latency_micros: totals.latency_micros as u64,
-                    ..CallTotals::default()
-                }),
-                methods: totals.methods(),
-                ..LoadTotals::default()
+                by_name: Vec::new(),
+                by_weight: vec![LoadTotals {
+                    group: (*group).to_owned(),
+                    instance_id: instance.clone(),
+                    totals: Some(CallTotals {
+                        calls: totals.calls as u64,
+                        errors: totals.errors as u64,
+                        client_errors: totals.client_errors as u64,
+                        unreachable: totals.unreachable as u64,
+                        in_flight_millis: totals.in_flight_millis as u64,
+                        latency_buckets: totals.buckets.iter().map(|count| *count as u64).collect(),
+                        latency_micros: totals.latency_micros as u64,
+                        ..CallTotals::default()
+                    }),
+                    methods: totals.methods(),
+                    ..LoadTotals::default()
+                }],
             });
         LoadResponse {
-            totals: totals.collect(),
+            services: totals.collect(),
             process_id: self.process_id,
-            ..LoadResponse::default()
         }
     }
 }

@@ -58,7 +58,8 @@ fn load_is_counted_for_ten_seconds_and_its_last_call_remembered_for_longer() {
     assert_eq!(recent(&reports, 300).groups[&v1()], calls(0, 0, 195_100));
     let totals = reports
         .totals(at(300), &[catalog()], TablePeriod::Total)
-        .totals
+        .services[0]
+        .by_weight
         .remove(0);
     assert_eq!(totals.totals.map(|totals| totals.calls), Some(15));
 
@@ -111,8 +112,8 @@ fn calls_by_name_and_faults_of_instances_have_totals_of_their_own() {
         totals.iter().map(name).collect()
     };
     let response = reports.totals(at(1), &[catalog()], TablePeriod::Total);
-    assert_eq!(names(&response.totals), ["v1/a"]);
-    assert_eq!(names(&response.by_name), ["v1/"]);
+    assert_eq!(names(&response.services[0].by_weight), ["v1/a"]);
+    assert_eq!(names(&response.services[0].by_name), ["v1/"]);
     assert_eq!(recent(&reports, 1).by_weight(&v1(), |load| load.calls), 0);
 }
 
@@ -153,9 +154,8 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
         }
     }
     for period in [TablePeriod::Recent, TablePeriod::Total] {
-        let methods = reports
-            .totals(at(2_000), &[catalog()], period)
-            .totals
+        let methods = reports.totals(at(2_000), &[catalog()], period).services[0]
+            .by_weight
             .remove(0)
             .methods;
         let rows: usize = methods.iter().map(|method| method.counts.len()).sum();

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-use trimtab_proto::internal::v1::{CallTotals, LoadTotals, TablePeriod};
+use trimtab_proto::internal::v1::{CallTotals, LoadTotals, ServiceLoadTotals, TablePeriod};
 use trimtab_proto::latency::BOUNDS_US;
 use trimtab_proto::v1::{DescribeResponse, GroupStatus};
 use trimtab_registry::name::ServiceName;
@@ -161,7 +161,8 @@ impl ServiceMetrics {
             &names,
             TablePeriod::Unspecified,
         );
-        let (own, direct) = (by_group(&reported.totals), by_group(&reported.by_name));
+        let own = by_group(&reported.services, |totals| &totals.by_weight);
+        let direct = by_group(&reported.services, |totals| &totals.by_name);
         // A counter begins at 0. Otherwise Prometheus would miss its first increase.
         let totals = |rows: &ByGroup<'_>, service: &DescribeResponse, group: &str| {
             rows.get(&(&*service.service, group))
@@ -239,12 +240,17 @@ impl Collector for ServiceMetrics {
     }
 }
 
-fn by_group(rows: &[LoadTotals]) -> ByGroup<'_> {
-    let rows = rows
-        .iter()
-        .filter(|row| row.instance_id.is_empty() && row.identity.is_empty());
-    rows.filter_map(|row| Some(((&*row.service, &*row.group), row.totals.as_ref()?)))
-        .collect()
+fn by_group(
+    services: &[ServiceLoadTotals],
+    rows: fn(&ServiceLoadTotals) -> &[LoadTotals],
+) -> ByGroup<'_> {
+    let groups = services.iter().flat_map(|totals| {
+        rows(totals)
+            .iter()
+            .filter(|row| row.instance_id.is_empty() && row.identity.is_empty())
+            .filter_map(|row| Some(((&*totals.service, &*row.group), row.totals.as_ref()?)))
+    });
+    groups.collect()
 }
 
 fn encode_alarms_and_rollouts(
