@@ -2,7 +2,11 @@
 //!
 //! Each call in flight has a connection, whatever its protocol and its caller. So no connection
 //! means no call.
+//!
+//! A table is not a snapshot: the kernel writes it page by page. While other sockets open and
+//! close, it often repeats a line, and rarely omits one.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use tokio::fs::read_to_string;
@@ -17,11 +21,13 @@ const LISTEN: &str = "0A";
 /// CLOSE_WAIT.
 const OPEN: [&str; 4] = ["01", "03", "04", "08"];
 
-/// The local end of a socket.
+/// A socket, with its local address.
 #[derive(Debug)]
 struct Socket<'a> {
     ip: IpAddr,
     port: u16,
+    /// The remote address, as the table has it.
+    peer: &'a str,
     state: &'a str,
 }
 
@@ -30,14 +36,21 @@ struct Socket<'a> {
 /// # Errors
 /// The reason why the connections cannot be seen.
 pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
-    let tables = read_to_string(IPV4_TABLE).await;
-    let mut tables = tables.map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
-    // The file does not exist on a machine without IPv6.
-    tables += &read_to_string(IPV6_TABLE).await.unwrap_or_default();
     let found = lookup_host(address).await.into_iter().flatten();
     let ips: Vec<IpAddr> = found.map(|address| address.ip()).collect();
-    count_in(&tables, &ips, port)
-        .ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
+    let mut open = count_in(&read_tables().await?, &ips, port);
+    // Zero stops the program, so one omitted line must not be enough for it.
+    if open == Some(0) {
+        open = count_in(&read_tables().await?, &ips, port);
+    }
+    open.ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
+}
+
+async fn read_tables() -> Result<String, String> {
+    let ipv4 = read_to_string(IPV4_TABLE).await;
+    let ipv4 = ipv4.map_err(|error| format!("{IPV4_TABLE}: {error}"))?;
+    // The file does not exist on a machine without IPv6.
+    Ok(ipv4 + &read_to_string(IPV6_TABLE).await.unwrap_or_default())
 }
 
 /// Returns `None` if the tables have no socket with this port.
@@ -55,7 +68,8 @@ fn count_in(tables: &str, ips: &[IpAddr], port: u16) -> Option<usize> {
         sockets.retain(is_own);
     }
     let open = sockets.iter().filter(|socket| OPEN.contains(&socket.state));
-    let open = open.count();
+    let open: HashSet<_> = open.map(|socket| (socket.ip, socket.peer)).collect();
+    let open = open.len();
     (open > 0 || sockets.iter().any(listens)).then_some(open)
 }
 
@@ -77,7 +91,8 @@ impl<'a> Socket<'a> {
         Some(Self {
             ip,
             port: u16::from_str_radix(port, 16).ok()?,
-            state: fields.nth(1)?,
+            peer: fields.next()?,
+            state: fields.next()?,
         })
     }
 }
@@ -104,5 +119,15 @@ mod tests {
         assert_eq!(count("192.0.2.1", 80), Some(1), "an address with NAT");
         assert_eq!(count("127.0.0.1", 81), Some(1));
         assert_eq!(count("127.0.0.1", 82), None);
+    }
+
+    #[test]
+    fn repeated_line_is_one_connection() {
+        let tables = "\
+   0: 0100007F:0050 0100007F:9000 01 0
+   1: 0100007F:0050 0100007F:9001 01 0
+   2: 0100007F:0050 0100007F:9000 01 0
+   3: 0100007F:0050 0100007F:9001 08 0";
+        assert_eq!(count_in(tables, &[], 80), Some(2));
     }
 }
