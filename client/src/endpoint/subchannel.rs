@@ -3,8 +3,8 @@
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::uri::{Authority, Scheme};
@@ -82,6 +82,10 @@ pub(crate) struct Subchannel {
     lookup: Arc<Semaphore>,
     connect_timeout: ConnectTimeout,
     retry_now: Notify,
+    /// See [`ConnectionContext::connecting`].
+    connecting: Weak<()>,
+    /// A clone of `connecting`, while calls wait for an attempt that has not begun.
+    next_attempt: Mutex<Option<Arc<()>>>,
     unreachable: Notify,
     closing: CancellationToken,
 }
@@ -128,6 +132,8 @@ impl Subchannel {
                 Scheme::HTTP
             },
             suspicion: Arc::clone(&context.suspicion),
+            connecting: Arc::downgrade(&context.connecting),
+            next_attempt: Mutex::new(Some(Arc::clone(&context.connecting))),
             ..Self::new(address, stream_freed)
         });
         if context.protocol != Protocol::Tcp {
@@ -152,6 +158,8 @@ impl Subchannel {
             lookup: Arc::new(Semaphore::new(1)),
             connect_timeout: ConnectTimeout::new(CONNECT_TIMEOUT_MAX),
             retry_now: Notify::new(),
+            connecting: Weak::new(),
+            next_attempt: Mutex::new(None),
             unreachable: Notify::new(),
             closing: CancellationToken::new(),
         }
@@ -280,6 +288,7 @@ impl Subchannel {
         self.stats.set_state(state);
         if state == ConnectionState::Connected {
             *context.connected.lock() = Some(Arc::clone(&context.connecting));
+            *self.next_attempt.lock() = None;
         }
         context.changed.notify_one();
     }
@@ -303,7 +312,10 @@ impl Connection for Subchannel {
     }
 
     fn retry_now(&self) {
+        // Locked first, so that an attempt that succeeds now removes the clone afterwards.
+        let mut next_attempt = self.next_attempt.lock();
         if self.state() == ConnectionState::Disconnected {
+            *next_attempt = self.connecting.upgrade();
             self.retry_now.notify_one();
         }
     }
@@ -320,6 +332,7 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
             () = subchannel.closing.cancelled() => {}
             () = keep_connected(&subchannel, &context) => {}
         }
+        *subchannel.next_attempt.lock() = None;
         subchannel.set_state(ConnectionState::Disconnected, &context);
         subchannel.connections.close();
         let reason = tokio::select! {
@@ -342,9 +355,10 @@ async fn run(subchannel: Arc<Subchannel>, context: Arc<ConnectionContext>) {
 /// new connection when the last connection is lost. Never returns.
 async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MOST);
-    // Calls wait for the first attempt, and for the first attempt after a connection broke.
-    let mut connecting = Some(Arc::clone(&context.connecting));
     loop {
+        // Calls wait for the first attempt. They also wait for one attempt after a connection
+        // broke, and after the instance became READY.
+        let mut connecting = subchannel.next_attempt.lock().take();
         let connected = subchannel.connect(context).await;
         match &connected {
             Ok(()) if subchannel.state() == ConnectionState::Connected => {}
@@ -361,7 +375,7 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
                 subchannel.went_down(reason, context);
             }
         }
-        drop(connecting.take());
+        drop(connecting);
         let since = Instant::now();
         let lost = subchannel.connection_needed(context.protocol).await;
         if connected.is_ok() {
@@ -371,7 +385,7 @@ async fn keep_connected(subchannel: &Subchannel, context: &ConnectionContext) {
             let held_well = since.elapsed() >= HELD_WELL;
             if held_well {
                 backoff.reset();
-                connecting = Some(Arc::clone(&context.connecting));
+                *subchannel.next_attempt.lock() = Some(Arc::clone(&context.connecting));
             }
             subchannel.went_down(&reason, context);
             if held_well {

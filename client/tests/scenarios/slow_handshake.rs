@@ -1,12 +1,14 @@
-//! Connections whose handshake takes longer than the first time limit.
+//! Connections whose handshake is slow.
 
 use std::time::Duration;
 
 use trimtab_client::Client;
+use trimtab_client_core::explain::ConnectionState;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
-use trimtab_testing::{FakeInstance, FakeRegistry, FakeService};
+use trimtab_testing::{FakeInstance, FakeRegistry, FakeService, InstanceStatus};
+use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::eventually;
+use trimtab_tests::eventually::{eventually, until};
 use trimtab_tests::instance::Instance;
 use trimtab_tests::proxy::{Proxy, Slowness};
 use trimtab_tests::traffic::get;
@@ -32,6 +34,32 @@ async fn instance_with_a_slow_handshake_gets_calls() {
     let catalog = CatalogClient::new(client.service("catalog").await.unwrap());
     let answer = eventually("a call", async || get(&catalog, 1).await, Result::is_ok).await;
     assert_eq!(answer.unwrap().group, "v1");
+}
+
+#[tokio::test]
+async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
+    let proxy = slow(&unused_address().to_string(), 200);
+    let ready = FakeInstance::new("a", "v1", proxy.address());
+    let registry = FakeRegistry::start().await.unwrap();
+    let catalog = FakeService::new("catalog")
+        .weight("v1", 10_000)
+        .instance(ready.clone().status(InstanceStatus::Starting));
+    registry.publish(catalog).unwrap();
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").build_lazy().unwrap();
+    until("the first view", || balancer.revision() > 0).await;
+    until("a failed attempt to connect", || {
+        balancer.explain().groups[0].instances[0].connection == Some(ConnectionState::Disconnected)
+    })
+    .await;
+
+    let instance = Instance::start("v1", "a");
+    proxy.set_targets(&[&instance.address()]);
+    let before = balancer.revision();
+    let changed = registry.change("catalog", |catalog| catalog.put(ready));
+    changed.unwrap();
+    until("the next view", || balancer.revision() > before).await;
+    get(&CatalogClient::new(balancer), 1).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
