@@ -2,10 +2,8 @@
 //! workloads.
 
 mod cluster;
-pub(crate) mod consul;
 pub(crate) mod etcd;
 pub(crate) mod null;
-pub(crate) mod rnacos;
 pub(crate) mod trimtab;
 
 use std::net::SocketAddr;
@@ -16,7 +14,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
-use serde::de::IgnoredAny;
 use tonic::async_trait;
 use trimtab_proto::v1::View;
 use trimtab_tls::Credentials;
@@ -37,10 +34,6 @@ pub(crate) trait Backend: Send + Sync {
     /// Number of addresses on which each server listens. Clients use the first address.
     fn addresses_per_server(&self) -> usize {
         1
-    }
-    /// Whether a server must be ready before the next server starts.
-    fn starts_one_by_one(&self) -> bool {
-        false
     }
     /// The command that starts a server. `data` is its data directory. `addresses` has the
     /// addresses of all servers.
@@ -92,46 +85,36 @@ pub(crate) trait Client: Send + Sync {
     /// Registers instances in one request.
     async fn register_many(
         &self,
-        _connection: usize,
-        _instances: &[Instance],
-        _ttl: Duration,
-    ) -> Result<()> {
-        Err(Error::Unsupported)
-    }
+        connection: usize,
+        instances: &[Instance],
+        ttl: Duration,
+    ) -> Result<()>;
 
     async fn deregister(&self, _connection: usize, _lease: &Lease) -> Result<()> {
         Err(Error::Unsupported)
     }
 
-    async fn lookup(&self, _connection: usize, _service: &str) -> Result<Found> {
-        Err(Error::Unsupported)
-    }
+    async fn lookup(&self, connection: usize, service: &str) -> Result<Found>;
 
     /// Opens a stream that extends these leases. Each message has up to `per_message` leases.
     async fn open_keepalives(
         &self,
-        _connection: usize,
-        _leases: &[Lease],
-        _per_message: usize,
-    ) -> Result<Box<dyn KeepaliveStream>> {
-        Err(Error::Unsupported)
-    }
+        connection: usize,
+        leases: &[Lease],
+        per_message: usize,
+    ) -> Result<Box<dyn KeepaliveStream>>;
 
     /// Sets the weight of a service's first group in basis points. The second group gets the
     /// remaining calls. Returns the revision of the change.
-    async fn shift(&self, _service: &str, _weight: u32) -> Result<u64> {
-        Err(Error::Unsupported)
-    }
+    async fn shift(&self, service: &str, weight: u32) -> Result<u64>;
 
     /// Opens a watch, and waits until the server has confirmed it.
     async fn watch(
         &self,
-        _connection: usize,
-        _caller: String,
-        _service: &str,
-    ) -> Result<Box<dyn Watcher>> {
-        Err(Error::Unsupported)
-    }
+        connection: usize,
+        caller: String,
+        service: &str,
+    ) -> Result<Box<dyn Watcher>>;
 
     /// Waits until all watchers of the service have acknowledged this revision.
     async fn wait_for_acks(&self, _service: &str, _revision: u64) -> Result<()> {
@@ -165,7 +148,6 @@ pub(crate) struct Lease {
 #[derive(Clone, Debug)]
 pub(crate) enum Found {
     EncodedView(Bytes),
-    JsonArray(Bytes),
     Instances(usize),
 }
 
@@ -173,10 +155,6 @@ impl Found {
     pub(crate) fn count(self) -> Result<usize> {
         match self {
             Self::Instances(count) => Ok(count),
-            Self::JsonArray(array) => {
-                let array = serde_json::from_slice::<Vec<IgnoredAny>>(&array);
-                Ok(array.map_err(Error::other("decoding JSON"))?.len())
-            }
             Self::EncodedView(view) => {
                 let view = View::decode(view).map_err(Error::other("decoding a view"))?;
                 Ok(view.instances.len())

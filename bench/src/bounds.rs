@@ -73,18 +73,12 @@ const CALL_64: &str = "a call, 64 in flight";
 
 const BOUNDS: &[Bound] = &[
     bound(REGISTER_64, Above(Times(1.0, "etcd"))),
-    bound(REGISTER_64, Above(Times(1.0, "consul"))),
-    bound(REGISTER_64, Above(Times(1.0, "r-nacos"))),
     bound(REGISTER_64, Above(Times(0.5, "null"))),
     bound(REGISTER_512, Above(Times(1.0, "etcd"))),
-    bound(REGISTER_512, Above(Times(1.0, "r-nacos"))),
     bound(REGISTER_512, Above(Times(0.5, "null"))),
     // Runs against etcd 3.7 gave 2.4 to 3.6 times its rate.
     bound(REGISTER_3_64, Above(Times(2.0, "etcd"))),
-    bound(REGISTER_3_64, Above(Times(3.0, "consul"))),
-    bound(REGISTER_3_64, Above(Times(0.8, "r-nacos"))),
     bound(REGISTER_3_512, Above(Times(2.0, "etcd"))),
-    bound(REGISTER_3_512, Above(Times(0.8, "r-nacos"))),
     // Each instance gets its own lease and log entry. In etcd, all instances of a call share them.
     bound(REGISTER_MANY, Above(Times(0.8, "etcd"))),
     bound(KEEPALIVE, Above(Times(5.0, "etcd"))),
@@ -293,11 +287,6 @@ mod tests {
     fn a_bound_is_missed_when_one_backend_is_faster() {
         let verdicts = judged(&[("null", 40.0), ("trimtab", 21.0), ("etcd", 5.0)]);
         assert_eq!(verdicts.missed, 0);
-        assert!(
-            verdicts.table.contains("not measured"),
-            "{}",
-            verdicts.table
-        );
         let below_half = judged(&[("null", 40.0), ("trimtab", 19.0), ("etcd", 5.0)]);
         assert_eq!(below_half.missed, 1);
         let slower = judged(&[("null", 40.0), ("trimtab", 21.0), ("etcd", 22.0)]);

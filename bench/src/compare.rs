@@ -9,10 +9,8 @@ use clap::Args;
 use tokio::time::timeout;
 
 use crate::backends::Backend;
-use crate::backends::consul::Consul;
 use crate::backends::etcd::Etcd;
 use crate::backends::null::Null;
-use crate::backends::rnacos::Rnacos;
 use crate::backends::trimtab::{Certificates, Trimtab};
 use crate::bounds;
 use crate::error::{Error, Result};
@@ -26,8 +24,8 @@ use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
 pub(crate) const EXAMPLES: &str = "\
 Servers run on loopback, and their data is removed afterwards. Only addresses in 127.0.0.0/8 are
-registered. etcd 3.7 (docs/internals/performance.md), consul (conda-forge) and rnacos (cargo install
-rnacos --locked) must be on PATH. A backend that is missing is left out, with a notice.
+registered. etcd 3.7 (docs/internals/performance.md) must be on PATH.
+A backend that is missing is left out, with a notice.
 
 Examples:
   cargo run --release -p trimtab-bench -- compare
@@ -52,7 +50,7 @@ pub(crate) struct CompareArgs {
     /// Run only these workloads
     #[arg(long, value_name = "WORKLOAD,...", value_delimiter = ',')]
     only: Vec<String>,
-    /// Run only these backends: null, trimtab, trimtab-tls, etcd, consul, r-nacos
+    /// Run only these backends: null, trimtab, trimtab-tls, etcd
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     backends: Vec<String>,
     /// Runs of each short workload with each backend [default: 3, with --quick 1]
@@ -98,14 +96,7 @@ impl CompareArgs {
     }
 
     fn backends(&self) -> Result<Vec<Box<dyn Backend>>> {
-        let names = [
-            "null",
-            "trimtab",
-            "trimtab-tls",
-            "etcd",
-            "consul",
-            "r-nacos",
-        ];
+        let names = ["null", "trimtab", "trimtab-tls", "etcd"];
         check_names("--backends", &self.backends, &names)?;
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         for name in names {
@@ -118,9 +109,7 @@ impl CompareArgs {
                         certificates: Some(Certificates::new()?),
                         ..self.servers.trimtab()?
                     }),
-                    "etcd" => Box::new(Etcd),
-                    "consul" => Box::new(Consul),
-                    _ => Box::new(Rnacos),
+                    _ => Box::new(Etcd),
                 });
             }
         }

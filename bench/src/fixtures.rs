@@ -14,8 +14,8 @@ const COMMON_METADATA: [(&str, &str); 4] = [
 ];
 const FIRST_PORT: u16 = 8_080;
 
-/// An instance. Its address is in 127.0.0.0/8, because some registries connect to registered
-/// addresses. No server listens there.
+/// An instance. Its address is in 127.0.0.0/8, so that a registry that connects to it reaches no
+/// other machine. No server listens there.
 #[derive(Clone, Debug)]
 pub(crate) struct Instance {
     pub(crate) service: String,

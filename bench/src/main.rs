@@ -1,4 +1,4 @@
-//! Benchmarks of Trimtab, alone and in comparison with other registries.
+//! Benchmarks of Trimtab, alone and in comparison with etcd.
 
 mod backends;
 mod background_load;
@@ -34,7 +34,7 @@ use crate::error::{Error, Result};
 use crate::growth::GrowthArgs;
 use crate::instructions::InstructionsArgs;
 
-/// Measures Trimtab, beside other registries and by itself.
+/// Measures Trimtab, beside etcd and by itself.
 #[derive(Debug, Parser)]
 #[command(name = "trimtab-bench", max_term_width = 100)]
 struct Cli {
@@ -44,8 +44,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run workloads with Trimtab, etcd, Consul, r-nacos and a server that does nothing, and judge
-    /// the bounds
+    /// Run workloads with Trimtab, etcd and a server that does nothing, and judge the bounds
     #[command(after_help = compare::EXAMPLES)]
     Compare(CompareArgs),
     /// Measure how costs grow with services, instances, watchers, groups and replicas

@@ -102,6 +102,6 @@ mod tests {
         assert_eq!(results.rows[0].spread("null"), Some([1.0, 3.0, 9.0]));
         let median = |backend| results.median(backend, "register", "1 replica", "rate, /s");
         assert_eq!(median("etcd"), Some(5.5));
-        assert_eq!(median("r-nacos"), None);
+        assert_eq!(median("trimtab"), None);
     }
 }

@@ -57,7 +57,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register",
         description: "instances register: 1, 64 and 512 calls in flight, and 100 instances in a call",
-        backends: &["null", "trimtab", "etcd", "consul", "r-nacos"],
         runs_once: false,
         run: |trial| Box::pin(register::run(trial, 1)),
         ..DEFAULT
@@ -65,7 +64,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "register-3",
         description: "the same with 3 replicas",
-        backends: &["trimtab", "etcd", "consul", "r-nacos"],
+        backends: &["trimtab", "etcd"],
         runs_once: false,
         run: |trial| Box::pin(register::run(trial, 3)),
         ..DEFAULT
@@ -73,7 +72,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "lookup",
         description: "64 clients look up a service of 100 instances",
-        backends: &["null", "trimtab", "trimtab-tls", "etcd", "consul"],
+        backends: &["null", "trimtab", "trimtab-tls", "etcd"],
         runs_once: false,
         run: |trial| Box::pin(lookup::run(trial)),
         ..DEFAULT
@@ -146,7 +145,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "memory",
         description: "memory of an instance; time from a start after SIGKILL to the first correct answer",
-        backends: &["trimtab", "etcd", "consul", "r-nacos"],
+        backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(memory::run(trial)),
         ..DEFAULT
     },
@@ -161,7 +160,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "failover",
         description: "the leader of 3 replicas is killed, or stops: the time until writes succeed",
-        backends: &["trimtab", "trimtab-tls", "etcd", "consul"],
+        backends: &["trimtab", "trimtab-tls", "etcd"],
         run: |trial| Box::pin(failover::run(trial)),
         ..DEFAULT
     },

@@ -31,9 +31,8 @@ const PROTO: &[&str] = &[
     "envoy/service/load_stats/v3/lrs.proto",
 ];
 
-/// The `.proto` files of the registries in the benchmarks. The load generator is only a client of
-/// them.
-const BENCH: &[&str] = &["etcd.proto", "nacos.proto"];
+/// The part of etcd's API that the benchmarks use. The load generator is only a client of it.
+const BENCH: &[&str] = &["etcd.proto"];
 
 #[test]
 fn generated_code_is_that_of_the_proto_files() {

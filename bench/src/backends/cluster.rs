@@ -50,9 +50,6 @@ impl<'a> Cluster<'a> {
         for index in 0..count {
             let server = cluster.spawn(index)?;
             cluster.servers.push(server);
-            if backend.starts_one_by_one() {
-                cluster.wait_until_ready(index).await?;
-            }
         }
         for index in 0..count {
             cluster.wait_until_ready(index).await?;

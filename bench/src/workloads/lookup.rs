@@ -34,10 +34,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let done = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
     let received = options.received.load(Relaxed) - before;
     trial.record_loop(CASE, &done, 1);
-    // Only gRPC connections count their bytes.
-    if received > 0 {
-        let bytes = received as f64 / done.latencies.count() as f64;
-        trial.record(CASE, "bytes of each, B", bytes);
-    }
+    let bytes = received as f64 / done.latencies.count() as f64;
+    trial.record(CASE, "bytes of each, B", bytes);
     Ok(())
 }

@@ -33,9 +33,6 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     trial.record(&case, PER_INSTANCE, used as f64 / count as f64);
 
     let last = service_name("memory", count / PER_SERVICE - 1);
-    if let Err(Error::Unsupported) = client.lookup(0, &last).await {
-        return Ok(());
-    }
     drop(client);
     cluster.servers[0].kill();
     let begun = Instant::now();

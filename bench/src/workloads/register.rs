@@ -8,7 +8,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use super::{Trial, replicas};
 use crate::backends::{Client, Lease};
 use crate::closed_loop::closed_loop;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::fixtures::{Instance, PER_SERVICE};
 
 pub(super) const CONNECTIONS: usize = 8;
@@ -44,15 +44,10 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
         let client = client.clone();
         async move { client.register_many(worker, &instances, TTL).await }
     };
-    match closed_loop(&cluster, MANY_IN_FLIGHT, duration, many).await {
-        Ok(done) => {
-            let case = format!("{}, {PER_SERVICE} in one call", replicas(servers));
-            trial.record_loop(&case, &done, PER_SERVICE);
-            Ok(())
-        }
-        Err(Error::Unsupported) => Ok(()),
-        Err(error) => Err(error),
-    }
+    let done = closed_loop(&cluster, MANY_IN_FLIGHT, duration, many).await?;
+    let case = format!("{}, {PER_SERVICE} in one call", replicas(servers));
+    trial.record_loop(&case, &done, PER_SERVICE);
+    Ok(())
 }
 
 /// Registers instances for another workload, with one instance in each call.
