@@ -12,7 +12,6 @@ mod error;
 mod fixtures;
 mod growth;
 mod host_info;
-mod instructions;
 mod open_loop;
 mod picture;
 mod process;
@@ -32,7 +31,6 @@ use crate::backends::null::{self, NullArgs};
 use crate::compare::{CompareArgs, log};
 use crate::error::{Error, Result};
 use crate::growth::GrowthArgs;
-use crate::instructions::InstructionsArgs;
 
 /// Measures Trimtab, beside etcd and by itself.
 #[derive(Debug, Parser)]
@@ -50,9 +48,6 @@ enum Command {
     /// Measure how costs grow with services, instances, watchers, groups and replicas
     #[command(after_help = growth::EXAMPLES)]
     Growth(GrowthArgs),
-    /// Count the instructions of code without I/O, and compare them with the recorded counts
-    #[command(after_help = instructions::EXAMPLES)]
-    Instructions(InstructionsArgs),
     /// Serve Trimtab's API and do nothing
     #[command(hide = true)]
     Null(NullArgs),
@@ -79,7 +74,6 @@ async fn run(command: &Command) -> Result<()> {
     match command {
         Command::Compare(args) => compare::run(args).await,
         Command::Growth(args) => growth::run(args).await,
-        Command::Instructions(args) => instructions::run(args),
         Command::Null(args) => null::serve(args).await,
     }
 }

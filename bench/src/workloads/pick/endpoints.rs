@@ -1,4 +1,4 @@
-//! Endpoints without sockets, and a picker for them. `bench/instructions` also uses this file.
+//! Endpoints without sockets, and a picker for them.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -85,7 +85,6 @@ impl Endpoints {
     }
 
     /// Like [`Endpoints::pick`], after the rules were tried for `request`.
-    #[allow(dead_code, reason = "only one of the two programs measures it")]
     pub(crate) fn pick_for(&self, request: &Parts) -> *const u8 {
         let (picker, now) = (self.picker.load(), Instant::now());
         let (picker, _) = picker.for_request(Some(request));
@@ -94,19 +93,6 @@ impl Endpoints {
         picked.map_or(std::ptr::null(), |(endpoint, _)| {
             Arc::as_ptr(endpoint).cast()
         })
-    }
-
-    /// Picks an endpoint, and records the start and the end of a call.
-    #[allow(dead_code, reason = "only one of the two programs counts it")]
-    pub(crate) fn call(&self, affinity: &Affinity) {
-        let (picker, now) = (self.picker.load(), Instant::now());
-        let picked = pick(&picker, &mut None, &[], affinity, now, &mut rand::rng());
-        if let Some((endpoint, context)) = picked {
-            let call = endpoint.call_started(None, None, context.follows_weights, context.started);
-            let endpoint = Arc::clone(endpoint);
-            drop(picker);
-            let _ = endpoint.call_ended(&call, Outcome::Success, Instant::now());
-        }
     }
 }
 
