@@ -96,12 +96,11 @@ pub(crate) trait Client: Send + Sync {
 
     async fn lookup(&self, connection: usize, service: &str) -> Result<Found>;
 
-    /// Opens a stream that extends these leases. Each message has up to `per_message` leases.
+    /// Opens a stream that extends these leases.
     async fn open_keepalives(
         &self,
         connection: usize,
         leases: &[Lease],
-        per_message: usize,
     ) -> Result<Box<dyn KeepaliveStream>>;
 
     /// Sets the weight of a service's first group in basis points. The second group gets the

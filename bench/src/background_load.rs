@@ -9,13 +9,10 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::closed_loop::Latencies;
-use crate::error::Result;
-
 /// Background requests. They stop on drop.
 #[derive(Debug, Default)]
 pub(crate) struct BackgroundLoad {
-    latencies: Arc<Mutex<BTreeMap<&'static str, Latencies>>>,
+    latencies: Arc<Mutex<BTreeMap<&'static str, Vec<Duration>>>>,
     tasks: JoinSet<()>,
 }
 
@@ -27,11 +24,9 @@ impl BackgroundLoad {
         name: &'static str,
         every: Duration,
         request: impl Fn(usize) -> R + Send + 'static,
-    ) -> Result<()>
-    where
+    ) where
         R: Future<Output = ()> + Send + 'static,
     {
-        let none = Latencies::new()?;
         let latencies = self.latencies.clone();
         self.tasks.spawn(async move {
             let mut ticks = interval(every);
@@ -40,12 +35,10 @@ impl BackgroundLoad {
                 ticks.tick().await;
                 let sent = Instant::now();
                 request(number).await;
-                let mut latencies = latencies.lock();
-                let own = latencies.entry(name).or_insert_with(|| none.clone());
-                own.record(sent.elapsed());
+                let latency = sent.elapsed();
+                latencies.lock().entry(name).or_default().push(latency);
             }
         });
-        Ok(())
     }
 
     /// Returns the p99 latency since the last call of this function, in milliseconds, by the name
@@ -54,7 +47,16 @@ impl BackgroundLoad {
         let mut latencies = self.latencies.lock();
         let taken = std::mem::take(&mut *latencies).into_iter();
         taken
-            .map(|(name, latencies)| (name, latencies.quantile(0.99)))
+            .map(|(name, latencies)| (name, p99(latencies).as_secs_f64() * 1e3))
             .collect()
     }
+}
+
+fn p99(mut latencies: Vec<Duration>) -> Duration {
+    latencies.sort_unstable();
+    let rank = (latencies.len() * 99).div_ceil(100);
+    latencies
+        .get(rank.saturating_sub(1))
+        .copied()
+        .unwrap_or_default()
 }

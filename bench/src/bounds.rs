@@ -160,18 +160,15 @@ const BOUNDS: &[Bound] = &[
         ["failover", failover::FROZEN, failover::RECOVERY],
         Below(Fixed(1.5)),
     ),
+    bound(["pick", pick::MANY, pick::PART_OF_CALL], Below(Fixed(1.0))),
     bound(
-        ["pick", "1000 endpoints", pick::PART_OF_CALL],
-        Below(Fixed(1.0)),
-    ),
-    bound(
-        ["pick", "1000 endpoints", pick::RULES_PART_OF_CALL],
+        ["pick", pick::MANY, pick::RULES_PART_OF_CALL],
         Below(Fixed(2.0)),
     ),
     // The time of a pick must not depend on the number of endpoints. The tolerance is 50 %.
     bound(
-        ["pick", "1000 endpoints", pick::TIME],
-        Below(TimesRow(1.5, [TRIMTAB, "pick", "10 endpoints", pick::TIME])),
+        ["pick", pick::MANY, pick::TIME],
+        Below(TimesRow(1.5, [TRIMTAB, "pick", pick::FEW, pick::TIME])),
     ),
     // The balancer counts each call for load reports, which a tonic channel does not. With many
     // calls in flight, system calls are shared, so this is a larger part of a call.

@@ -15,10 +15,9 @@ use crate::backends::trimtab::{Certificates, Trimtab};
 use crate::bounds;
 use crate::error::{Error, Result};
 use crate::host_info::HostInfo;
-use crate::picture::{self, Panel};
 use crate::process::raise_file_limit;
 use crate::report::{BackendInfo, Report};
-use crate::results::{Results, Row};
+use crate::results::Results;
 use crate::server_args::ServerArgs;
 use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
@@ -31,7 +30,7 @@ Examples:
   cargo run --release -p trimtab-bench -- compare
   cargo run --release -p trimtab-bench -- compare --check
   cargo run --release -p trimtab-bench -- compare --only register,lookup --backends trimtab,null
-  cargo run --release -p trimtab-bench -- compare --output run.json --picture run.svg";
+  cargo run --release -p trimtab-bench -- compare --output run.json";
 
 /// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
@@ -62,9 +61,6 @@ pub(crate) struct CompareArgs {
     /// Write all values as JSON
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Draw rates and latencies of registrations as SVG
-    #[arg(long, value_name = "FILE")]
-    picture: Option<PathBuf>,
     #[command(flatten)]
     servers: ServerArgs,
 }
@@ -86,11 +82,7 @@ impl CompareArgs {
         let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
         check_names("--only", &self.only, &names)?;
         let is_selected = |workload: &&Workload| {
-            if self.only.is_empty() {
-                self.quick || !workload.is_optional
-            } else {
-                self.only.iter().any(|name| name == workload.name)
-            }
+            self.only.is_empty() || self.only.iter().any(|name| name == workload.name)
         };
         Ok(WORKLOADS.iter().filter(is_selected).collect())
     }
@@ -118,7 +110,7 @@ impl CompareArgs {
 }
 
 /// Returns an error if `given` has a name that is not in `names`.
-pub(crate) fn check_names(flag: &str, given: &[String], names: &[&str]) -> Result<()> {
+fn check_names(flag: &str, given: &[String], names: &[&str]) -> Result<()> {
     match given.iter().find(|name| !names.contains(&name.as_str())) {
         None => Ok(()),
         Some(name) => {
@@ -151,9 +143,6 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
         let text = serde_json::to_string_pretty(&report);
         let text = text.map_err(Error::other("encoding the results"))? + "\n";
         fs::write(path, text).map_err(Error::io(format!("writing {}", path.display())))?;
-    }
-    if let Some(path) = &args.picture {
-        picture::write(&panels(&report), path)?;
     }
     let verdicts = if args.quick {
         bounds::Verdicts::default()
@@ -260,32 +249,6 @@ fn plan<'a>(
         }
     }
     plan
-}
-
-/// Charts of the rate and the latency of registrations, by the number of calls in flight.
-fn panels(report: &Report) -> Vec<Panel> {
-    let panel = |metric: &str| {
-        let in_flight = |row: &Row| -> Option<f64> {
-            let case = row.case.strip_prefix("1 replica, ")?;
-            case.strip_suffix(" in flight")?.parse().ok()
-        };
-        let rows = &report.results.rows;
-        let rows: Vec<(f64, &Row)> = rows
-            .iter()
-            .filter(|row| row.workload == "register" && row.metric == metric)
-            .filter_map(|row| Some((in_flight(row)?, row)))
-            .collect();
-        let curve = |backend: &BackendInfo| {
-            let points = rows.iter();
-            let points = points.filter_map(|(x, row)| Some((*x, row.spread(backend.name)?[1])));
-            (backend.name.to_owned(), points.collect())
-        };
-        Panel {
-            title: format!("registration, by calls in flight: {metric}"),
-            curves: report.backends.iter().map(curve).collect(),
-        }
-    };
-    vec![panel("rate, /s"), panel("latency p99, ms")]
 }
 
 /// Writes a progress message to stderr.

@@ -35,9 +35,6 @@ pub(crate) struct ConnectionOptions {
     /// The addresses of the servers. Connections are distributed over them in round-robin order.
     pub(crate) addresses: Vec<SocketAddr>,
     pub(crate) connections: usize,
-    /// The HTTP/2 windows in bytes. They limit the data that a server can send to a client that
-    /// does not read. `None` is the default of tonic.
-    pub(crate) window: Option<u32>,
     /// Number of bytes received on all these connections, without the overhead of TLS, TCP and IP.
     pub(crate) received: Arc<AtomicU64>,
     /// Whether idle connections send HTTP/2 pings, as those of the client crate do.
@@ -67,13 +64,11 @@ impl Channels {
 }
 
 async fn connect(address: SocketAddr, options: &ConnectionOptions) -> Result<Channel> {
-    let (window, received) = (options.window, options.received.clone());
+    let received = options.received.clone();
     let tls = options.tls.clone();
     let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(Error::other("parsing an address"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .initial_stream_window_size(window)
-        .initial_connection_window_size(window);
+        .connect_timeout(CONNECT_TIMEOUT);
     if options.pings {
         endpoint = endpoint.http2_keep_alive_interval(PING_INTERVAL);
     }

@@ -7,13 +7,9 @@ mod caller_runtime;
 mod closed_loop;
 mod compare;
 mod counting_channel;
-mod cpu_affinity;
 mod error;
 mod fixtures;
-mod growth;
 mod host_info;
-mod open_loop;
-mod picture;
 mod process;
 mod release_binary;
 mod report;
@@ -30,7 +26,6 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::backends::null::{self, NullArgs};
 use crate::compare::{CompareArgs, log};
 use crate::error::{Error, Result};
-use crate::growth::GrowthArgs;
 
 /// Measures Trimtab, beside etcd and by itself.
 #[derive(Debug, Parser)]
@@ -45,9 +40,6 @@ enum Command {
     /// Run workloads with Trimtab, etcd and a server that does nothing, and judge the bounds
     #[command(after_help = compare::EXAMPLES)]
     Compare(CompareArgs),
-    /// Measure how costs grow with services, instances, watchers, groups and replicas
-    #[command(after_help = growth::EXAMPLES)]
-    Growth(GrowthArgs),
     /// Serve Trimtab's API and do nothing
     #[command(hide = true)]
     Null(NullArgs),
@@ -73,7 +65,6 @@ async fn main() -> ExitCode {
 async fn run(command: &Command) -> Result<()> {
     match command {
         Command::Compare(args) => compare::run(args).await,
-        Command::Growth(args) => growth::run(args).await,
         Command::Null(args) => null::serve(args).await,
     }
 }

@@ -15,15 +15,6 @@ use crate::error::{Error, Result};
 /// Maximum size of the log excerpt in the error message of a failed server.
 const LOG_SHOWN_BYTES: usize = 2_000;
 
-/// The kind of memory to measure. Each kind is a field of /proc/PID/status.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Memory {
-    /// `VmRSS`: all resident pages, including mapped files.
-    Resident,
-    /// `RssAnon`: resident pages that the process allocated.
-    Allocated,
-}
-
 /// A server process. It is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Process {
@@ -52,7 +43,7 @@ impl Process {
         })
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    fn id(&self) -> u32 {
         self.child.id()
     }
 
@@ -80,15 +71,11 @@ impl Process {
         Ok(Duration::from_millis(10 * ticks))
     }
 
-    /// The used memory in bytes. 0 if the process has ended.
-    pub(crate) fn memory(&self, kind: Memory) -> u64 {
-        let key = match kind {
-            Memory::Resident => "VmRSS:",
-            Memory::Allocated => "RssAnon:",
-        };
+    /// The resident memory in bytes. 0 if the process has ended.
+    pub(crate) fn memory(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.child.id()));
         let status = status.unwrap_or_default();
-        let line = status.lines().find_map(|line| line.strip_prefix(key));
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let kibibytes = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
         kibibytes.unwrap_or(0) * 1024
     }

@@ -1,4 +1,4 @@
-//! The common flags of the commands that start servers.
+//! The flags that choose the measured program and the disk.
 
 use std::path::PathBuf;
 

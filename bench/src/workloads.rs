@@ -1,6 +1,5 @@
 //! The workloads. Each workload has its own module.
 
-pub(crate) mod churn;
 pub(crate) mod deploy;
 pub(crate) mod expiry;
 pub(crate) mod failover;
@@ -9,7 +8,6 @@ pub(crate) mod keepalive;
 pub(crate) mod learners;
 pub(crate) mod lookup;
 pub(crate) mod memory;
-pub(crate) mod overload;
 pub(crate) mod pick;
 pub(crate) mod reconnect;
 pub(crate) mod register;
@@ -38,8 +36,6 @@ pub(crate) struct Workload {
     pub(crate) backends: &'static [&'static str],
     /// Whether the workload runs only once with each backend. Otherwise it runs in each round.
     pub(crate) runs_once: bool,
-    /// Whether the workload runs only with `--quick`, or if `--only` has its name.
-    pub(crate) is_optional: bool,
     pub(crate) run: for<'a> fn(Trial<'a>) -> BoxFuture<'a, Result<()>>,
 }
 
@@ -48,7 +44,6 @@ const DEFAULT: Workload = Workload {
     description: "",
     backends: &["null", "trimtab", "etcd"],
     runs_once: true,
-    is_optional: false,
     run: |_| Box::pin(async { Ok(()) }),
 };
 
@@ -79,7 +74,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     },
     Workload {
         name: "keepalive",
-        description: "leases are extended without pause, and at 5,000 per second",
+        description: "leases are extended without pause",
         runs_once: false,
         run: |trial| Box::pin(keepalive::run(trial, 1)),
         ..DEFAULT
@@ -124,7 +119,7 @@ pub(crate) const WORKLOADS: &[Workload] = &[
     Workload {
         name: "deploy",
         description: "1,000 instances are replaced in 10 s while 5,000 callers watch, with a rollback",
-        backends: &["trimtab", "etcd"],
+        backends: &["trimtab"],
         run: |trial| Box::pin(deploy::run(trial)),
         ..DEFAULT
     },
@@ -185,22 +180,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         run: |trial| Box::pin(rollouts::run(trial)),
         ..DEFAULT
     },
-    Workload {
-        name: "overload",
-        description: "twice the registrations that a server on one core can take, while others go on",
-        backends: &["trimtab"],
-        is_optional: true,
-        run: |trial| Box::pin(overload::run(trial)),
-        ..DEFAULT
-    },
-    Workload {
-        name: "churn",
-        description: "instances leave and register without pause: memory must not grow",
-        backends: &["trimtab"],
-        is_optional: true,
-        run: |trial| Box::pin(churn::run(trial)),
-        ..DEFAULT
-    },
 ];
 
 /// Formats a number of replicas: "1 replica", "3 replicas".
@@ -231,11 +210,9 @@ impl<'a> Trial<'a> {
     /// Records the results of a closed loop. Each request had `each` operations.
     fn record_loop(&mut self, case: &str, done: &ClosedLoop, each: usize) {
         let rate = done.rate() * each as f64;
-        let operations = done.latencies.count() as f64 * each as f64;
+        let operations = done.requests as f64 * each as f64;
         let cpu = done.server_cpu.as_secs_f64() * 1e6 / operations.max(1.0);
         self.record(case, RATE, rate);
-        self.record(case, "latency p50, ms", done.latencies.quantile(0.5));
-        self.record(case, "latency p99, ms", done.latencies.quantile(0.99));
         self.record(case, "server CPU of each, us", cpu);
     }
 }
@@ -264,8 +241,6 @@ pub(crate) struct Profile {
     pub(crate) expiring_ttl: Duration,
     /// Number of leader failures of each kind in `failover`.
     pub(crate) failovers: usize,
-    pub(crate) overload: Duration,
-    pub(crate) churn: Duration,
     /// Number of comparisons in `pick` between calls through the balancer and calls over a tonic
     /// channel.
     pub(crate) call_rounds: usize,
@@ -290,8 +265,6 @@ impl Profile {
             expiring: 10_000,
             expiring_ttl: Duration::from_secs(12),
             failovers: 5,
-            overload: Duration::from_secs(8),
-            churn: Duration::from_secs(16),
             call_rounds: 50,
             rollouts: 1_000,
             rollout_step: Duration::from_secs(60),
@@ -313,8 +286,6 @@ impl Profile {
             expiring: 200,
             expiring_ttl: Duration::from_secs(4),
             failovers: 1,
-            overload: Duration::from_secs(1),
-            churn: Duration::from_secs(1),
             call_rounds: 2,
             rollouts: 10,
             rollout_step: Duration::from_secs(1),

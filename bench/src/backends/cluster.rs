@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::{Backend, Client, Status};
 use crate::counting_channel::ConnectionOptions;
 use crate::error::{Error, Result};
-use crate::process::{Memory, Process, ReservedPorts};
+use crate::process::{Process, ReservedPorts};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -161,8 +161,8 @@ impl<'a> Cluster<'a> {
         self.servers.iter().map(Process::cpu).sum()
     }
 
-    /// The used memory of all servers in bytes.
-    pub(crate) fn memory(&self, kind: Memory) -> u64 {
-        self.servers.iter().map(|server| server.memory(kind)).sum()
+    /// The resident memory of all servers in bytes.
+    pub(crate) fn memory(&self) -> u64 {
+        self.servers.iter().map(Process::memory).sum()
     }
 }

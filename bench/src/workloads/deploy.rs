@@ -2,7 +2,6 @@
 //! weights return to the old release. Each caller has its own connection.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
@@ -42,7 +41,6 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let mut watchers = watchers.await?;
 
     let duration = INTERVAL.mul_f64(instances as f64);
-    let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
     let begun = Instant::now();
     let replace = |(number, old)| replace(&writer, number, old, instances + number);
     let replacements = try_join_all(old.iter().enumerate().map(replace));
@@ -54,20 +52,11 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         Ok::<_, Error>(begun.elapsed().saturating_sub(duration / 2))
     };
     let (replacements, rollback) = tokio::try_join!(replacements, rollback)?;
-    let revision = writer.shift(SERVICE, 0).await?;
-    watchers.wait_for_revision(revision).await?;
-    let settled = begun.elapsed().saturating_sub(duration);
 
     let case = format!("{instances} instances, {callers} watchers");
     let slowest = replacements.into_iter().max().unwrap_or_default();
-    let cpu = cluster.cpu().saturating_sub(cpu_before);
-    let received = (options.received.load(Relaxed) - received_before) as f64;
     trial.record(&case, ROLLBACK, rollback.as_secs_f64());
     trial.record(&case, SLOWEST, slowest.as_secs_f64());
-    let settled = settled.as_secs_f64();
-    trial.record(&case, "end of the deploy to the last watcher, s", settled);
-    trial.record(&case, "server CPU, s", cpu.as_secs_f64());
-    trial.record(&case, "bytes of a watcher, B", received / callers as f64);
     Ok(())
 }
 

@@ -44,16 +44,16 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     };
     let staying = instances(EXPIRING_PER_SERVICE..PER_SERVICE);
     let staying = register_all(&client, staying, TTL).await?;
-    let _staying = keepalive::open(&*client, &staying, STREAMS, 100).await?;
+    let _staying = keepalive::open(&*client, &staying, STREAMS).await?;
     let expiring = register_all(&client, instances(0..EXPIRING_PER_SERVICE), ttl).await?;
     // The streams stay open without keepalives. If a stream broke, the registry would check its
     // leases earlier.
-    let _expiring = keepalive::open(&*client, &expiring, STREAMS, 100).await?;
+    let _expiring = keepalive::open(&*client, &expiring, STREAMS).await?;
     let due = Instant::now() + ttl;
 
     let mut others = BackgroundLoad::default();
     for number in 0..OTHERS {
-        spawn_others(&mut others, &client, services + number)?;
+        spawn_others(&mut others, &client, services + number);
     }
     let begin = due.checked_sub(BEFORE).unwrap_or(due);
     sleep(begin.saturating_duration_since(Instant::now())).await;
@@ -83,11 +83,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     Ok(())
 }
 
-fn spawn_others(
-    others: &mut BackgroundLoad,
-    client: &Arc<dyn Client>,
-    number: usize,
-) -> Result<()> {
+fn spawn_others(others: &mut BackgroundLoad, client: &Arc<dyn Client>, number: usize) {
     let service = format!("others-{number}");
     let (own, name) = (client.clone(), service.clone());
     others.repeat("registration", POLL_INTERVAL, move |instance| {
@@ -98,14 +94,14 @@ fn spawn_others(
         async move {
             let _failed = client.register(1, &instance, TTL).await;
         }
-    })?;
+    });
     let client = client.clone();
     others.repeat("lookup", POLL_INTERVAL, move |_| {
         let (client, service) = (client.clone(), service.clone());
         async move {
             let _failed = client.lookup(2, &service).await;
         }
-    })
+    });
 }
 
 /// Waits until no service has more than `most` instances. Returns the time since `due`.

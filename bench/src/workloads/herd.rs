@@ -62,7 +62,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     register_all(&client, watched, TTL).await?;
     let leases = (0..live).map(|number| Instance::new("live", number));
     let leases = register_all(&client, leases, LIVE_TTL).await?;
-    let streams = keepalive::open(&*client, &leases, CONNECTIONS, PER_SERVICE).await?;
+    let streams = keepalive::open(&*client, &leases, CONNECTIONS).await?;
     let mut keepalives: JoinSet<()> = streams.into_iter().map(keep_alive).collect();
     let (_, before) = cluster.leader().await?;
 

@@ -1,11 +1,9 @@
-//! Extends leases: first without pause, then at a fixed rate to measure the CPU time of the
-//! servers.
+//! Extends leases without pause.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::try_join_all;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
 
 use super::register::{CONNECTIONS, TTL, register_all};
 use super::{RATE, Trial, replicas};
@@ -16,13 +14,6 @@ use crate::fixtures::Instance;
 pub(crate) const LOG_ENTRIES: &str = "entries in the log";
 /// Number of keepalive streams. Each stream represents a process.
 const STREAMS: usize = 40;
-/// Number of leases in a keepalive message.
-const PER_MESSAGE: usize = 100;
-/// Keepalives per second of 25,000 instances with a TTL of 15 s. Each message has one lease.
-const FIXED_RATE: usize = 5_000;
-/// The interval between keepalives at the fixed rate. At each tick, the next stream extends all its
-/// leases.
-const TICK: Duration = Duration::from_millis(20);
 
 pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     let cluster = trial.start(servers).await?;
@@ -31,7 +22,7 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     let leases = register_all(&client, instances, TTL).await?;
     let (case, duration) = (replicas(servers), trial.profile.duration);
 
-    let streams = open(&*client, &leases, STREAMS, PER_MESSAGE).await?;
+    let streams = open(&*client, &leases, STREAMS).await?;
     let log_before = log_index(&cluster).await?;
     let (cpu_before, begun) = (cluster.cpu(), Instant::now());
     let mut tasks = JoinSet::new();
@@ -57,12 +48,6 @@ pub(super) async fn run(mut trial: Trial<'_>, servers: usize) -> Result<()> {
     if let (Some(before), Some(after)) = (log_before, log_index(&cluster).await?) {
         trial.record(&case, LOG_ENTRIES, (after - before) as f64);
     }
-
-    let per_tick = FIXED_RATE * TICK.as_millis() as usize / 1_000;
-    let streams = open(&*client, &leases, leases.len() / per_tick, 1).await?;
-    let cpu = at_fixed_rate(&cluster, streams, duration).await?;
-    let case = format!("{case}, {FIXED_RATE}/s, 1 in a message");
-    trial.record(&case, "server CPU, % of a core", cpu * 100.0);
     Ok(())
 }
 
@@ -81,33 +66,12 @@ pub(super) async fn open(
     client: &dyn Client,
     leases: &[Lease],
     streams: usize,
-    per_message: usize,
 ) -> Result<Vec<Box<dyn KeepaliveStream>>> {
     let parts = leases.chunks(leases.len().div_ceil(streams.max(1)));
     let opened = parts
         .enumerate()
-        .map(|(number, part)| client.open_keepalives(number, part, per_message));
+        .map(|(number, part)| client.open_keepalives(number, part));
     let mut streams = try_join_all(opened).await?;
     try_join_all(streams.iter_mut().map(|stream| stream.extend_all())).await?;
     Ok(streams)
-}
-
-/// Extends leases at the fixed rate. Returns the average number of cores that the servers use.
-async fn at_fixed_rate(
-    cluster: &Cluster<'_>,
-    mut streams: Vec<Box<dyn KeepaliveStream>>,
-    duration: Duration,
-) -> Result<f64> {
-    let mut ticks = interval(TICK);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Burst);
-    let (cpu_before, begun) = (cluster.cpu(), Instant::now());
-    for stream in (0..streams.len()).cycle() {
-        ticks.tick().await;
-        streams[stream].extend_all().await?;
-        if begun.elapsed() >= duration {
-            break;
-        }
-    }
-    let cpu = cluster.cpu().saturating_sub(cpu_before);
-    Ok(cpu.as_secs_f64() / begun.elapsed().as_secs_f64())
 }

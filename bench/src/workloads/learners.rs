@@ -11,7 +11,7 @@ use super::register::{TTL, register_all};
 use crate::backends::{Client, Cluster};
 use crate::error::Result;
 use crate::fixtures::{Instance, PER_SERVICE};
-use crate::process::{Memory, Process};
+use crate::process::Process;
 use crate::watchers::{self, Watchers};
 
 pub(crate) const WITHOUT: &str = "no callers";
@@ -41,17 +41,14 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let case = format!("{callers} callers on {LEARNERS} learners");
     let mut options = cluster.connection_options(callers);
     options.addresses.drain(..VOTERS);
-    let (cpu_before, memory_before) = (
-        cluster.servers[leader].cpu(),
-        cluster.memory(Memory::Resident),
-    );
+    let (cpu_before, memory_before) = (cluster.servers[leader].cpu(), cluster.memory());
     let client = cluster.connect_with(&options).await?;
     let mut watchers = Watchers::follow(watchers::open(&client, "caller", SERVICE, callers).await?);
     let cpu = cluster.servers[leader].cpu().saturating_sub(cpu_before);
     let revision = measure(&mut trial, &case, &cluster, leader, &writer).await?;
     watchers.wait_for_revision(revision).await?;
 
-    let memory = cluster.memory(Memory::Resident);
+    let memory = cluster.memory();
     let memory = memory.saturating_sub(memory_before) as f64 / callers as f64;
     let cpu = cpu.as_secs_f64() * 1e6 / callers as f64;
     trial.record(&case, "CPU of the leader when a caller connects, us", cpu);

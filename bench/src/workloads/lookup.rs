@@ -34,7 +34,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let done = closed_loop(&cluster, IN_FLIGHT, duration, lookup).await?;
     let received = options.received.load(Relaxed) - before;
     trial.record_loop(CASE, &done, 1);
-    let bytes = received as f64 / done.latencies.count() as f64;
+    let bytes = received as f64 / done.requests as f64;
     trial.record(CASE, "bytes of each, B", bytes);
     Ok(())
 }

@@ -10,7 +10,6 @@ use super::register::{CONNECTIONS, TTL, register_all};
 use crate::backends::Cluster;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, PER_SERVICE, service_name};
-use crate::process::Memory;
 
 pub(crate) const PER_INSTANCE: &str = "memory of an instance, B";
 pub(crate) const RESTART: &str = "first correct answer after a restart, s";
@@ -49,10 +48,10 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
 
 async fn stable_memory(cluster: &Cluster<'_>) -> u64 {
     let begun = Instant::now();
-    let mut before = cluster.memory(Memory::Resident);
+    let mut before = cluster.memory();
     loop {
         sleep(STABLE_TIME).await;
-        let now = cluster.memory(Memory::Resident);
+        let now = cluster.memory();
         if now.abs_diff(before) < STABLE_BYTES || begun.elapsed() > STABLE_TIMEOUT {
             return now;
         }

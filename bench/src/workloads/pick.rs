@@ -4,19 +4,19 @@
 mod calls;
 mod endpoints;
 mod rules;
-mod tower_p2c;
 
 use std::hint::black_box;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use trimtab_client::policy::Balancing;
 
 use self::calls::Calls;
-use self::endpoints::{Endpoints, affinities};
+use self::endpoints::Endpoints;
 use super::Trial;
 use crate::error::{Error, Result};
 
+pub(crate) const FEW: &str = "10 endpoints";
+pub(crate) const MANY: &str = "1000 endpoints";
 pub(crate) const TIME: &str = "least loaded, ns";
 pub(crate) const PART_OF_CALL: &str = "least loaded, % of a single call";
 pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
@@ -24,8 +24,6 @@ pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for a call through the balancer.
 pub(crate) const BALANCER: &str = "balancer, us";
-const RULES_TIME: &str = "16 rules, ns";
-const ENDPOINTS: [usize; 3] = [10, 1_000, 10_000];
 /// Number of picks of one case in a round.
 const PICKS_PER_ROUND: usize = 4_000;
 /// Numbers of calls in flight: a sequential caller, and a busy process.
@@ -59,56 +57,37 @@ fn measure(rounds: usize) -> Result<Measured> {
             call = balancer;
         }
     }
-    let mut picks = Vec::new();
-    for endpoints in ENDPOINTS {
-        let mut p2c = tower_p2c::balancer(endpoints);
-        let timers = [
-            (TIME, pick(endpoints, Balancing::LeastLoaded)?),
-            ("round robin, ns", pick(endpoints, Balancing::RoundRobin)?),
-            (
-                "consistent hash, ns",
-                pick(endpoints, Balancing::ConsistentHash)?,
-            ),
-            (RULES_TIME, pick_with_rules(endpoints)?),
-            ("tower's p2c, ns", timer(move || tower_p2c::pick(&mut p2c))),
-        ];
-        picks.extend(timers.map(|(metric, timer)| (endpoints, metric, timer, Vec::new())));
-    }
+    let mut picks =
+        [pick(10)?, pick(1_000)?, pick_with_rules(1_000)?].map(|timer| (timer, Vec::new()));
     // The speed of a virtual machine changes within seconds. So each round measures all cases.
     for _ in 0..rounds {
-        for (.., timer, times) in &mut picks {
+        for (timer, times) in &mut picks {
             times.push(timer());
         }
     }
-    for (endpoints, metric, _, times) in picks {
-        let (case, time) = (format!("{endpoints} endpoints"), median(times));
-        measured.push((case.clone(), metric, time));
-        let part = match metric {
-            TIME => PART_OF_CALL,
-            RULES_TIME => RULES_PART_OF_CALL,
-            _ => continue,
-        };
-        measured.push((case, part, time * 100.0 / call));
-    }
+    let [among_few, among_many, with_rules] = picks.map(|(_, times)| median(times));
+    let rows = [
+        (FEW, TIME, among_few),
+        (MANY, TIME, among_many),
+        (MANY, PART_OF_CALL, among_many * 100.0 / call),
+        (MANY, RULES_PART_OF_CALL, with_rules * 100.0 / call),
+    ];
+    measured.extend(rows.map(|(case, metric, value)| (case.to_owned(), metric, value)));
     Ok(measured)
 }
 
-fn pick(count: usize, balancing: Balancing) -> Result<Timer> {
-    let endpoints = Endpoints::canary(count, balancing).map_err(Error::other("a view"))?;
-    let affinities = affinities(balancing);
-    let mut next = 0;
+fn pick(count: usize) -> Result<Timer> {
+    let endpoints = Endpoints::new(count, Vec::new()).map_err(Error::other("a view"))?;
     Ok(timer(move || {
-        black_box(endpoints.pick(&affinities[next]));
-        next = (next + 1) % affinities.len();
+        black_box(endpoints.pick(None));
     }))
 }
 
 fn pick_with_rules(count: usize) -> Result<Timer> {
-    let endpoints = Endpoints::with_rules(count, Balancing::LeastLoaded, rules::sixteen());
-    let endpoints = endpoints.map_err(Error::other("a view"))?;
+    let endpoints = Endpoints::new(count, rules::sixteen()).map_err(Error::other("a view"))?;
     let request = rules::unmatched_request().map_err(Error::other("a request"))?;
     Ok(timer(move || {
-        black_box(endpoints.pick_for(black_box(&request)));
+        black_box(endpoints.pick(Some(black_box(&request))));
     }))
 }
 

@@ -11,15 +11,12 @@ use super::register::{TTL, register_all};
 use crate::backends::Client;
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, pod_name};
-use crate::process::Memory;
 use crate::watchers::{self, Watchers};
 
 pub(crate) const LAST_WATCHER: &str = "last watcher, median, ms";
 pub(crate) const CPU: &str = "server CPU of a change, ms";
 pub(crate) const BYTES: &str = "bytes of a watcher and change, B";
 const WATCHERS_PER_CONNECTION: usize = 200;
-/// The HTTP/2 window of a watcher that does not read. It is smaller than a view of 100 instances.
-const SLOW_WINDOW_BYTES: u32 = 16 << 10;
 
 /// The parameters of a measurement.
 struct Case {
@@ -27,8 +24,6 @@ struct Case {
     change: Change,
     watchers: usize,
     instances: usize,
-    /// Number of additional watchers that do not read.
-    slow: usize,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -51,23 +46,13 @@ impl Change {
 
 pub(super) async fn weights(mut trial: Trial<'_>) -> Result<()> {
     let watchers = trial.profile.watchers;
-    let many = Case {
+    let case = Case {
         name: format!("{watchers} watchers"),
         change: Change::Weights,
         watchers,
         instances: 2,
-        slow: 0,
     };
-    measure(&many, &mut trial).await?;
-    let (watchers, slow) = (watchers / 10, watchers / 100);
-    let with_slow = Case {
-        name: format!("{watchers} watchers of 100 instances, {slow} more do not read"),
-        change: Change::Weights,
-        watchers,
-        instances: 100,
-        slow,
-    };
-    measure(&with_slow, &mut trial).await
+    measure(&case, &mut trial).await
 }
 
 /// `factor` multiplies the number of watchers of the profile.
@@ -78,7 +63,6 @@ pub(super) async fn instance(mut trial: Trial<'_>, factor: usize) -> Result<()> 
         change: Change::Instance,
         watchers,
         instances: 10,
-        slow: 0,
     };
     measure(&case, &mut trial).await
 }
@@ -90,14 +74,10 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     let instances = (0..case.instances)
         .map(|number| Instance::of_service(&service, number).in_group(number % 2));
     register_all(&writer, instances, TTL).await?;
-    let mut slow_options = cluster.connection_options(case.slow.max(1));
-    slow_options.window = Some(SLOW_WINDOW_BYTES);
-    let slow_client = cluster.connect_with(&slow_options).await?;
-    let _slow = watchers::open(&slow_client, "slow", &service, case.slow).await?;
 
     let options = cluster.connection_options(case.watchers.div_ceil(WATCHERS_PER_CONNECTION));
     let client = cluster.connect_with(&options).await?;
-    let memory_before = cluster.memory(Memory::Resident);
+    let memory_before = cluster.memory();
     let watchers = watchers::open(&client, "watcher", &service, case.watchers).await?;
     let mut changes = Changes {
         case,
@@ -109,25 +89,17 @@ async fn measure(case: &Case, trial: &mut Trial<'_>) -> Result<()> {
     changes.make(1).await?;
 
     let (cpu_before, received_before) = (cluster.cpu(), options.received.load(Relaxed));
-    let (mut last_watcher, mut last_ack) = (Vec::new(), Vec::new());
+    let mut last_watcher = Vec::new();
     for number in 0..trial.profile.changes {
         sleep(case.change.pause()).await;
-        let (arrived, acknowledged) = changes.make(number + 2).await?;
-        last_watcher.push(arrived);
-        last_ack.extend(acknowledged);
+        last_watcher.push(changes.make(number + 2).await?);
     }
     let count = f64::from(trial.profile.changes);
     let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
     let received = (options.received.load(Relaxed) - received_before) as f64;
-    let memory = cluster.memory(Memory::Resident);
+    let memory = cluster.memory();
     let memory = memory.saturating_sub(memory_before) as f64;
     trial.record(&case.name, LAST_WATCHER, median(&mut last_watcher));
-    let slowest = last_watcher.last().copied().unwrap_or_default();
-    trial.record(&case.name, "last watcher, slowest change, ms", slowest);
-    if !last_ack.is_empty() {
-        let median = median(&mut last_ack);
-        trial.record(&case.name, "last ack, median, ms", median);
-    }
     trial.record(&case.name, CPU, cpu / count);
     let watchers = case.watchers as f64;
     trial.record(&case.name, BYTES, received / count / watchers);
@@ -149,33 +121,28 @@ struct Changes<'a> {
 }
 
 impl Changes<'_> {
-    /// Makes the change with this number; the first one has 1. Returns two times in milliseconds:
-    /// until the last watcher has the change, and until the registry has the acks of all watchers.
-    /// The second time is `None` if it is not measured.
-    async fn make(&mut self, number: u32) -> Result<(f64, Option<f64>)> {
+    /// Makes the change with this number; the first one has 1. Returns the time until the last
+    /// watcher has it, in milliseconds. A change of weights also waits for all acks.
+    async fn make(&mut self, number: u32) -> Result<f64> {
         let (case, client, service) = (self.case, &self.client, &self.service);
         let begun = Instant::now();
-        let elapsed = || begun.elapsed().as_secs_f64() * 1e3;
         let arrived = async {
             self.watchers.wait_for_changes(number.into()).await?;
-            Ok(elapsed())
+            Ok(begun.elapsed().as_secs_f64() * 1e3)
         };
         let acknowledged = async {
             if case.change == Change::Instance {
                 let mut instance = Instance::of_service(service, 0);
                 instance.pod = pod_name(service, case.instances + number as usize);
-                return client.register(0, &instance, TTL).await.map(|_| None);
+                return client.register(0, &instance, TTL).await.map(drop);
             }
             let revision = client.shift(service, number).await?;
-            if case.slow > 0 {
-                return Ok(None);
-            }
             match client.wait_for_acks(service, revision).await {
-                Ok(()) => Ok(Some(elapsed())),
-                Err(Error::Unsupported) => Ok(None),
-                Err(error) => Err(error),
+                Err(Error::Unsupported) => Ok(()),
+                acknowledged => acknowledged,
             }
         };
-        tokio::try_join!(arrived, acknowledged)
+        let (arrived, ()) = tokio::try_join!(arrived, acknowledged)?;
+        Ok(arrived)
     }
 }

@@ -15,7 +15,6 @@ use crate::backends::trimtab::xds_watcher;
 use crate::counting_channel::Channels;
 use crate::error::Result;
 use crate::fixtures::{Instance, PER_SERVICE};
-use crate::process::Memory;
 use crate::watchers::{self, OPENING_MAX, Watchers};
 
 const CRATE: &str = "callers with the crate";
@@ -35,7 +34,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         register_all(&writer, instances, TTL).await?;
         writer.shift(SERVICE, 5_000).await?;
 
-        let memory_before = cluster.memory(Memory::Resident);
+        let memory_before = cluster.memory();
         let mut options = cluster.connection_options(count);
         let watchers = if kind == CRATE {
             let client = cluster.connect_with(&options).await?;
@@ -63,7 +62,7 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
         let changes = f64::from(trial.profile.changes);
         let cpu = cluster.cpu().saturating_sub(cpu_before).as_secs_f64() * 1e3;
         let received = (options.received.load(Relaxed) - received_before) as f64;
-        let memory = cluster.memory(Memory::Resident);
+        let memory = cluster.memory();
         let memory = memory.saturating_sub(memory_before) as f64;
         let (case, count) = (format!("{count} {kind}"), count as f64);
         trial.record(&case, LAST_WATCHER, median(&mut last_watcher));

@@ -11,9 +11,9 @@ use super::v3::kv_client::KvClient;
 use super::v3::lease_client::LeaseClient;
 use super::v3::watch_client::WatchClient;
 use super::v3::{
-    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-    PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest,
-    WatchResponse, request_op, watch_request,
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest,
+    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
+    watch_request,
 };
 use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
@@ -108,14 +108,6 @@ impl Client for EtcdClient {
         answer.map(drop).map_err(Error::call("putting many keys"))
     }
 
-    /// Revokes the lease, which deletes its key.
-    async fn deregister(&self, connection: usize, lease: &Lease) -> Result<()> {
-        let id = lease.id.cast_signed();
-        let mut client = self.leases(connection);
-        let answer = client.lease_revoke(LeaseRevokeRequest { id }).await;
-        answer.map(drop).map_err(Error::call("revoking a lease"))
-    }
-
     /// Makes a serializable read: the server reads its local state, like Trimtab.
     async fn lookup(&self, connection: usize, service: &str) -> Result<Found> {
         let (key, range_end) = key_range(service);
@@ -129,12 +121,11 @@ impl Client for EtcdClient {
         Ok(Found::Instances(answer.into_inner().kvs.len()))
     }
 
-    /// Ignores `_per_message`, because a keepalive message of etcd has exactly one lease.
+    /// A keepalive message of etcd has exactly one lease.
     async fn open_keepalives(
         &self,
         connection: usize,
         leases: &[Lease],
-        _per_message: usize,
     ) -> Result<Box<dyn KeepaliveStream>> {
         let (requests, receiver) = mpsc::channel(KEEPALIVES_IN_FLIGHT);
         let leases: Vec<i64> = leases.iter().map(|lease| lease.id.cast_signed()).collect();

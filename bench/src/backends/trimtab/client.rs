@@ -2,16 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes};
-use http::uri::PathAndQuery;
-use prost::encoding::{DecodeContext, WireType};
-use prost::{DecodeError, Message};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Request, Streaming, async_trait};
-use tonic_prost::ProstCodec;
+use tonic::{Streaming, async_trait};
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::registration_client::RegistrationClient;
 use trimtab_proto::v1::routing_client::RoutingClient;
@@ -27,7 +21,9 @@ use crate::backends::{Client, Found, KeepaliveStream, Lease, Watcher};
 use crate::counting_channel::{Channels, ConnectionOptions, RESPONSE_BYTES_MAX};
 use crate::error::{Error, Result};
 use crate::fixtures::{Instance, group_name};
-use crate::open_loop;
+
+/// Number of leases in a keepalive message.
+const LEASES_PER_MESSAGE: usize = 100;
 
 /// A client with one or more connections.
 #[derive(Debug)]
@@ -48,62 +44,6 @@ impl TrimtabClient {
     fn discovery(&self, connection: usize) -> DiscoveryClient<Channel> {
         let client = DiscoveryClient::new(self.channels.get(connection));
         client.max_decoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    /// Prepares requests that register instances. They are distributed over all connections. The
-    /// requests are already encoded, so that a request needs less CPU time in the load generator
-    /// than in the server.
-    pub(crate) fn prepare_register_many(
-        &self,
-        requests: &[Vec<Instance>],
-        ttl: Duration,
-    ) -> open_loop::Request {
-        let encode = |(connection, instances): (usize, &Vec<Instance>)| {
-            let requests = register_requests(instances, ttl);
-            let message = RegisterBatchRequest { requests }.encode_to_vec();
-            (self.channels.get(connection), Encoded(message.into()))
-        };
-        let prepared: Vec<_> = requests.iter().enumerate().map(encode).collect();
-        std::sync::Arc::new(move |number| {
-            let (channel, message) = prepared[number % prepared.len()].clone();
-            Box::pin(async move {
-                let mut client = Grpc::new(channel);
-                client.ready().await.map_err(Error::other("connecting"))?;
-                let path = PathAndQuery::from_static("/trimtab.v1.Registration/RegisterBatch");
-                let codec = ProstCodec::<Encoded, RegisterBatchResponse>::default();
-                let response = client.unary(Request::new(message), path, codec).await;
-                let response = response.map_err(Error::call("registering many"))?;
-                check_all_registered(&response.into_inner())
-            })
-        })
-    }
-}
-
-/// An encoded message. Clones share the bytes.
-#[derive(Clone, Debug)]
-struct Encoded(Bytes);
-
-impl Message for Encoded {
-    fn encode_raw(&self, buffer: &mut impl BufMut) {
-        buffer.put_slice(&self.0);
-    }
-
-    fn merge_field(
-        &mut self,
-        tag: u32,
-        wire_type: WireType,
-        buffer: &mut impl Buf,
-        context: DecodeContext,
-    ) -> std::result::Result<(), DecodeError> {
-        prost::encoding::skip_field(wire_type, tag, buffer, context)
-    }
-
-    fn encoded_len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
     }
 }
 
@@ -220,10 +160,9 @@ impl Client for TrimtabClient {
         &self,
         connection: usize,
         leases: &[Lease],
-        per_message: usize,
     ) -> Result<Box<dyn KeepaliveStream>> {
         let messages: Vec<KeepaliveRequest> = leases
-            .chunks(per_message)
+            .chunks(LEASES_PER_MESSAGE)
             .map(|chunk| KeepaliveRequest {
                 leases: chunk.iter().map(lease_ref).collect(),
                 ..KeepaliveRequest::default()

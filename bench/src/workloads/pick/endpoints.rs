@@ -15,7 +15,7 @@ use trimtab_client_core::error::Error;
 use trimtab_client_core::load_report::Loads;
 use trimtab_client_core::outcome::Outcome;
 use trimtab_client_core::policy::{Balancing, Policy};
-use trimtab_client_core::sticky::{Affinity, StickyKey};
+use trimtab_client_core::sticky::Affinity;
 use trimtab_client_core::watch::received_view::ReceivedView;
 use trimtab_proto::v1 as wire;
 
@@ -39,17 +39,8 @@ struct FakeConnection {
 impl Endpoints {
     /// Creates endpoints in two groups. The second group is a canary with 10 % of the endpoints and
     /// 1 % of the calls.
-    pub(crate) fn canary(count: usize, balancing: Balancing) -> Result<Self, Error> {
-        Self::with_rules(count, balancing, Vec::new())
-    }
-
-    /// Like [`Endpoints::canary`], with rules in the route.
-    pub(crate) fn with_rules(
-        count: usize,
-        balancing: Balancing,
-        rules: Vec<wire::Rule>,
-    ) -> Result<Self, Error> {
-        let mut view = canary(count, balancing);
+    pub(crate) fn new(count: usize, rules: Vec<wire::Rule>) -> Result<Self, Error> {
+        let mut view = canary(count);
         view.route.get_or_insert_default().rules = rules;
         let view = ReceivedView::decode(&trimtab_proto::view::encode(view))?;
         let caller = CallerInfo {
@@ -74,20 +65,11 @@ impl Endpoints {
         })
     }
 
-    /// Picks an endpoint for a call. Returns a pointer to the endpoint, or null if no endpoint is
-    /// available.
-    pub(crate) fn pick(&self, affinity: &Affinity) -> *const u8 {
+    /// Picks an endpoint for a call, after the rules were tried for `request`. Returns a pointer to
+    /// the endpoint, or null if no endpoint is available.
+    pub(crate) fn pick(&self, request: Option<&Parts>) -> *const u8 {
         let (picker, now) = (self.picker.load(), Instant::now());
-        let picked = pick(&picker, &mut None, &[], affinity, now, &mut rand::rng());
-        picked.map_or(std::ptr::null(), |(endpoint, _)| {
-            Arc::as_ptr(endpoint).cast()
-        })
-    }
-
-    /// Like [`Endpoints::pick`], after the rules were tried for `request`.
-    pub(crate) fn pick_for(&self, request: &Parts) -> *const u8 {
-        let (picker, now) = (self.picker.load(), Instant::now());
-        let (picker, _) = picker.for_request(Some(request));
+        let (picker, _) = picker.for_request(request);
         let affinity = Affinity::default();
         let picked = pick(picker, &mut None, &[], &affinity, now, &mut rand::rng());
         picked.map_or(std::ptr::null(), |(endpoint, _)| {
@@ -121,26 +103,7 @@ impl Connection for FakeConnection {
     fn close(&self) {}
 }
 
-/// The affinities of calls: 1,000 keys for consistent hashing, and an empty affinity for other
-/// policies.
-pub(crate) fn affinities(balancing: Balancing) -> Vec<Affinity> {
-    let keys = match balancing {
-        Balancing::ConsistentHash => 1_000,
-        _ => 0,
-    };
-    let affinity = |number: u32| Affinity {
-        bucket: None,
-        key: Some(StickyKey::new(format!("user-{number}"))),
-    };
-    let keyed: Vec<Affinity> = (0..keys).map(affinity).collect();
-    if keyed.is_empty() {
-        vec![Affinity::default()]
-    } else {
-        keyed
-    }
-}
-
-fn canary(count: usize, balancing: Balancing) -> wire::View {
+fn canary(count: usize) -> wire::View {
     let canary = count / 10;
     let groups = [("v1", 9_900, count - canary), ("v2", 100, canary)];
     let instance = |group: &str, number: usize| wire::Instance {
@@ -159,7 +122,7 @@ fn canary(count: usize, balancing: Balancing) -> wire::View {
         basis_points: *weight,
     });
     let policy = Policy {
-        balancing,
+        balancing: Balancing::LeastLoaded,
         ..Policy::default()
     };
     wire::View {
