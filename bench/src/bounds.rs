@@ -3,6 +3,7 @@
 
 use std::fmt::Write;
 
+use crate::error::{Error, Result};
 use crate::report::{TRIMTAB, TRIMTAB_TLS, number};
 use crate::results::Results;
 use crate::workloads::{
@@ -195,49 +196,60 @@ const BOUNDS: &[Bound] = &[
     ),
 ];
 
-/// The results of all bounds whose row was measured.
+/// The results of the bounds.
 #[derive(Debug, Default)]
 pub(crate) struct Verdicts {
-    /// A table in Markdown. Empty if no row with a bound was measured.
+    /// A table in Markdown. Empty if no bound was judged.
     pub(crate) table: String,
-    pub(crate) missed: usize,
+    /// A line for each bound that was missed, or that has no data.
+    failures: Vec<String>,
 }
 
-pub(crate) fn judge(results: &Results) -> Verdicts {
+impl Verdicts {
+    /// Returns an error unless the measurements show that each bound is met.
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.table.is_empty() {
+            return Err(Error::Other("these workloads have no bound".to_owned()));
+        }
+        if self.failures.is_empty() {
+            return Ok(());
+        }
+        let failures = self.failures.join("\n  ");
+        Err(Error::Other(format!("the check failed:\n  {failures}")))
+    }
+}
+
+/// Judges all bounds of these workloads, also those whose rows are missing in `results`.
+pub(crate) fn judge(results: &Results, workloads: &[&str]) -> Verdicts {
     let mut verdicts = Verdicts::default();
     for bound in BOUNDS {
-        let key = [bound.workload, bound.case, bound.metric];
-        let Some(measured) = results.median(bound.backend, key[0], key[1], key[2]) else {
+        if !workloads.contains(&bound.workload) {
             continue;
+        }
+        let key = [bound.workload, bound.case, bound.metric];
+        let measured = median(results, [bound.backend, key[0], key[1], key[2]]);
+        let (word, value) = match &bound.limit {
+            Above(value) => ("above", value),
+            Below(value) => ("below", value),
         };
-        let (Above(value) | Below(value)) = &bound.limit;
         let (limit, origin) = value.resolve(results, key);
-        let verdict = match (limit, &bound.limit) {
-            (None, _) => "not measured",
-            (Some(limit), Above(_)) if measured > limit => "yes",
-            (Some(limit), Below(_)) if measured < limit => "yes",
-            _ => {
-                verdicts.missed += 1;
-                "**no**"
+        let name = bound.name();
+        let [shown, shown_limit] = [measured, limit].map(|value| value.map_or("?".into(), number));
+        let required = format!("{word} {shown_limit}{origin}");
+        let (verdict, failure) = match (measured, limit, &bound.limit) {
+            (Err(backend), ..) | (_, Err(backend), _) => {
+                ("**no data**", Some(format!("no data from {backend}")))
             }
+            (Ok(measured), Ok(limit), Above(_)) if measured > limit => ("yes", None),
+            (Ok(measured), Ok(limit), Below(_)) if measured < limit => ("yes", None),
+            _ => ("**no**", Some(format!("{shown} is not {required}"))),
         };
-        let word = match &bound.limit {
-            Above(_) => "above",
-            Below(_) => "below",
-        };
-        let (measured, limit) = (number(measured), limit.map(number).unwrap_or_default());
+        let failure = failure.map(|failure| format!("{name}: {failure}"));
+        verdicts.failures.extend(failure);
         // Writing to a string does not fail.
         let _written = writeln!(
             verdicts.table,
-            "| {}{}: {}, {} | {measured} | {word} {limit}{origin} | {verdict} |",
-            key[0],
-            if bound.backend == TRIMTAB_TLS {
-                " over TLS"
-            } else {
-                ""
-            },
-            key[1],
-            key[2]
+            "| {name} | {shown} | {required} | {verdict} |"
         );
     }
     if !verdicts.table.is_empty() {
@@ -247,52 +259,101 @@ pub(crate) fn judge(results: &Results) -> Verdicts {
     verdicts
 }
 
+/// A value of this run, or the name of the backend that has no data for it.
+type Measured = std::result::Result<f64, &'static str>;
+
+fn median(results: &Results, [backend, workload, case, metric]: [&'static str; 4]) -> Measured {
+    let median = results.median(backend, workload, case, metric);
+    // A division by a count of 0 is no measurement.
+    median.filter(|median| median.is_finite()).ok_or(backend)
+}
+
+impl Bound {
+    fn name(&self) -> String {
+        let tls = if self.backend == TRIMTAB_TLS {
+            " over TLS"
+        } else {
+            ""
+        };
+        format!("{}{tls}: {}, {}", self.workload, self.case, self.metric)
+    }
+}
+
 impl Value {
-    /// Returns the limit in this run, and a text that explains its origin. The limit is `None` if
-    /// the other row was not measured.
-    fn resolve(&self, results: &Results, key: [&str; 3]) -> (Option<f64>, String) {
-        match self {
-            Fixed(value) => (Some(*value), String::new()),
-            Times(factor, backend) => {
-                let median = results.median(backend, key[0], key[1], key[2]);
-                let value = median.map(|median| factor * median);
-                (value, format!(" ({factor} x {backend})"))
-            }
-            TimesRow(factor, [backend, workload, case, metric]) => {
-                let median = results.median(backend, workload, case, metric);
-                let value = median.map(|median| factor * median);
-                (value, format!(" ({factor} x {backend}, {case}: {metric})"))
-            }
-        }
+    /// Returns the limit in this run, and a text that explains its origin.
+    fn resolve(&self, results: &Results, key: [&'static str; 3]) -> (Measured, String) {
+        let (factor, row, origin) = match *self {
+            Fixed(value) => return (Ok(value), String::new()),
+            Times(factor, backend) => (
+                factor,
+                [backend, key[0], key[1], key[2]],
+                backend.to_owned(),
+            ),
+            TimesRow(factor, row) => (factor, row, format!("{}, {}: {}", row[0], row[2], row[3])),
+        };
+        let limit = median(results, row).map(|median| factor * median);
+        (limit, format!(" ({} x {origin})", number(factor)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::workloads::WORKLOADS;
 
-    fn judged(values: &[(&'static str, f64)]) -> Verdicts {
+    /// Checks a run of `register` with these rates. Returns the message of a failure.
+    fn check_register(rates: &[(&'static str, f64)]) -> Option<String> {
         let mut results = Results::default();
-        for &(backend, value) in values {
-            let [workload, case, metric] = REGISTER_64;
-            results.add([workload, backend], case, metric, value);
+        for &(backend, rate) in rates {
+            for [workload, case, metric] in [REGISTER_64, REGISTER_512] {
+                results.add([workload, backend], case, metric, rate);
+            }
         }
-        judge(&results)
+        let checked = judge(&results, &["register"]).check();
+        checked.err().map(|error| error.to_string())
+    }
+
+    #[track_caller]
+    fn assert_fails(failure: Option<String>, reason: &str) {
+        let failure = failure.unwrap();
+        assert!(failure.contains(reason), "{failure}");
     }
 
     #[test]
-    fn a_bound_is_missed_when_one_backend_is_faster() {
-        let verdicts = judged(&[("null", 40.0), ("trimtab", 21.0), ("etcd", 5.0)]);
-        assert_eq!(verdicts.missed, 0);
-        let below_half = judged(&[("null", 40.0), ("trimtab", 19.0), ("etcd", 5.0)]);
-        assert_eq!(below_half.missed, 1);
-        let slower = judged(&[("null", 40.0), ("trimtab", 21.0), ("etcd", 22.0)]);
-        assert_eq!(slower.missed, 1);
+    fn check_fails_when_one_backend_is_faster() {
+        let check = |own, etcd| check_register(&[("null", 40.0), ("trimtab", own), ("etcd", etcd)]);
+        assert_eq!(check(21.0, 5.0), None);
+        assert_fails(check(19.0, 5.0), "19.0 is not above 20.0 (0.50 x null)");
+        assert_fails(check(21.0, 22.0), "21.0 is not above 22.0 (1.00 x etcd)");
     }
 
     #[test]
-    fn without_trimtab_nothing_is_judged() {
-        let verdicts = judged(&[("null", 40.0), ("etcd", 5.0)]);
-        assert_eq!((verdicts.table.as_str(), verdicts.missed), ("", 0));
+    fn check_fails_without_data_from_etcd() {
+        let failure = check_register(&[("null", 40.0), ("trimtab", 21.0)]);
+        assert_fails(failure, "64 in flight, rate, /s: no data from etcd");
+    }
+
+    #[test]
+    fn check_fails_without_data_from_trimtab() {
+        let failure = check_register(&[("null", 40.0), ("etcd", 5.0)]);
+        assert_fails(failure, "no data from trimtab");
+        let infinite = [("null", 40.0), ("trimtab", f64::INFINITY), ("etcd", 5.0)];
+        assert_fails(check_register(&infinite), "no data from trimtab");
+    }
+
+    #[test]
+    fn check_fails_if_nothing_was_judged() {
+        assert!(judge(&Results::default(), &[]).check().is_err());
+    }
+
+    #[test]
+    fn each_workload_has_a_bound_and_each_bound_has_a_workload() {
+        for workload in WORKLOADS {
+            let has_bound = BOUNDS.iter().any(|bound| bound.workload == workload.name);
+            assert!(has_bound, "{}", workload.name);
+        }
+        let names: Vec<&str> = WORKLOADS.iter().map(|workload| workload.name).collect();
+        let verdicts = judge(&Results::default(), &names);
+        assert_eq!(verdicts.failures.len(), BOUNDS.len());
     }
 }

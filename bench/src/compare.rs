@@ -9,7 +9,6 @@ use clap::Args;
 use tokio::time::timeout;
 
 use crate::backends::Backend;
-use crate::backends::etcd::Etcd;
 use crate::backends::null::Null;
 use crate::backends::trimtab::{Certificates, Trimtab};
 use crate::bounds;
@@ -23,8 +22,7 @@ use crate::workloads::{Profile, Trial, WORKLOADS, Workload};
 
 pub(crate) const EXAMPLES: &str = "\
 Servers run on loopback, and their data is removed afterwards. Only addresses in 127.0.0.0/8 are
-registered. etcd 3.7 (docs/internals/performance.md) must be on PATH.
-A backend that is missing is left out, with a notice.
+registered. etcd 3.7 (docs/internals/performance.md) must be on PATH, or be named with --etcd.
 
 Examples:
   cargo run --release -p trimtab-bench -- compare
@@ -34,17 +32,14 @@ Examples:
 
 /// The time limit of a run. Each of [`Profile::instances`] adds 1 ms.
 const RUN_TIMEOUT: Duration = Duration::from_secs(240);
-/// The command fails if a run with one of these backends fails. For other backends, it only prints
-/// a notice.
-const OWN_BACKENDS: [&str; 3] = ["null", "trimtab", "trimtab-tls"];
 
 #[derive(Debug, Args)]
 pub(crate) struct CompareArgs {
     /// Run every workload briefly to see that it works. No bound is judged
     #[arg(long)]
     quick: bool,
-    /// End with exit code 1 if a bound is missed
-    #[arg(long, conflicts_with = "quick")]
+    /// End with exit code 1 if a bound is missed or has no data
+    #[arg(long, conflicts_with_all = ["quick", "backends", "instances"])]
     check: bool,
     /// Run only these workloads
     #[arg(long, value_name = "WORKLOAD,...", value_delimiter = ',')]
@@ -87,13 +82,15 @@ impl CompareArgs {
         Ok(WORKLOADS.iter().filter(is_selected).collect())
     }
 
-    fn backends(&self) -> Result<Vec<Box<dyn Backend>>> {
+    /// Returns the selected backends that these workloads measure.
+    fn backends(&self, workloads: &[&Workload]) -> Result<Vec<Box<dyn Backend>>> {
         let names = ["null", "trimtab", "trimtab-tls", "etcd"];
         check_names("--backends", &self.backends, &names)?;
         let mut backends: Vec<Box<dyn Backend>> = Vec::new();
         for name in names {
             let is_selected = self.backends.iter().any(|selected| selected == name);
-            if is_selected || self.backends.is_empty() {
+            let is_used = workloads.iter().any(|used| used.backends.contains(&name));
+            if is_used && (is_selected || self.backends.is_empty()) {
                 backends.push(match name {
                     "null" => Box::new(Null),
                     "trimtab" => Box::new(self.servers.trimtab()?),
@@ -101,7 +98,7 @@ impl CompareArgs {
                         certificates: Some(Certificates::new()?),
                         ..self.servers.trimtab()?
                     }),
-                    _ => Box::new(Etcd),
+                    _ => Box::new(self.servers.etcd()),
                 });
             }
         }
@@ -127,18 +124,18 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
     for workload in &workloads {
         log(&format!("{:>12}: {}", workload.name, workload.description));
     }
+    let backends = args.backends(&workloads)?;
     raise_file_limit();
     let directory = args.servers.create_directory()?;
     let mut report = Report {
         host: HostInfo::read(directory.path())?,
         profile,
-        backends: Vec::new(),
-        notices: Vec::new(),
+        backends: describe(&backends)?,
+        failures: Vec::new(),
         results: Results::default(),
     };
     log(&report.host.to_string());
-    let backends = find(args.backends()?, &mut report);
-    let failed = run_all(&workloads, &backends, directory.path(), &mut report).await?;
+    run_all(&workloads, &backends, directory.path(), &mut report).await?;
     if let Some(path) = &args.output {
         let text = serde_json::to_string_pretty(&report);
         let text = text.map_err(Error::other("encoding the results"))? + "\n";
@@ -147,54 +144,47 @@ pub(crate) async fn run(args: &CompareArgs) -> Result<()> {
     let verdicts = if args.quick {
         bounds::Verdicts::default()
     } else {
-        bounds::judge(&report.results)
+        let names: Vec<&str> = workloads.iter().map(|workload| workload.name).collect();
+        bounds::judge(&report.results, &names)
     };
     let written = writeln!(io::stdout(), "{}\n{}", verdicts.table, report.markdown());
     written.map_err(Error::io("printing the results"))?;
-    if !failed.is_empty() {
-        return Err(Error::Other(format!("failed: {}", failed.join(", "))));
+    if !report.failures.is_empty() {
+        return Err(Error::Other(report.failures.join("\n")));
     }
-    match verdicts.missed {
-        missed if missed > 0 && args.check => {
-            Err(Error::Other(format!("bounds that were missed: {missed}")))
-        }
-        _ => Ok(()),
-    }
+    if args.check { verdicts.check() } else { Ok(()) }
 }
 
-/// Returns the installed backends. Adds a notice to the report for each missing backend.
-fn find(backends: Vec<Box<dyn Backend>>, report: &mut Report) -> Vec<Box<dyn Backend>> {
-    let mut found = Vec::new();
-    for backend in backends {
-        match backend.version() {
-            Ok(version) => {
-                report.backends.push(BackendInfo {
-                    name: backend.name(),
-                    version,
-                    durability: backend.durability(),
-                });
-                found.push(backend);
-            }
-            Err(error) => notice(report, format!("{} is left out: {error}", backend.name())),
-        }
-    }
-    found
+/// Returns the versions of the backends. Fails if one is not installed.
+fn describe(backends: &[Box<dyn Backend>]) -> Result<Vec<BackendInfo>> {
+    let describe = |backend: &dyn Backend| {
+        let name = backend.name();
+        let version = backend.version().map_err(|error| {
+            Error::Other(format!(
+                "{name} is missing: {error}. Install it (docs/internals/performance.md), or \
+                 measure without it: --backends, without --check"
+            ))
+        })?;
+        Ok(BackendInfo {
+            name,
+            version,
+            durability: backend.durability(),
+        })
+    };
+    backends
+        .iter()
+        .map(|backend| describe(&**backend))
+        .collect()
 }
 
-fn notice(report: &mut Report, message: String) {
-    log(&format!("NOTICE: {message}"));
-    report.notices.push(message);
-}
-
-/// Runs all workloads. Returns the failed runs with [`OWN_BACKENDS`].
+/// Runs all workloads. A failed run is added to the report, and does not stop the other runs.
 async fn run_all(
     workloads: &[&'static Workload],
     backends: &[Box<dyn Backend>],
     directory: &Path,
     report: &mut Report,
-) -> Result<Vec<String>> {
+) -> Result<()> {
     let plan = plan(workloads, backends, report.profile.rounds);
-    let mut failed = Vec::new();
     for (number, (workload, backend)) in plan.iter().enumerate() {
         let directory = tempfile::tempdir_in(directory);
         let directory = directory.map_err(Error::io("creating a directory for data"))?;
@@ -220,13 +210,12 @@ async fn run_all(
             plan.len()
         ));
         if let Err(error) = ran {
-            notice(report, format!("{run} failed: {error}"));
-            if OWN_BACKENDS.contains(&backend.name()) {
-                failed.push(run);
-            }
+            let failure = format!("{run} failed: {error}");
+            log(&failure);
+            report.failures.push(failure);
         }
     }
-    Ok(failed)
+    Ok(())
 }
 
 /// Returns all runs in their order. Each round starts with a different backend, so that the order
@@ -255,4 +244,29 @@ fn plan<'a>(
 pub(crate) fn log(message: &str) {
     // Ignores the error if stderr is closed.
     let _closed = writeln!(io::stderr(), "{message}");
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::Cli;
+    use crate::backends::etcd::Etcd;
+
+    #[test]
+    fn missing_program_is_an_error() {
+        let missing = Etcd {
+            program: "/nonexistent/etcd".into(),
+        };
+        let error = describe(&[Box::new(Null), Box::new(missing)]).unwrap_err();
+        assert!(error.to_string().starts_with("etcd is missing"), "{error}");
+    }
+
+    #[test]
+    fn check_cannot_leave_out_etcd() {
+        let parse = |flags: &str| Cli::try_parse_from(flags.split(' '));
+        assert!(parse("bench compare --backends trimtab").is_ok());
+        assert!(parse("bench compare --backends trimtab --check").is_err());
+    }
 }

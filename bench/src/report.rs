@@ -17,8 +17,8 @@ pub(crate) struct Report {
     pub(crate) host: HostInfo,
     pub(crate) profile: Profile,
     pub(crate) backends: Vec<BackendInfo>,
-    /// Messages about missing backends and failed runs.
-    pub(crate) notices: Vec<String>,
+    /// A message for each failed run.
+    pub(crate) failures: Vec<String>,
     #[serde(flatten)]
     pub(crate) results: Results,
 }
@@ -72,8 +72,8 @@ impl Report {
             }
         }
         writeln!(out)?;
-        for notice in &self.notices {
-            writeln!(out, "- {notice}")?;
+        for failure in &self.failures {
+            writeln!(out, "- {failure}")?;
         }
         Ok(())
     }

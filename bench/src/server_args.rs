@@ -1,10 +1,11 @@
-//! The flags that choose the measured program and the disk.
+//! The flags that choose the measured programs and the disk.
 
 use std::path::PathBuf;
 
 use clap::Args;
 use tempfile::TempDir;
 
+use crate::backends::etcd::Etcd;
 use crate::backends::trimtab::Trimtab;
 use crate::error::{Error, Result};
 use crate::release_binary;
@@ -14,6 +15,9 @@ pub(crate) struct ServerArgs {
     /// The trimtab to measure [default: a release build of this tree]
     #[arg(long, value_name = "BINARY")]
     trimtab: Option<PathBuf>,
+    /// The etcd to compare with
+    #[arg(long, value_name = "BINARY", default_value = "etcd")]
+    etcd: PathBuf,
     /// Where servers store their data, and so the disk that is measured [default: beside this
     /// program]
     #[arg(long, value_name = "DIR")]
@@ -30,6 +34,12 @@ impl ServerArgs {
             binary,
             certificates: None,
         })
+    }
+
+    pub(crate) fn etcd(&self) -> Etcd {
+        Etcd {
+            program: self.etcd.clone(),
+        }
     }
 
     /// Creates a directory for the data of the servers. It is removed on drop.

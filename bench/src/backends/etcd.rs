@@ -4,7 +4,7 @@
 mod client;
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -22,9 +22,11 @@ mod v3 {
     include!("generated/etcdserverpb.rs");
 }
 
-/// The program `etcd` on PATH.
+/// etcd servers.
 #[derive(Debug)]
-pub(crate) struct Etcd;
+pub(crate) struct Etcd {
+    pub(crate) program: PathBuf,
+}
 
 #[async_trait]
 impl Backend for Etcd {
@@ -33,7 +35,7 @@ impl Backend for Etcd {
     }
 
     fn version(&self) -> Result<String> {
-        version_of("etcd", "etcd Version:")
+        version_of(&self.program, "etcd Version:")
     }
 
     fn durability(&self) -> &'static str {
@@ -53,7 +55,7 @@ impl Backend for Etcd {
             .map(|(index, server)| format!("{}=http://{}", name(index), server[1]))
             .collect();
         let [client, peer] = [0, 1].map(|at| format!("http://{}", addresses[index][at]));
-        let mut command = Command::new("etcd");
+        let mut command = Command::new(&self.program);
         command
             .args(["--name", &name(index)])
             .arg("--data-dir")

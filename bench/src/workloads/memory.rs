@@ -29,6 +29,8 @@ pub(super) async fn run(mut trial: Trial<'_>) -> Result<()> {
     let instances = (0..count).map(|number| Instance::new("memory", number));
     register_all(&client, instances, TTL).await?;
     let used = stable_memory(&cluster).await.saturating_sub(before);
+    // A server that has ended has no memory, which would meet any bound.
+    cluster.servers[0].check()?;
     trial.record(&case, PER_INSTANCE, used as f64 / count as f64);
 
     let last = service_name("memory", count / PER_SERVICE - 1);
