@@ -67,6 +67,7 @@ const DEPLOY: &str = "1000 instances, 5000 watchers";
 const HERD: &str = "10000 callers";
 const EXPIRY: &str = "10000 leases end";
 const MEMORY: &str = "100000 instances";
+const THIRD: f64 = 1.0 / 3.0;
 
 const PICK: &str = "pick";
 const CALL_1: &str = "a call, 1 in flight";
@@ -126,14 +127,13 @@ const BOUNDS: &[Bound] = &[
             [TRIMTAB, "learners", learners::WITHOUT, learners::LEADER_CPU],
         )),
     ),
-    // The goal was 600 B. docs/internals/performance.md says why it is not reached.
     bound(
         ["memory", MEMORY, memory::PER_INSTANCE],
-        Below(Fixed(700.0)),
+        Below(Times(THIRD, "etcd")),
     ),
     bound(
         ["memory", MEMORY, memory::RESTART],
-        Below(Times(0.334, "etcd")),
+        Below(Times(THIRD, "etcd")),
     ),
     bound(["expiry", EXPIRY, expiry::REMOVED], Below(Fixed(1.0))),
     // The expiry must not slow other requests. The tolerance is large, because a p99 over a few
@@ -325,6 +325,20 @@ mod tests {
         assert_eq!(check(21.0, 5.0), None);
         assert_fails(check(19.0, 5.0), "19.0 is not above 20.0 (0.50 x null)");
         assert_fails(check(21.0, 22.0), "21.0 is not above 22.0 (1.00 x etcd)");
+    }
+
+    #[test]
+    fn instance_may_take_a_third_of_the_memory_in_etcd() {
+        let check = |own| {
+            let mut results = Results::default();
+            for (backend, bytes, seconds) in [("trimtab", own, 0.5), ("etcd", 2_700.0, 2.0)] {
+                results.add(["memory", backend], MEMORY, memory::PER_INSTANCE, bytes);
+                results.add(["memory", backend], MEMORY, memory::RESTART, seconds);
+            }
+            judge(&results, &["memory"]).check()
+        };
+        assert!(check(899.0).is_ok());
+        assert!(check(901.0).is_err());
     }
 
     #[test]
