@@ -18,6 +18,8 @@ use crate::registry::Log;
 #[derive(Clone, Copy)]
 struct Work {
     calls: f64,
+    /// Further calls, to a second route. They all fail.
+    failed: f64,
     seconds: f64,
     cpu: f64,
     compiler: f64,
@@ -27,6 +29,7 @@ struct Work {
 
 const USUAL: Work = Work {
     calls: 100.0,
+    failed: 0.0,
     seconds: 1.0,
     cpu: 0.1,
     compiler: 0.0,
@@ -39,7 +42,7 @@ struct Bake {
     log: Log,
     judge: Judge,
     now: Duration,
-    totals: BTreeMap<String, [f64; 4]>,
+    totals: BTreeMap<String, [f64; 5]>,
     reported: ServiceLoad,
 }
 
@@ -80,6 +83,7 @@ impl Bake {
                 let mut parser = Parser::default();
                 if let Some(Work {
                     calls,
+                    failed,
                     seconds,
                     cpu,
                     compiler,
@@ -89,15 +93,16 @@ impl Bake {
                     let totals = self
                         .totals
                         .entry(target.instance.id().to_string())
-                        .or_insert([1e3; 4]);
+                        .or_insert([1e3; 5]);
                     totals
                         .iter_mut()
-                        .zip([calls, seconds, cpu, compiler * 1e3])
+                        .zip([calls, failed, seconds, cpu, compiler * 1e3])
                         .for_each(|(total, more)| *total += more);
-                    let [calls, seconds, cpu, compiler] = totals;
+                    let [calls, failed, seconds, cpu, compiler] = totals;
                     let text = format!(
                         r#"
                         http_requests_total{{handler="/a",code="200"}} {calls}
+                        http_requests_total{{handler="/b",code="500"}} {failed}
                         http_request_duration_seconds_sum{{handler="/a"}} {seconds}
                         process_cpu_seconds_total {cpu}
                         jvm_compilation_time_ms_total {compiler}
@@ -113,6 +118,19 @@ impl Bake {
                 std::slice::from_ref(&self.reported),
                 self.now.as_millis() as u64,
             );
+        }
+        self
+    }
+
+    /// Adds gRPC clients: they report the calls and failures of v1 and v2, but no methods.
+    fn with_callers(mut self, calls: u64, errors: [u64; 2]) -> Bake {
+        for (group, errors) in ["v1", "v2"].into_iter().zip(errors) {
+            let load = Load {
+                calls,
+                errors,
+                ..Load::default()
+            };
+            self.reported.groups.insert(group.parse().ok(), load);
         }
         self
     }
@@ -142,19 +160,46 @@ fn canary(work: Work) -> [Option<Work>; 4] {
 
 #[test]
 fn failures_that_only_a_few_callers_see_still_roll_back() {
-    let mut bake = Bake::start();
-    for (group, errors) in [("v1", 0), ("v2", 5)] {
-        bake.reported.groups.insert(
-            group.parse().ok(),
-            Load {
-                calls: 10,
-                errors,
-                ..Load::default()
-            },
-        );
-    }
-    bake.run(20, canary(USUAL))
+    Bake::start()
+        .with_callers(10, [0, 5])
+        .run(20, canary(USUAL))
         .assert("failures", Rejects, "50.00%");
+}
+
+#[test]
+fn failures_that_no_caller_reports_roll_back() {
+    let fails = Work {
+        calls: 80.0,
+        failed: 20.0,
+        ..USUAL
+    };
+    Bake::start()
+        .run(20, canary(fails))
+        .assert("failures", Rejects, "20.00%")
+        .assert("failures", Rejects, "from the metrics of the instances");
+}
+
+#[test]
+fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
+    let slow = Work {
+        seconds: 2.0,
+        ..USUAL
+    };
+    for (work, answer) in [(USUAL, Passed), (slow, Waits)] {
+        Bake::start()
+            .with_callers(200, [0, 0])
+            .run(25, canary(work))
+            .assert("latency", answer, "from the metrics of the instances");
+    }
+    let one_route_fails = Work {
+        calls: 99.0,
+        failed: 1.0,
+        ..USUAL
+    };
+    Bake::start()
+        .with_callers(200, [0, 2])
+        .run(25, canary(one_route_fails))
+        .assert("failures", Rejects, "/b");
 }
 
 #[test]
