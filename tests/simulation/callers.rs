@@ -296,7 +296,13 @@ impl World {
             if let Some(Ask::Ack(ack)) = &request.kind {
                 self.counts.acks += 1;
                 let used = self.callers[number].core.used(&ack.service);
-                if used < ack.revision || ack.revision >= lost_registry::FIRST {
+                if ack.revision >= lost_registry::FIRST {
+                    return Err(format!(
+                        "caller {number} confirms {} of {}, a revision of the lost registry",
+                        ack.revision, ack.service
+                    ));
+                }
+                if used < ack.revision {
                     return Err(format!(
                         "caller {number} confirms {} of {}, its calls follow {used}",
                         ack.revision, ack.service

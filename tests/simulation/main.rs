@@ -66,6 +66,8 @@ use crate::planted::Planted;
 const SEEDS_DEFAULT: u64 = 50;
 /// The number of seeds that run before their failures are printed.
 const SEEDS_TOGETHER: usize = 50;
+/// The start of the error of a seed that panicked.
+const PANICKED: &str = "panicked";
 
 fn setting(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
@@ -73,13 +75,23 @@ fn setting(name: &str) -> Option<u64> {
     Some(number.unwrap_or_else(|_| panic!("{name} is {value:?}, not a number")))
 }
 
-/// Runs one seed. A panic in the production code counts as a failed check.
+/// Runs one seed, with the failures that the planted bug needs.
 fn live(seed: u64, planted: Option<Planted>) -> Result<Counts, String> {
-    let lived = catch_unwind(AssertUnwindSafe(|| run::run(seed, planted)));
+    live_seeking(seed, planted, planted)
+}
+
+/// Runs one seed, with the failures that `sought` needs. A panic in the production code counts as a
+/// failed check.
+fn live_seeking(
+    seed: u64,
+    sought: Option<Planted>,
+    planted: Option<Planted>,
+) -> Result<Counts, String> {
+    let lived = catch_unwind(AssertUnwindSafe(|| run::run(seed, sought, planted)));
     lived.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string));
-        Err(format!("panicked: {}", text.unwrap_or_default()))
+        Err(format!("{PANICKED}: {}", text.unwrap_or_default()))
     })
 }
 

@@ -83,6 +83,38 @@ impl Planted {
         matches!(self, Self::IntervalCountsTwice | Self::MoveWithoutTerm)
     }
 
+    /// A part of the message of the check that must find the bug.
+    pub(crate) fn check(self) -> &'static str {
+        match self {
+            Self::AcknowledgeBeforeSync | Self::LostTruncation => {
+                "replicas applied different entries"
+            }
+            Self::PublishBeforeCommit => "never was",
+            Self::ReadWithoutBarrier | Self::UnknownIsFailed => "no order explains",
+            Self::NoGrace | Self::PausesCount | Self::UnfencedExpiry => {
+                "a living instance was removed"
+            }
+            Self::ForgottenVote | Self::DisksUnchecked => "both lead in term",
+            Self::OneLeaseACall => "that its lease is lost",
+            Self::SharedProcessId => "a SUSPECT instance has the address of a newer one",
+            Self::NobodyExpires => "is gone and still registered",
+            Self::ServesBeforeCaughtUp => "which began when",
+            Self::AcksOfOneReplica => "all callers were said to use",
+            Self::CallerGoesBack => "went back from",
+            Self::CallerStaysDeaf => "did not converge",
+            Self::KeepsOldRoute | Self::ForgetsTime => "gives groups of",
+            Self::DeltaOnWrongBase | Self::CallsTheEjected => "not one of",
+            Self::AckBeforeSwap => "its calls follow",
+            Self::LossOfConnectionUnnoticed | Self::DarkGroupsUnused => "no call got through",
+            Self::TurnsSkipped => "its share is",
+            Self::RegistriesTakenForOne => "a revision of the lost registry",
+            Self::RouteNotReported => "before the loss, and has",
+            Self::IntervalCountsTwice => "calls were judged",
+            Self::MoveWithoutTerm => "a move was applied in a later term",
+            Self::BlockedDiskUnnoticed => "blocks, and it keeps its callers",
+        }
+    }
+
     /// All planted bugs, each with the number of seeds within which it must be found. This is
     /// several times the average.
     pub(crate) const ALL: [(Planted, u64); 30] = [

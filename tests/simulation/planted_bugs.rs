@@ -1,9 +1,9 @@
-//! Tests of the checks: they must find each planted bug.
+//! Tests of the checks: each planted bug must be found by the check that is meant for it.
 
 use rayon::prelude::*;
 
 use crate::planted::Planted;
-use crate::{live, setting};
+use crate::{PANICKED, live, live_seeking, setting};
 
 /// The tests for planted bugs that need more seeds than this run only each night.
 const SEEDS_OF_A_TEST: u64 = 500;
@@ -22,16 +22,43 @@ fn rare_planted_bugs_are_found() {
 fn find_all(is_meant: impl Fn(u64) -> bool + Sync) {
     let planted = Planted::ALL.into_par_iter();
     let planted = planted.filter(|(_, within)| is_meant(*within));
-    let found = planted.map(|(planted, within)| (planted, within, find(planted, within)));
-    for (planted, within, found) in found.collect::<Vec<_>>() {
-        let (seed, reason) = found.unwrap_or_else(|| panic!("{planted:?}: not in {within} seeds"));
-        println!("{planted:?}: seed {seed} of {within}: {reason}");
+    let results = planted.map(|(planted, within)| (planted, find(planted, within)));
+    let mut missed = Vec::new();
+    for (planted, result) in results.collect::<Vec<_>>() {
+        match result {
+            Ok(found) => println!("{planted:?}: {found}"),
+            Err(problem) => missed.push(format!("{planted:?}: {problem}")),
+        }
     }
+    assert!(missed.is_empty(), "{}", missed.join("\n"));
 }
 
-/// The first seed that finds a planted bug, and the error.
-fn find(planted: Planted, within: u64) -> Option<(u64, String)> {
-    (0..within).find_map(|seed| Some((seed, live(seed, Some(planted)).err()?)))
+/// Describes the first seed in which the right check finds a planted bug. That seed must pass
+/// without the bug. A bug can break other promises too, so other errors do not end the search.
+fn find(planted: Planted, within: u64) -> Result<String, String> {
+    let mut others = Vec::new();
+    for seed in 0..within {
+        match live(seed, Some(planted)) {
+            Ok(_) => {}
+            Err(reason) if is_found(planted, &reason) => {
+                return match live_seeking(seed, Some(planted), None) {
+                    Ok(_) => Ok(format!("seed {seed} of {within}: {reason}")),
+                    Err(reason) => Err(format!("seed {seed} fails without the bug: {reason}")),
+                };
+            }
+            Err(reason) => others.push(format!("\n  seed {seed}: {reason:.200}")),
+        }
+    }
+    Err(format!(
+        "no error of {within} seeds has {:?}. {} have another one{}",
+        planted.check(),
+        others.len(),
+        String::from_iter(others.into_iter().take(10))
+    ))
+}
+
+fn is_found(planted: Planted, reason: &str) -> bool {
+    !reason.starts_with(PANICKED) && reason.contains(planted.check())
 }
 
 #[test]
@@ -48,7 +75,7 @@ fn how_often_planted_bugs_are_found() {
         }
         let seeds = (0..count).into_par_iter();
         let found = seeds.filter_map(|seed| live(seed, Some(planted)).err());
-        let found: Vec<String> = found.collect();
+        let found: Vec<String> = found.filter(|reason| is_found(planted, reason)).collect();
         let first = found.first().map_or("", String::as_str);
         println!("{planted:?}: {} of {count} seeds: {first}", found.len());
     }

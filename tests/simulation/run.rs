@@ -21,13 +21,17 @@ const SETTLE_MS: u64 = 9_000;
 /// milliseconds. The addresses in them can belong to other instances by then.
 const LOST_VIEWS_MS: u64 = 10_000;
 
-/// Runs one seed.
+/// Runs one seed. [`World::new`] describes `sought` and `planted`.
 ///
 /// # Errors
 ///
 /// The check that failed.
-pub(crate) fn run(seed: u64, planted: Option<Planted>) -> Result<Counts, String> {
-    let mut world = World::new(seed, planted);
+pub(crate) fn run(
+    seed: u64,
+    sought: Option<Planted>,
+    planted: Option<Planted>,
+) -> Result<Counts, String> {
+    let mut world = World::new(seed, sought, planted);
     world.run_until(QUIET_MS)?;
     if !world.has_all_services() {
         return Err("nothing could be registered though nothing went wrong".to_owned());

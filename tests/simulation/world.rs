@@ -141,9 +141,11 @@ pub(crate) struct World {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, planted: Option<Planted>) -> Self {
+    /// Creates the world of a seed. `sought` is the bug whose size of cluster and kinds of failures
+    /// it gets. Only `planted` is in its code.
+    pub(crate) fn new(seed: u64, sought: Option<Planted>, planted: Option<Planted>) -> Self {
         let mut chance = Chance::new(seed);
-        let replicas = match planted {
+        let replicas = match sought {
             // In a cluster, another replica leads after a long pause.
             Some(Planted::PausesCount) => 1,
             _ => [3, 3, 3, 3, 3, 3, 1, 5][chance.index(8)],
@@ -167,10 +169,10 @@ impl World {
             planted,
         };
         let has_rollouts =
-            planted.map_or(seed.is_multiple_of(ROLLOUTS_EVERY), Planted::needs_rollouts);
+            sought.map_or(seed.is_multiple_of(ROLLOUTS_EVERY), Planted::needs_rollouts);
         // Some planted bugs show only with certain failures. All runs that search for them have
         // these failures.
-        let always = match planted {
+        let always = match sought {
             Some(Planted::DisksUnchecked) => 1 << MEMBERS | 1 << LOST_DISKS,
             Some(Planted::DarkGroupsUnused) => 1 << ROLLING,
             Some(Planted::PausesCount) => 1 << PAUSES,
@@ -208,7 +210,7 @@ impl World {
             has_rollouts,
             are_rollouts_over: false,
             is_busy: chance.per_mille(100),
-            replaces_lost: chance.per_mille(250) || planted.is_some_and(Planted::needs_a_loss),
+            replaces_lost: chance.per_mille(250) || sought.is_some_and(Planted::needs_a_loss),
             setup,
             chance,
         };
