@@ -51,13 +51,16 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
         ("alike", [("v1", 180), ("v2", 180)]),
         ("repair", [("v1", 180), ("v2", 0)]),
     ];
-    for (service, failed) in services {
+    for (service, _) in services {
         cluster.register(1, service, "v1", "a").await;
         cluster.register(1, service, "v2", "b").await;
         let shift = [ServiceShift::new(service, half_and_half())];
         let shifted = operator.shift(&shift, &ChangeOptions::default()).await;
         shifted.expect("the shift to half of the calls succeeds");
         watch.follow(service, 2).await;
+    }
+    // A report counts for 10 seconds, so no setup may come after the first one.
+    for (service, failed) in services {
         watch.ask(report(service, failed)).await;
     }
     let status = eventually(

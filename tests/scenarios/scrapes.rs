@@ -202,15 +202,13 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
     }
     cluster.stop(cluster.leader().await).await;
     until(&operator, "sound", is_in(RolloutState::Done)).await;
-    let held = until(&operator, "stuck", is_in(RolloutState::Held))
-        .await
-        .rollout
-        .expect("a rollout");
-    assert!(
-        held.message
-            .contains("instance v2 cannot be read: its response did not end"),
-        "{held:?}"
-    );
+    // On a busy machine, the rollout may first be held because it has too few calls.
+    let reason = "instance v2 cannot be read: its response did not end";
+    until(&operator, "stuck", |status| {
+        let mut rollout = status.rollout.iter();
+        rollout.any(|held| held.state() == RolloutState::Held && held.message.contains(reason))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
