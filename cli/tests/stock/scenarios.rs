@@ -49,24 +49,8 @@ pub(crate) const ALONE: &[Scenario] = &[
         play: conformance::play,
     },
     Scenario {
-        name: "calls_of_stock_clients_are_counted",
-        play: reports::play,
-    },
-    Scenario {
         name: "stock_clients_leave_release_that_dies_without_quorum",
         play: without_quorum::play,
-    },
-    Scenario {
-        name: "verdicts_through_envoy",
-        play: verdicts::through_envoy,
-    },
-    Scenario {
-        name: "verdicts_with_the_crate",
-        play: verdicts::with_the_crate,
-    },
-    Scenario {
-        name: "verdicts_by_metrics",
-        play: by_metrics::play,
     },
 ];
 
@@ -165,15 +149,35 @@ pub(crate) const TOGETHER: &[Scenario] = &[
         play: refusal::play,
     },
     Scenario {
-        name: "envoy_reports_faulty_instance_and_hang",
+        name: "rollout_ships_healthy_release_called_by_grpcio",
+        play: by_metrics::healthy_with_grpcio,
+    },
+    Scenario {
+        name: "rollout_takes_back_bad_release_by_its_metrics",
+        play: by_metrics::with_dns_callers,
+    },
+    Scenario {
+        name: "rollout_takes_back_bad_release_called_by_the_crate",
+        play: verdicts::with_the_crate,
+    },
+    Scenario {
+        name: "rollout_takes_back_bad_release_called_by_envoy",
+        play: verdicts::through_envoy,
+    },
+    Scenario {
+        name: "rollout_takes_back_bad_release_called_by_grpcio",
+        play: verdicts::from_grpcio,
+    },
+    Scenario {
+        name: "stock_clients_report_each_call_once",
+        play: reports::play,
+    },
+    Scenario {
+        name: "envoy_reports_calls_that_hang",
         play: faults::through_envoy,
     },
     Scenario {
-        name: "envoy_reports_client_errors",
-        play: faults::client_errors_through_envoy,
-    },
-    Scenario {
-        name: "grpcio_reports_faulty_instance_and_hang",
+        name: "grpcio_reports_calls_that_hang",
         play: faults::from_grpcio,
     },
     Scenario {

@@ -1,6 +1,8 @@
 //! An HTTP/1.1 instance that answers as each request says, and the callers for it.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,9 +17,38 @@ use tower::{BoxError, Layer as _, ServiceExt as _};
 use trimtab_client::layer::{Resolve, ResolveLayer};
 use trimtab_client::{Client, Registration};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::releases::{Answer, Fault};
 
 use crate::callers::Edge;
+
+/// The response that a request asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Answer {
+    pub(crate) status: u16,
+    /// The time until the headers.
+    pub(crate) latency: Duration,
+    /// The size of the body.
+    pub(crate) bytes: usize,
+    pub(crate) fault: Option<Fault>,
+}
+
+/// A fault that the HTTP status does not show.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Fault {
+    /// No headers come.
+    Hangs,
+    /// The connection closes within the body.
+    Breaks,
+    /// The body never ends.
+    Stalls,
+    /// The body ends with the gRPC-web status INTERNAL.
+    GrpcWeb,
+}
+
+/// A running instance. It is registered until this is dropped.
+pub(crate) struct Instance {
+    requests: Arc<AtomicUsize>,
+    _registration: Registration,
+}
 
 /// Calls through an Envoy, or with the client crate.
 #[derive(Clone)]
@@ -35,50 +66,53 @@ impl Caller {
         }
     }
 
-    /// `answers` are those of v2 and v1.
-    pub(crate) fn request(
-        &self,
-        service: &str,
-        path: &str,
-        answers: [Answer; 2],
-    ) -> request::Builder {
+    /// A request that v1 and v2 answer alike.
+    pub(crate) fn request(&self, service: &str, path: &str, answer: Answer) -> request::Builder {
         let host = format!("{service}.trimtab");
-        let [v2, v1] = answers.map(script);
         let request = Request::get(format!(
             "http://{}{path}",
             self.edge.as_ref().unwrap_or(&host)
         ));
         request
             .header("host", host)
-            .header("v2", v2)
-            .header("v1", v1)
+            .header("v2", script(answer))
+            .header("v1", script(answer))
     }
 
-    /// Reads the whole response, unless it fails or `patience` ends.
-    pub(crate) async fn send(self, request: request::Builder, patience: Duration) {
+    /// Reads the whole response, unless it fails.
+    pub(crate) async fn send(self, request: request::Builder) {
         let call = async {
             let response = self.http.oneshot(request.body(Empty::new())?).await?;
             Ok::<_, BoxError>(response.into_body().collect().await?)
         };
-        let _any_end = tokio::time::timeout(patience, call).await;
+        let _any_end = call.await;
+    }
+}
+
+impl Instance {
+    /// The number of requests that it has read.
+    pub(crate) fn requests(&self) -> usize {
+        self.requests.load(Ordering::SeqCst)
     }
 }
 
 /// Starts and registers an instance. It obeys the request header with the name of its group, and
 /// returns each header `echo: NAME: VALUE`.
-pub(crate) async fn instance(client: &Client, service: &str, group: &'static str) -> Registration {
+pub(crate) async fn instance(client: &Client, service: &str, group: &'static str) -> Instance {
     let listener = TcpListener::bind(unused_address()).await.expect("bound");
     let address = listener.local_addr().expect("an address").to_string();
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, group));
+            tokio::spawn(serve(stream, group, Arc::clone(&counter)));
         }
     });
-    client
-        .register(service, group, address)
-        .start()
-        .await
-        .expect("registered")
+    let registration = client.register(service, group, address).start().await;
+    Instance {
+        requests,
+        _registration: registration.expect("registered"),
+    }
 }
 
 fn script(answer: Answer) -> String {
@@ -91,7 +125,7 @@ fn script(answer: Answer) -> String {
     )
 }
 
-async fn serve(stream: TcpStream, group: &str) -> io::Result<()> {
+async fn serve(stream: TcpStream, group: &str, requests: Arc<AtomicUsize>) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut lines = BufReader::new(reader).lines();
     let (mut script, mut headers) = (Vec::new(), String::new());
@@ -101,6 +135,7 @@ async fn serve(stream: TcpStream, group: &str) -> io::Result<()> {
         } else if let Some(header) = line.strip_prefix("echo: ") {
             headers.extend([header, "\r\n"]);
         } else if line.is_empty() {
+            requests.fetch_add(1, Ordering::SeqCst);
             let [status, micros, length, fault] = std::mem::take(&mut script)
                 .try_into()
                 .unwrap_or([200, 0, 0, usize::MAX]);

@@ -1,150 +1,120 @@
-//! Releases get their verdicts from stock exporters. Their callers use only DNS, or grpcio.
+//! The registry reads the counts of stock exporters, and a rollout acts on them.
 
+use std::collections::BTreeMap;
 use std::path::Path;
-use std::time::Duration;
 
+use serde_json::Value;
 use trimtab_proto::v1::{CheckAnswer, RolloutState};
 use trimtab_tests::address::{PORT, unused_address};
-use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{Process, command};
 
-use crate::callers::program;
+use super::verdicts::{assert_rolled_back, roll_out};
+use crate::TRIMTAB;
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::callers::reported::assert_becomes;
+use crate::callers::{Kind, plain};
 use crate::installs::Installs;
-use crate::registry::TRIMTAB;
+use crate::instances::SERVICE;
 use crate::stage::Stage;
 
-const BAKE: Duration = Duration::from_secs(40);
-const COUNTER: &str = r#"--counter=orders_total{result="declined"}"#;
+const COUNTER: &str = r#"orders_total{result="declined"}"#;
+const FROM_METRICS: &str = "from the metrics of the instances";
 
-/// The fault of v2, which also names the service, and the protocol. Then the check that must stop
-/// it, and a part of the name of a figure that must be beyond its limit.
-const CASES: [(&str, &str, Option<[&str; 2]>); 10] = [
-    ("healthy", "http", None),
-    ("healthy-grpc", "grpc", None),
-    ("fails", "http", Some(["failures", "failed calls"])),
-    ("cpu", "http", Some(["cost", "CPU"])),
-    ("fanout", "http", Some(["cost", "outgoing HTTP calls"])),
-    ("hidden", "http", Some(["cost", "failed outgoing"])),
-    ("files", "http", Some(["growth", "open files"])),
-    ("declines", "http", Some(["counters", "orders_total"])),
-    ("slow", "grpc", Some(["latency", "mean"])),
-    ("rare", "grpc", Some(["failures", "/shop.Shop/Export"])),
-];
-
-pub(crate) fn play(installs: &Installs, directory: &Path) {
+/// Callers by DNS report nothing, so the metrics are the only evidence.
+pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
     let stage = Stage::single(directory);
-    let (shop, mut processes) = (installs.shop.join("shop"), Vec::new());
-    for (service, protocol, _) in CASES {
-        for (group, fault) in [("v1", "none"), ("v2", service)] {
-            let host = unused_address().ip();
-            let [address, other] = [PORT, PORT + 1].map(|port| format!("{host}:{port}"));
-            let mut run = command(TRIMTAB);
-            run.args([
-                "run",
-                "--service",
-                service,
-                "--group",
-                group,
-                "--address",
-                &address,
-            ]);
-            run.args([
-                "--endpoints",
-                &stage.registry.endpoints(),
-                "--metrics",
-                &format!(":{}/metrics", PORT + 1),
-                "--",
-            ]);
-            run.arg(&shop).args([protocol, &address, &other, fault]);
-            processes.push(Process::start(
-                &format!("{service}-{group}"),
-                run,
-                directory,
-                |_| {},
-            ));
-            stage
-                .registry
-                .print(&["wait", service, group, "--ready", "1"]);
-        }
-        let bake = format!("--bake={BAKE:?}");
-        stage.registry.print(&[
-            "rollout",
-            "start",
-            service,
-            "v2",
-            "--steps=50%",
-            "--step-time=2s",
-            &bake,
-            COUNTER,
-        ]);
-    }
-    let services = |protocol| {
-        Vec::from_iter(
-            CASES
-                .iter()
-                .filter(|case| case.1 == protocol)
-                .map(|case| case.0),
-        )
-    };
-    let mut by_dns = command(&shop);
-    by_dns
-        .args(["call", &stage.registry.dns()[0], &PORT.to_string()])
-        .args(services("http"));
-    let _by_dns = Process::start("by-dns", by_dns, directory, |_| {});
-    let _grpcio = program::shopper(&stage.ground(installs), &services("grpc"));
+    let (_v1, address) = start_shop(&stage, installs, "v1", ["http", "works"]);
+    let _v2 = start_shop(&stage, installs, "v2", ["http", "fails"]);
 
-    for (service, _, expected) in CASES {
-        let console = &stage.console;
-        let rollout = wait_at_most(3 * BAKE, || {
-            let rollout = console
-                .runtime
-                .block_on(console.operator.describe(service))
-                .ok()?
-                .rollout?;
-            // It would be held after a further minute.
-            let is_overdue = expected.is_some() && rollout.step_elapsed() > Some(BAKE);
-            (is_overdue || rollout.state() != RolloutState::Progressing).then_some(rollout)
-        });
-        println!("{}", stage.registry.print(&["rollout", "status", service]));
-        let rollout = rollout.expect("a verdict");
-        let checks = &rollout.targets[0].analysis.as_ref().expect("checks").checks;
-        let check = |name| checks.iter().find(|check| check.name == name).expect(name);
-        if let Some([name, part]) = expected {
-            assert!(
-                matches!(
-                    check(name).answer(),
-                    CheckAnswer::Waits | CheckAnswer::Rejects
-                ),
-                "{service}"
-            );
-            assert!(
-                check(name)
-                    .figures
-                    .iter()
-                    .any(|figure| figure.name.contains(part) && figure.canary > figure.limit),
-                "{service}"
-            );
-        } else {
-            assert_eq!(rollout.state(), RolloutState::Done);
-            for name in [
-                "failures", "statuses", "latency", "service", "cost", "growth",
-            ] {
-                assert_eq!(
-                    check(name).answer(),
-                    CheckAnswer::Passed,
-                    "{service}: {name}"
-                );
-            }
-            assert!(
-                check("latency")
-                    .message
-                    .ends_with("the metrics of the instances")
-            );
-        }
+    let request = "GET /orders/7 HTTP/1.1\r\nhost: shop\r\n\r\n";
+    for _ in 0..30 {
+        assert_eq!(plain::send(&address, request).status, 200);
     }
-    let found = stage
-        .registry
-        .print(&["rollout", "metrics", "healthy", COUNTER]);
-    println!("{found}");
-    assert!(found.contains("/orders/{id}") && !found.contains("not judged"));
+    let counts = [
+        ("served calls", "30"),
+        ("routes", "1"),
+        ("outgoing HTTP calls", "60"),
+        (COUNTER, "10"),
+    ];
+    assert_found(&stage, counts);
+    let screen = stage.registry.print(&["rollout", "metrics", SERVICE, "v1"]);
+    assert!(
+        screen.contains("/orders/{id}") && !screen.contains("not judged"),
+        "{screen}"
+    );
+
+    let mut caller = command(installs.shop.join("shop"));
+    caller.args([
+        "call",
+        stage.registry.port(1, "dns"),
+        &PORT.to_string(),
+        SERVICE,
+    ]);
+    let _caller = Process::start("by-dns", caller, directory, |_| {});
+    let reason = assert_rolled_back(&stage);
+    assert!(reason.ends_with(FROM_METRICS), "{reason}");
+}
+
+/// gRPC clients report calls and failures, and the metrics add the statuses.
+pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    let _shops = ["v1", "v2"].map(|group| start_shop(&stage, installs, group, ["grpc", "works"]));
+
+    let probe = Probe::start(Kind::Grpcio, &stage.ground(installs), &Setup::default());
+    probe.calls(30, &Request::default());
+    assert_found(&stage, [("served calls", "30"), ("routes", "1")]);
+    drop(probe);
+
+    stage.call(&[Kind::Grpcio], installs);
+    let rollout = roll_out(&stage, "10s");
+    assert_eq!(rollout.state(), RolloutState::Done, "{rollout:?}");
+    let checks = &rollout.targets[0].analysis.as_ref().expect("checks").checks;
+    let check = |name| checks.iter().find(|check| check.name == name).expect(name);
+    for name in ["calls", "failures", "statuses"] {
+        assert_eq!(check(name).answer(), CheckAnswer::Passed, "{checks:?}");
+    }
+    let statuses = check("statuses");
+    assert!(statuses.message.ends_with(FROM_METRICS), "{statuses:?}");
+}
+
+/// Starts `shop.go` as the only instance of a group, and returns it with its address. Its id is the
+/// name of the group.
+fn start_shop(
+    stage: &Stage,
+    installs: &Installs,
+    group: &str,
+    [protocol, behaviour]: [&str; 2],
+) -> (Process, String) {
+    let host = unused_address().ip();
+    let [address, other] = [PORT, PORT + 1].map(|port| format!("{host}:{port}"));
+    let mut run = command(TRIMTAB);
+    run.args(["run", "--service", SERVICE, "--group", group, "--id", group]);
+    run.args(["--address", &address]);
+    run.args(["--metrics", &format!(":{}/metrics", PORT + 1)]);
+    run.args(["--endpoints", &stage.registry.endpoints(), "--"]);
+    run.arg(installs.shop.join("shop"));
+    run.args([protocol, &address, &other, behaviour]);
+    let process = Process::start(group, run, stage.ground(installs).directory, |_| {});
+    let wait = ["wait", SERVICE, group, "--timeout=1m"];
+    stage.registry.print(&wait);
+    (process, address)
+}
+
+/// Asserts the values that `rollout metrics` finds at v1. An exporter counts a call shortly after
+/// its response.
+#[track_caller]
+fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
+    let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
+    assert_becomes("the figures of v1", &expected, || {
+        let inspect = ["rollout", "metrics", SERVICE, "v1"];
+        let flags = ["--counter", COUNTER, "--output=json", "--timeout=1m"];
+        let printed = stage.registry.print(&[inspect, flags].concat());
+        let answer: Value = serde_json::from_str(&printed).expect("JSON");
+        let figures = answer["figures"].as_array().expect("figures");
+        let found = |name| figures.iter().find(|figure| figure["name"] == name);
+        let names = expected.keys().copied();
+        names
+            .filter_map(|name| Some((name, found(name)?["found"].clone())))
+            .collect()
+    });
 }

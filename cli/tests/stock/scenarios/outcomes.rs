@@ -3,31 +3,29 @@
 use std::path::Path;
 use std::time::Duration;
 
+use tokio::task::JoinHandle;
 use trimtab_client::Client;
-use trimtab_proto::v1::{AlarmKind, DescribeResponse};
-use trimtab_tests::eventually::wait_until;
-use trimtab_tests::releases::{Answer, Fault};
+use trimtab_proto::calls::{Outcome, Status};
+use trimtab_proto::v1::{AlarmKind, CallCount, DescribeResponse};
+use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
 
+use crate::callers::reported::{Reported, assert_becomes};
 use crate::callers::{Edge, Kind};
 use crate::installs::Installs;
-use crate::scripted::{self, Caller};
+use crate::scripted::{Answer, Caller, Fault, Instance, instance};
 use crate::stage::Stage;
-use crate::table::{self, Cell};
+use crate::table::{self, Cell, Column};
 
-/// A call is cancelled long before the usual time is over.
+/// A call that is given up at once has waited far less than this latency.
 const USUAL: Answer = Answer {
     status: 200,
     latency: Duration::from_millis(700),
     bytes: 10,
     fault: None,
 };
-const SHORT: Duration = Duration::from_millis(100);
-const LONG: Duration = Duration::from_secs(60);
 
 const PATH: &str = "/v1//4711/a.b/x1y2z3/more?q=1";
 const METHOD: &str = "GET /v1/*/a.b/*";
-
-const KINDS: [Kind; 2] = [Kind::Crate, Kind::Envoy];
 
 /// What happens, the status and the fault of the response, and the reported status.
 const CALLS: [(&str, u16, Option<Fault>, &str); 8] = [
@@ -61,161 +59,215 @@ const CALLS: [(&str, u16, Option<Fault>, &str); 8] = [
     ),
 ];
 
+/// One kind of caller, with a service of its own. v1 has all calls.
+struct Side<'a> {
+    kind: Kind,
+    service: &'static str,
+    caller: Caller,
+    v1: Instance,
+    _v2: Instance,
+    reported: Reported,
+    stage: &'a Stage,
+}
+
 pub(crate) fn play(installs: &Installs, directory: &Path) {
     let stage = Stage::single(directory);
     let runtime = &stage.console.runtime;
     let _here = runtime.enter();
     let client = Client::new(&stage.registry.endpoints()).expect("a client");
-    let _instances = KINDS.map(|kind| {
-        ["v1", "v2"]
-            .map(|group| runtime.block_on(scripted::instance(&client, service(kind), group)))
+    let services = [(Kind::Crate, "by-crate"), (Kind::Envoy, "by-envoy")];
+    let mut sides = services.map(|(kind, service)| Side {
+        kind,
+        service,
+        caller: Caller::new(&client, None),
+        v1: runtime.block_on(instance(&client, service, "v1")),
+        _v2: runtime.block_on(instance(&client, service, "v2")),
+        reported: Reported::new(&stage, service),
+        stage: &stage,
     });
-    let edge = Edge::start_with(&stage.ground(installs), "edge", &["--static-listener"]);
-    let callers = [None, Some(&edge)].map(|edge| Caller::new(&client, edge));
-    let send = |kind, path, answer, patience, count| {
-        let caller = &callers[usize::from(kind == Kind::Envoy)];
-        for _ in 0..count {
-            runtime.spawn(
-                caller
-                    .clone()
-                    .send(caller.request(service(kind), path, [answer; 2]), patience),
-            );
-        }
-    };
+    let flags = ["--static-listener", "--keep-bucket-header"];
+    let edge = Edge::start_with(&stage.ground(installs), "edge", &flags);
+    sides[1].caller = Caller::new(&client, Some(&edge));
+
     // A scanner comes first. The real method must still get a name.
-    let envoy = &callers[1];
+    scan(&sides[1]);
+    table::row("report of a success", &sides, success);
+    table::row("report of a call with a bucket", &sides, sticky_success);
+    table::row("report of a body that stalls", &sides, stalled_bodies);
+    for (what, status, fault, expected) in CALLS {
+        let answer = Answer {
+            status,
+            fault,
+            latency: Duration::ZERO,
+            ..USUAL
+        };
+        let what = format!("report of {what}");
+        table::row(&what, &sides, |side| one_call(side, answer, expected));
+    }
+    let what = "a rule sends calls to a release that fails: it raises an alarm";
+    table::row(what, &sides, failures_by_rule);
+}
+
+/// Requests 200 paths that do not exist, and a page as if it were a gRPC method.
+fn scan(side: &Side<'_>) {
     let visit = |path: &str, status, content_type| {
         let answer = Answer {
             status,
             latency: Duration::ZERO,
             ..USUAL
         };
-        let request = envoy
-            .request(service(Kind::Envoy), path, [answer; 2])
-            .header("content-type", content_type);
-        runtime.block_on(envoy.clone().send(request, LONG));
+        side.call(path, answer, &[("content-type", content_type)]);
     };
     for index in 0..400 {
-        visit(
-            &format!("/a{}/b{}", index / 40, index / 2 % 20),
-            404,
-            "text/plain",
-        );
+        let path = format!("/a{}/b{}", index / 40, index / 2 % 20);
+        visit(&path, 404, "text/plain");
     }
     visit("/", 200, "application/grpc");
-    let group = until(&stage, Kind::Envoy, |status| {
-        status
-            .group("v1")
-            .filter(|group| group.statuses.iter().any(|entry| entry.status != "404"))
-            .cloned()
+    assert_becomes("the calls of the scanner, none failed", &(401, 0), || {
+        let totals = side.reported.totals("v1");
+        (totals.calls, totals.errors)
     });
-    assert_eq!(group.errors, 0, "a gRPC request for a page is no failure");
-    until(&stage, Kind::Envoy, |status| {
-        status
-            .group("v1")
-            .filter(|group| group.calls == 0)
-            .map(drop)
-    });
-
-    table::row("report of a success", &KINDS, |&kind| {
-        send(kind, PATH, USUAL, LONG, 20);
-        let group = until(&stage, kind, |status| {
-            status
-                .group("v1")
-                .filter(|group| group.calls == 20 && group.latency_p50.is_some())
-                .cloned()
-        });
-        Cell::judged(
-            "with its latency".to_owned(),
-            group.statuses.is_empty() && group.latency_p50() > Some(USUAL.latency / 2),
-        )
-    });
-    for (what, status, fault, expected) in CALLS {
-        table::row(&format!("report of {what}"), &KINDS, |&kind| {
-            if (kind, fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
-                return Cell::cannot("reads only headers");
-            }
-            let answer = Answer {
-                status,
-                fault,
-                latency: Duration::ZERO,
-                ..USUAL
-            };
-            send(
-                kind,
-                PATH,
-                answer,
-                if expected == "cancelled" { SHORT } else { LONG },
-                1,
-            );
-            let entry = until(&stage, kind, |status| {
-                status
-                    .group("v1")?
-                    .statuses
-                    .iter()
-                    .find(|entry| expected.starts_with(&entry.status))
-                    .cloned()
-            });
-            let text = entry.status + if entry.is_failure { ", failed" } else { "" };
-            Cell::judged(
-                text.clone(),
-                (&*text, &*entry.method, entry.calls) == (expected, METHOD, 1),
-            )
-        });
-    }
-    table::row(
-        "a rule sends calls to a release that fails: it raises an alarm",
-        &KINDS,
-        |&kind| {
-            stage.registry.print(&[
-                "rules",
-                service(kind),
-                "--to",
-                "v2",
-                "--path-prefix",
-                "/api/",
-                "--wait",
-            ]);
-            send(
-                kind,
-                "/api/cart",
-                Answer {
-                    status: 500,
-                    ..USUAL
-                },
-                LONG,
-                30,
-            );
-            until(&stage, kind, |status| {
-                let mut alarms = status.alarms.iter();
-                alarms
-                    .any(|alarm| {
-                        matches!(alarm.kind(), AlarmKind::ReleaseFails | AlarmKind::CallsFail)
-                    })
-                    .then_some(())
-            });
-            let screen = stage.registry.print(&["status", service(kind)]);
-            Cell::judged("yes".to_owned(), screen.contains("GET /api/cart"))
-        },
-    );
 }
 
-fn service(kind: Kind) -> &'static str {
-    if kind == Kind::Envoy {
-        "by-envoy"
-    } else {
-        "by-crate"
+fn success(side: &Side<'_>) -> Cell {
+    // Envoy names a method from its second request on.
+    let refused = Answer {
+        status: 400,
+        latency: Duration::ZERO,
+        ..USUAL
+    };
+    side.call(PATH, refused, &[]);
+    for _ in 0..20 {
+        side.begin(PATH, USUAL, &[]);
     }
-}
-
-fn until<T>(stage: &Stage, kind: Kind, find: impl Fn(&DescribeResponse) -> Option<T>) -> T {
-    let console = &stage.console;
-    wait_until(&format!("the report of {kind}"), || {
-        find(
-            &console
-                .runtime
-                .block_on(console.operator.describe(service(kind)))
-                .ok()?,
-        )
+    // A busy machine can only add to the latency.
+    let micros_min = 20 * USUAL.latency.as_micros() as u64;
+    side.judge("with its latency and size", |counts| {
+        let timed: u64 = side.reported.totals("v1").latency_buckets.iter().sum();
+        let is_expected = |count: &CallCount| {
+            (count.status, count.bucket_set) == (Status::OK.number(), None)
+                && (count.calls, count.response_bytes) == (20, 200)
+                && count.latency_micros >= micros_min
+        };
+        timed >= 20 && counts.iter().any(is_expected)
     })
+}
+
+fn sticky_success(side: &Side<'_>) -> Cell {
+    side.call(PATH, USUAL, &[("trimtab-bucket", "1237")]);
+    side.judge("with its set of users", |counts| {
+        let is_expected = |count: &CallCount| (count.calls, count.bucket_set) == (1, Some(7));
+        counts.iter().any(is_expected) && side.reported.totals("v1").sticky_calls == 1
+    })
+}
+
+fn stalled_bodies(side: &Side<'_>) -> Cell {
+    let stalls = Answer {
+        fault: Some(Fault::Stalls),
+        ..USUAL
+    };
+    let time = || side.reported.totals("v1").in_flight_millis;
+    let before = time();
+    let calls = [(); 3].map(|()| side.begin("/stream", stalls, &[]));
+    side.until("three calls in flight", |status| {
+        status.group("v1").is_some_and(|group| group.in_flight == 3)
+    });
+    // A report adds a second for each open call.
+    let is_timed = wait_at_most(PATIENCE, || (time() >= before + 3_000).then_some(()));
+    calls.iter().for_each(JoinHandle::abort);
+    Cell::judged("in flight".to_owned(), is_timed.is_some())
+}
+
+fn one_call(side: &Side<'_>, answer: Answer, expected: &str) -> Cell {
+    if (side.kind, answer.fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
+        return Cell::cannot("reads only headers");
+    }
+    let calls = |counts: &[CallCount]| counts.iter().map(|count| count.calls).sum::<u64>();
+    let (calls_before, requests_before) = (calls(&side.counts()), side.v1.requests());
+    let call = side.begin(PATH, answer, &[]);
+    if expected == "cancelled" {
+        wait_until("the request at its instance", || {
+            (side.v1.requests() > requests_before).then_some(())
+        });
+        call.abort();
+    }
+    side.judge(expected, |counts| {
+        let is_expected = |count: &CallCount| count.calls == 1 && describe(count) == expected;
+        calls(counts) == calls_before + 1 && counts.iter().any(is_expected)
+    })
+}
+
+fn failures_by_rule(side: &Side<'_>) -> Cell {
+    let registry = &side.stage.registry;
+    let rule = ["--to=v2", "--path-prefix=/api/", "--wait"];
+    registry.print(&[&["rules", side.service][..], &rule].concat());
+    let fails = Answer {
+        status: 500,
+        ..USUAL
+    };
+    for _ in 0..30 {
+        side.begin("/api/cart", fails, &[]);
+    }
+    side.until("an alarm", |status| {
+        let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
+        kinds.any(|kind| matches!(kind, AlarmKind::ReleaseFails | AlarmKind::CallsFail))
+    });
+    let screen = registry.print(&["status", side.service]);
+    Cell::judged("yes".to_owned(), screen.contains("GET /api/cart"))
+}
+
+/// For example "503, failed".
+fn describe(count: &CallCount) -> String {
+    let status = Status::from_number(count.status);
+    match status.outcome() {
+        Outcome::Failure => format!("{status}, failed"),
+        _ => status.to_string(),
+    }
+}
+
+impl Side<'_> {
+    /// Begins a call. It is given up if its task is aborted.
+    fn begin(&self, path: &str, answer: Answer, headers: &[(&str, &str)]) -> JoinHandle<()> {
+        let mut request = self.caller.request(self.service, path, answer);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let call = self.caller.clone().send(request);
+        self.stage.console.runtime.spawn(call)
+    }
+
+    /// Makes a call, and waits for its end.
+    fn call(&self, path: &str, answer: Answer, headers: &[(&str, &str)]) {
+        let call = self.begin(path, answer, headers);
+        self.stage.console.runtime.block_on(call).expect("ended");
+    }
+
+    /// The reported calls to [`METHOD`] of v1.
+    fn counts(&self) -> Vec<CallCount> {
+        let mut methods = self.reported.group("v1").methods.into_iter();
+        let found = methods.find(|calls| calls.method == METHOD);
+        found.unwrap_or_default().counts
+    }
+
+    /// Waits until the reported calls are right. If they never are, the cell has them.
+    fn judge(&self, text: &str, is_right: impl Fn(&[CallCount]) -> bool) -> Cell {
+        match wait_at_most(PATIENCE, || is_right(&self.counts()).then_some(())) {
+            Some(()) => Cell::judged(text.to_owned(), true),
+            None => Cell::judged(format!("{:?}", self.counts()), false),
+        }
+    }
+
+    fn until(&self, what: &str, is_reached: impl Fn(&DescribeResponse) -> bool) {
+        let console = &self.stage.console;
+        wait_until(&format!("{what} in the status of {}", self.service), || {
+            let status = console.operator.describe(self.service);
+            console.runtime.block_on(status).ok().filter(&is_reached)
+        });
+    }
+}
+
+impl Column for Side<'_> {
+    fn kind(&self) -> Kind {
+        self.kind
+    }
 }

@@ -1,37 +1,79 @@
-//! Stock clients report their calls. The status of the service shows the error rate of a canary.
+//! Stock clients report each call once, for the release and the instance that answered it.
 
 use std::path::Path;
 
-use trimtab_tests::eventually::wait_until;
-
 use crate::callers::Kind;
+use crate::callers::probe::{Probe, Request, Setup};
+use crate::callers::reported::{Reported, assert_becomes};
 use crate::installs::Installs;
+use crate::instances::SERVICE;
 use crate::stage::Stage;
 
-/// The stock clients that report their calls. Other tests cover the reports of the client crate.
+/// Other tests cover the reports of the client crate.
 const STOCK: [Kind; 3] = [Kind::Grpcio, Kind::GrpcJs, Kind::Envoy];
 
-/// The minimum number of calls to the canary in the 10 seconds that the status covers. One kind of
-/// client makes at most 1,500, so at least two kinds have reported.
-const CALLS_MIN: u64 = 2_000;
+const INSTANCES: [(&str, &str, &[&str]); 4] = [
+    ("v1", "healthy", &[]),
+    ("v2", "sound", &[]),
+    ("v2", "faulty", &["--fail", "100%"]),
+    ("v3", "not-found", &["--not-found", "100%"]),
+];
+const GROUPS: [&str; 3] = ["v1", "v2", "v3"];
+
+#[derive(Debug, Default, PartialEq)]
+struct Counts {
+    calls: u64,
+    errors: u64,
+    client_errors: u64,
+}
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::new(directory);
-    stage.add("v1", "v1-1");
-    stage.call(&STOCK, installs);
-    let errors = ["--fail", "20%"];
-    stage.instances.start(&stage.console, "v2", "v2-1", &errors);
-    stage.console.weights(&[("v1", 50), ("v2", 50)]);
-    // The status covers the calls of the last 10 seconds from all three clients.
-    wait_until("an error rate of about 20 % in the status of v2", || {
-        let status = stage.console.status()?;
-        let group = status.group("v2")?;
-        let failed = (group.calls > 0).then(|| group.errors as f64 * 100.0 / group.calls as f64)?;
-        let share = f64::from(group.observed_basis_points?) / 100.0;
-        let is_seen = group.calls >= CALLS_MIN && (15.0..25.0).contains(&failed);
-        (is_seen && (40.0..60.0).contains(&share)).then(|| {
-            let calls = group.calls;
-            println!("  {calls} calls, {share:.0} % of all, {failed:.0} % failed");
-        })
-    });
+    let mut stage = Stage::single(directory);
+    for (group, id, faults) in INSTANCES {
+        stage.instances.start(&stage.console, group, id, faults);
+    }
+    stage.console.weights(&[("v1", 25), ("v2", 50), ("v3", 25)]);
+    // Otherwise callers stop calling the faulty instance.
+    let policy = ["policy", SERVICE, "--eject-after", "off"];
+    stage.registry.print(&policy);
+
+    let reported = Reported::new(&stage, SERVICE);
+    let mut expected: [Counts; 3] = Default::default();
+    for kind in STOCK {
+        let probe = Probe::start(kind, &stage.ground(installs), &Setup::default());
+        // Callers choose at random, so the number of calls is open.
+        let mut answered = [0; INSTANCES.len()];
+        while answered.iter().any(|calls| *calls < 10) {
+            let call = probe.call(&Request::default());
+            let mut ids = INSTANCES.iter().map(|(_, id, _)| *id);
+            let index = ids.position(|id| call.instance.as_deref() == Some(id));
+            answered[index.unwrap_or_else(|| panic!("{kind}: {call:?}"))] += 1;
+            assert!(answered.iter().sum::<u64>() < 5_000, "{kind}: {answered:?}");
+        }
+
+        let [healthy, sound, faulty, not_found] = answered;
+        let [v1, v2, v3] = &mut expected;
+        v1.calls += healthy;
+        v2.calls += sound + faulty;
+        v2.errors += faulty;
+        v3.calls += not_found;
+        // gRPC clients report each status but OK as a failure.
+        if kind == Kind::Envoy {
+            v3.client_errors += not_found;
+        } else {
+            v3.errors += not_found;
+        }
+        assert_becomes(&format!("the releases, after {kind}"), &expected, || {
+            let totals = GROUPS.map(|group| reported.totals(group));
+            totals.map(|totals| Counts {
+                calls: totals.calls,
+                errors: totals.errors,
+                client_errors: totals.client_errors,
+            })
+        });
+        let what = format!("the failed calls of the instances of v2, after {kind}");
+        assert_becomes(&what, &[0, expected[1].errors], || {
+            ["sound", "faulty"].map(|id| reported.errors_of("v2", id))
+        });
+    }
 }
