@@ -6,6 +6,7 @@
     reason = "what a test sets up must succeed; clippy knows test functions only"
 )]
 
+mod cases;
 mod decisions;
 mod evidence;
 mod leader;

@@ -16,8 +16,8 @@ use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::GroupName;
 use trimtab_registry::rollout::{Move, Plan, State};
 use trimtab_rollout::Judge;
-use trimtab_tests::releases::normal;
 
+use crate::cases::normal;
 use crate::registry::Log;
 
 const INTERVALS_PER_HOUR: f64 = 720.0;

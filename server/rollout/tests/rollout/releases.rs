@@ -11,8 +11,8 @@ use trimtab_load::table::{Row, Sums};
 use trimtab_proto::calls::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::State;
-use trimtab_tests::releases::{Answer, CASES, Call, Case, Fault, Verdict};
 
+use crate::cases::{Answer, CASES, Call, Case, Fault, Verdict};
 use crate::noisy_service::{End, judge};
 
 const SEEDS: u64 = 20;

@@ -1,5 +1,5 @@
-//! Bad and healthy releases, with the verdict that each must get. One test simulates their calls
-//! with the default plan. Another makes the calls, through Envoy and with the client crate.
+//! Bad and healthy releases, with the verdict that each must get. `releases.rs` simulates their
+//! calls.
 
 use std::f64::consts::TAU;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use self::Verdict::{RolledBack, Shipped, Stopped};
 
 /// A release, its control, and their calls.
 #[derive(Debug)]
-pub struct Case {
-    /// A valid name of a service.
-    pub name: &'static str,
+pub(crate) struct Case {
+    /// Its name in the message of a failed test.
+    pub(crate) name: &'static str,
     /// How its rollout must end.
-    pub verdict: Verdict,
+    pub(crate) verdict: Verdict,
     /// The part of the calls that `change` applies to.
-    pub part: f64,
+    part: f64,
     change: fn(&mut Call),
     /// Applies to all calls first. It gets a random number from 0 to 1.
     base: fn(&mut Call, f64),
@@ -24,7 +24,7 @@ pub struct Case {
 
 /// The end of a rollout. Its message must have the text.
 #[derive(Clone, Copy, Debug)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// It is done.
     Shipped,
     /// It is rolled back or held.
@@ -35,33 +35,31 @@ pub enum Verdict {
 
 /// One request, and what each release would answer.
 #[derive(Debug)]
-pub struct Call {
+pub(crate) struct Call {
     /// The path is `/m0` for 0.
-    pub method: u32,
+    pub(crate) method: u32,
     /// Of a sticky call.
-    pub bucket: Option<u16>,
-    /// Whether the caller gives up after far more than the usual time.
-    pub is_cancelled: bool,
+    pub(crate) bucket: Option<u16>,
     /// Of the canary and the control.
-    pub answers: [Answer; 2],
+    pub(crate) answers: [Answer; 2],
 }
 
 /// A response.
 #[derive(Clone, Copy, Debug)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// The HTTP status.
-    pub status: u16,
+    pub(crate) status: u16,
     /// The time until the headers.
-    pub latency: Duration,
+    pub(crate) latency: Duration,
     /// The size of the body.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// What goes wrong apart from the status.
-    pub fault: Option<Fault>,
+    pub(crate) fault: Option<Fault>,
 }
 
 /// A fault that the HTTP status does not show.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Fault {
+pub(crate) enum Fault {
     /// No headers come.
     Hangs,
     /// The connection closes within the body.
@@ -73,7 +71,7 @@ pub enum Fault {
 }
 
 /// All cases.
-pub static CASES: &[Case] = &[
+pub(crate) static CASES: &[Case] = &[
     case("hangs", RolledBack("timeout for GET /m0"), 1.0, |call| {
         call.answers[0].fault = Some(Fault::Hangs)
     }),
@@ -124,8 +122,7 @@ pub static CASES: &[Case] = &[
         call.answers[0].latency *= 2
     }),
     sticky("user-cancels", Shipped, 0.05, |call| {
-        (call.bucket, call.is_cancelled) = (Some(0), true);
-        call.both(|answer| answer.fault = Some(Fault::Hangs));
+        call.of_user(0, |answer| answer.fault = Some(Fault::Hangs))
     }),
     sticky("user-gets-404", Shipped, 0.1, |call| {
         call.of_user(0, |answer| answer.status = 404)
@@ -191,7 +188,7 @@ const fn sticky(name: &'static str, verdict: Verdict, part: f64, change: fn(&mut
 
 impl Case {
     /// Draws a call. The usual latency is log-normal around 20 ms, with a sigma of 0.5.
-    pub fn call(&self, random: &mut impl Rng) -> Call {
+    pub(crate) fn call(&self, random: &mut impl Rng) -> Call {
         let latency = Duration::from_secs_f64(MEDIAN_SECONDS * (0.5 * normal(random)).exp());
         let answer = Answer {
             status: 200,
@@ -202,7 +199,6 @@ impl Case {
         let mut call = Call {
             method: 0,
             bucket: None,
-            is_cancelled: false,
             answers: [answer; 2],
         };
         (self.base)(&mut call, random.random());
@@ -225,7 +221,7 @@ impl Call {
 }
 
 /// Draws from the standard normal distribution, by the transform of Box and Muller.
-pub fn normal(random: &mut impl Rng) -> f64 {
+pub(crate) fn normal(random: &mut impl Rng) -> f64 {
     let [a, b]: [f64; 2] = random.random();
     (-2.0 * (1.0 - a).ln()).sqrt() * (TAU * b).cos()
 }
