@@ -10,14 +10,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
-use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::eventually::wait_until;
 
-use crate::process::{read_all, trimtab};
-use crate::rollback::ship_script;
-
-/// The exit codes of a rollout that was rolled back, and of one that is held.
-const ROLLED_BACK: i32 = 17;
-const HELD: i32 = 18;
+use crate::process::{read_all, run, trimtab};
 
 /// The command lines that contain `directory`, of all processes. Empty on systems without `/proc`.
 fn processes_using(directory: &Path) -> Vec<String> {
@@ -86,7 +81,7 @@ struct Playground {
 impl Playground {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let mut demo = trimtab(&["demo", "--stay", "--calls-per-second=600", "--output=json"])
+        let mut demo = trimtab(&["demo", "--stay", "--output=json"])
             .env("TMPDIR", directory.path())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
@@ -104,31 +99,25 @@ impl Playground {
         }
     }
 
-    /// The weights of the releases in the route, in basis points.
-    fn weights(&self) -> Value {
-        let status = trimtab(&["status", "catalog", "--output", "json"])
-            .args(["--endpoints", &self.endpoints])
-            .output()
-            .unwrap();
-        let status: Value = serde_json::from_slice(&status.stdout).unwrap();
-        status["route"]["weights"].clone()
+    /// Runs a command that must succeed, and returns its JSON.
+    fn json(&self, arguments: &[&str]) -> Value {
+        let flags = [
+            "--output=json",
+            "--timeout=1m",
+            "--endpoints",
+            &self.endpoints,
+        ];
+        run(&[arguments, &flags].concat()).json()
     }
 
-    /// Runs the script of docs/guides/ship.md with one short step. Returns its exit code and its
-    /// output.
-    fn ship(&self, new: &str, bake: &str) -> (Option<i32>, String) {
-        let mut ship = ship_script(&self.endpoints, new, "4");
-        ship.args(["--steps=50%", "--step-time=1s", "--bake", bake])
-            .arg("--ignore=latency");
-        let mut told = String::new();
-        // On a slow machine, the rollout is held until it has enough calls. The script joins it
-        // when it is repeated.
-        let code = wait_at_most(Duration::from_secs(120), || {
-            let shipped = ship.output().unwrap();
-            told = String::from_utf8_lossy(&[shipped.stdout, shipped.stderr].concat()).into();
-            shipped.status.code().filter(|code| *code != HELD)
+    /// Waits until the status of a group has this count above 0.
+    fn until_counted(&self, group: &str, count: &str) {
+        wait_until(&format!("{count} of {group}"), || {
+            let status = self.json(&["status", "catalog"]);
+            let mut groups = status["groups"].as_array()?.iter();
+            let found = groups.find(|found| found["name"] == group)?;
+            found[count].as_u64().filter(|count| *count > 0)
         });
-        (code, told)
     }
 
     fn end(mut self) {
@@ -147,14 +136,11 @@ impl Drop for Playground {
 }
 
 #[test]
-fn deploy_script_ships_a_good_release_and_takes_a_failing_one_back() {
+fn playground_has_callers_and_a_release_that_fails() {
     let playground = Playground::start();
-    let (code, told) = playground.ship("v2", "3s");
-    assert_eq!(code, Some(0), "{told}");
-    assert_eq!(playground.weights()["v2"], 10_000, "{told}");
-
-    let (code, told) = playground.ship("v3", "1m");
-    assert_eq!(code, Some(ROLLED_BACK), "{told}");
-    assert_eq!(playground.weights()["v2"], 10_000, "{told}");
+    playground.until_counted("v1", "calls");
+    playground.json(&["shift", "catalog", "v2=50", "v3=50"]);
+    playground.until_counted("v2", "calls");
+    playground.until_counted("v3", "errors");
     playground.end();
 }

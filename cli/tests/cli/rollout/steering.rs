@@ -1,9 +1,11 @@
 //! What operators do during a rollout, and what is refused.
 
 use serde_json::json;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
-use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only};
+use super::{BY_TIME, HELD, ROLLED_BACK, Releases, assert_says, only, words};
+use crate::process::{TRIMTAB, start};
 
 #[test]
 fn operator_pauses_resumes_promotes_and_aborts() {
@@ -138,12 +140,34 @@ fn abort_without_a_ready_control_needs_force() {
 }
 
 #[test]
-fn canary_that_loses_all_instances_is_rolled_back() {
-    let mut releases = Releases::of(&["catalog"]);
-    releases.expect(0, "rollout start catalog v2 --step-time 1s");
-    assert_eq!(releases.instances.remove(1).terminate(), Some(0));
-    releases.expect(ROLLED_BACK, "rollout wait catalog");
-    assert_eq!(releases.rollout()["cause"], "canary_gone");
+fn canary_whose_only_program_crashes_is_rolled_back_with_its_exit_code() {
+    let releases = Releases::of(&["catalog"]);
+    let (address, endpoints) = (unused_address(), releases.registry.endpoints());
+    let run =
+        format!("run --service catalog --group v4 --address {address} -e {endpoints} -- sh -c");
+    // The server ends when its stdin closes.
+    let script = format!(
+        "read line | {TRIMTAB} demo server catalog v4 a --listen {address} --no-register; exit 3"
+    );
+    let program = start(&[words(&run), vec![&script]].concat());
+    releases.expect(0, "wait catalog v4 --timeout 1m");
+    let plan = "--step-time 1s --if-no-data continue --pause-at 1%";
+    releases.expect(HELD, &format!("rollout start catalog v4 {plan} --wait"));
+    program.send_line("crash");
+    let status = words("rollout status catalog");
+    let registry = &releases.registry;
+    registry.until(&status, |status| {
+        status["rollout"]["state"] == "rolled_back"
+    });
+    let ended = releases.expect(ROLLED_BACK, "rollout wait catalog");
+    assert_says(
+        &ended.stdout,
+        &["has lost all its instances", "last exit code was 3"],
+    );
+    let rollout = releases.rollout();
+    assert_eq!(rollout["cause"], "canary_gone");
+    let checks = rollout["targets"][0]["analysis"]["checks"].to_string();
+    assert_says(&checks, &["ended once without a drain"]);
 }
 
 #[test]
