@@ -32,7 +32,7 @@ machine can reach the proxy too. With the token, they would have your rights.
 Examples:
   trimtab console
   trimtab console --endpoints registry-1:7070,registry-2:7070,registry-3:7070 --tls certs/alice
-  trimtab console --no-open --listen 127.0.0.1:7099    then from a laptop: ssh -L 7099:localhost:7099";
+  trimtab console --no-open --listen 127.0.0.1:7099    from a laptop: ssh -L 7099:localhost:7099";
 
 /// The time that a browser has to read the file with the address.
 const OPEN_WITHIN: Duration = Duration::from_secs(60);

@@ -34,10 +34,10 @@ use crate::signals::asked_to_stop;
 
 pub(crate) const EXAMPLES: &str = "\
 Starts three replicas, some releases of a small service, and callers, all on loopback. One rollout
-ships a good release, and another takes a broken one back. Then the leader is killed. It first prints
-the address of the console, where you can watch this. It takes less than two minutes and ends with a
-table. The exit code is 0 only if every check passed. Ctrl-C ends it at any time. Afterwards no
-process and no file remains.
+ships a good release, and another takes a broken one back. Then the leader is killed. It first
+prints the address of the console, where you can watch this. It takes less than two minutes and ends
+with a table. The exit code is 0 only if every check passed. Ctrl-C ends it at any time. Afterwards
+no process and no file remains.
 
 Examples:
   trimtab demo

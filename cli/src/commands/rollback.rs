@@ -17,8 +17,8 @@ command takes back the group that the last canary, shift or switch raised from 0
 repeat. A release that got its first weight later gets no more calls without --force.
 
 The group is then rolled back: its rules are removed, it gets no fallback calls, and canary, shift,
-switch and route refuse it without --retry. --step and --to mark no group. --to also undoes a
-rollback that was a mistake, but the rules of the group do not return.
+switch and rules refuse it without --retry. So does `rollout start`. --step and --to mark no group.
+--to also undoes a rollback that was a mistake, but the rules of the group do not return.
 
 A rollback of the canary of a rollout aborts that rollout, for all of its services. Any other
 rollback takes the rollout over: it ends, and the weights are those of the rollback.

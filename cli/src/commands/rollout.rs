@@ -19,8 +19,9 @@ mod wait;
 pub(crate) const EXAMPLES: &str = "\
 The registry gives the new group, the canary, more calls step by step. It compares the canary with
 the old groups, the control, by what callers report. It rolls back a canary that fails more calls
-or restarts, and holds one that is slower or has too few calls. It steps back while the whole service
-is worse than before, also in the hour after it has shipped. It does not depend on this command.
+or restarts, and holds one that is slower or has too few calls. It steps back while the whole
+service is worse than before, also in the hour after it has shipped. It does not depend on this
+command.
 
 A rollout of several services moves as one. Name any of its services to show or steer it.
 Name the group too, so that a late command cannot steer the rollout of another release.

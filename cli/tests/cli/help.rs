@@ -35,25 +35,29 @@ fn subcommands(help: &str) -> Vec<&str> {
     names.filter(|name| !["", "help"].contains(name)).collect()
 }
 
-fn add_command(page: &mut String, words: &[&str]) {
-    let help = run(&[&words[1..], &["--help"]].concat());
-    assert_eq!(help.code, Some(0), "{words:?}");
-    let sections = help.stdout.trim_end().split("\n\n");
-    let own = Vec::from_iter(sections.filter(|section| !section.starts_with("Global options:")));
-    let (level, name) = ("#".repeat(words.len().max(2)), words.join(" "));
-    page.push_str(&format!(
-        "\n{level} {name}\n\n```text\n{}\n```\n",
-        own.join("\n\n")
-    ));
-    for subcommand in subcommands(&help.stdout) {
-        add_command(page, &[words, &[subcommand]].concat());
+/// The name and the help text of each command, beginning with `trimtab` itself.
+pub(crate) fn texts() -> Vec<(String, String)> {
+    let (mut texts, mut left) = (Vec::new(), vec!["trimtab".to_owned()]);
+    while let Some(name) = left.pop() {
+        let help = run(&Vec::from_iter(name.split(' ').skip(1).chain(["--help"])));
+        assert_eq!(help.code, Some(0), "{name}");
+        let below = subcommands(&help.stdout).into_iter().rev();
+        left.extend(below.map(|subcommand| format!("{name} {subcommand}")));
+        texts.push((name, help.stdout));
     }
+    texts
 }
 
 #[test]
 fn reference_has_the_help_of_every_command() {
     let mut page = COMMANDS.to_owned();
-    add_command(&mut page, &["trimtab"]);
+    for (name, help) in texts() {
+        let sections = help.trim_end().split("\n\n");
+        let own = sections.filter(|section| !section.starts_with("Global options:"));
+        let own = Vec::from_iter(own).join("\n\n");
+        let level = "#".repeat(name.split(' ').count().max(2));
+        page += &format!("\n{level} {name}\n\n```text\n{own}\n```\n");
+    }
     assert!(page.contains("### trimtab cluster readmit\n"));
     golden::check(&format!("{REFERENCE}/commands.md"), &page);
 }

@@ -1,0 +1,123 @@
+//! Checks that the commands and flags in the help texts exist.
+//!
+//! | where | rule |
+//! |---|---|
+//! | examples, and backticks | `trimtab` accepts the command and its flags |
+//! | one word in backticks | it is a command, or one of [`VALUES`] |
+//! | a list such as "canary, shift and switch" | if most of its words are commands, all are |
+//! | `--flag` outside the examples | some command has it |
+
+use std::collections::BTreeSet;
+
+use super::{commands, usage_error};
+use crate::help;
+
+/// The words in backticks that are no commands.
+const VALUES: [&str; 3] = ["continue", "even", "settling"];
+
+/// The last word of each command, and all flags.
+struct Names(BTreeSet<String>);
+
+#[test]
+fn commands_in_help_texts_exist() {
+    let texts = help::texts();
+    let names = Names::of(&texts);
+    let mut wrong = Vec::new();
+    for (command, text) in &texts {
+        let mistakes = names.mistakes(text).into_iter();
+        wrong.extend(mistakes.map(|mistake| format!("{command} --help: {mistake}")));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+
+    // Each rule finds its mistake.
+    for text in [
+        "Examples:\n  trimtab route catalog    the rules",
+        "Examples:\n  trimtab rules catalog \\\n      --route v42",
+        "See `trimtab\nroute`.",
+        "Use `cluster route` first.",
+        "Use `route` first.",
+        "Then canary, shift,\nswitch and route refuse it.",
+        "It is refused without --route.",
+    ] {
+        let mistakes = names.mistakes(text);
+        let is_found = matches!(&mistakes[..], [mistake] if mistake.contains("route"));
+        assert!(is_found, "{text}: {mistakes:?}");
+    }
+}
+
+impl Names {
+    fn of(texts: &[(String, String)]) -> Self {
+        let mut names = BTreeSet::new();
+        for (command, text) in texts {
+            names.extend(command.split(' ').next_back().map(str::to_owned));
+            // A flag is defined in this column, after its short form.
+            let lines = text.lines().filter(|line| line.starts_with("  "));
+            let definitions = lines.filter_map(|line| line.get(6..)?.split(' ').next());
+            names.extend(definitions.flat_map(flags).map(str::to_owned));
+        }
+        Self(names)
+    }
+
+    fn mistakes(&self, text: &str) -> Vec<String> {
+        let (prose, examples) = text.split_once("Examples:\n").unwrap_or((text, ""));
+        let prose = Vec::from_iter(prose.split_whitespace()).join(" ");
+        let mut words = Vec::from_iter(flags(&prose));
+
+        // Two spaces separate an example from its comment.
+        let examples = examples.replace("\\\n      ", "");
+        let parts = examples.lines().flat_map(|line| line.split("  "));
+        let mut lines = Vec::from_iter(parts.map(str::to_owned));
+        for code in prose.split('`').skip(1).step_by(2) {
+            if code.starts_with("trimtab ") {
+                lines.push(code.to_owned());
+            } else if is_word(code) {
+                words.extend(Some(code).filter(|word| !VALUES.contains(word)));
+            } else if code.split(' ').next().is_some_and(is_word) {
+                lines.push(format!("trimtab {code}"));
+            }
+        }
+        for list in lists(&prose) {
+            let known = list.iter().filter(|word| self.0.contains(**word)).count();
+            if 2 * known > list.len() {
+                words.extend(list);
+            }
+        }
+
+        let unknown = words.into_iter().filter(|word| !self.0.contains(*word));
+        let unknown = unknown.map(|word| format!("{word} is no command or flag"));
+        let arguments = lines.iter().flat_map(|line| commands(line));
+        let refused = arguments.filter_map(|arguments| usage_error(&arguments));
+        unknown.chain(refused).collect()
+    }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && text.chars().all(|letter| letter.is_ascii_lowercase())
+}
+
+/// Each `--flag` in a text.
+fn flags(text: &str) -> impl Iterator<Item = &str> {
+    let words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '-');
+    words.filter(|word| word.len() > 2 && word.starts_with("--"))
+}
+
+/// The words that commas, "and" or "or" join.
+fn lists(prose: &str) -> Vec<Vec<&str>> {
+    let (mut lists, mut is_joined) = (Vec::<Vec<&str>>::new(), false);
+    for token in prose.split(' ') {
+        let word = token.trim_end_matches([',', '.', ':']);
+        match (word, lists.last_mut()) {
+            ("and" | "or", _) => {
+                // After a comma, these words begin another clause.
+                is_joined = !is_joined;
+                continue;
+            }
+            // An article begins a phrase, which is no command.
+            ("a" | "an" | "the", _) => lists.push(Vec::new()),
+            (_, Some(list)) if is_joined => list.push(word),
+            _ => lists.push(vec![word]),
+        }
+        is_joined = token.ends_with(',');
+    }
+    lists
+}
