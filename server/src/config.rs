@@ -21,6 +21,7 @@ use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
 use crate::config::error::{ConfigError, invalid};
 use crate::lease::LeaseSettings;
+use crate::raft::config::DEFAULT_ELECTION_TIMEOUT;
 use crate::raft::membership::VOTERS_MAX;
 
 pub mod addresses;
@@ -37,14 +38,15 @@ pub const REPLICAS_MAX: usize = VOTERS_MAX;
 const DEFAULT_SNAPSHOT_EVERY: u64 = 10_000;
 /// Valid values of `--memory-limit`. A larger number is probably in bytes.
 const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
+/// Maximum value of `--election-timeout`. It is below the default TTL of a lease, because a leader
+/// that is cut off can confirm keepalives for this time after its successor was elected.
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Maximum delay of removals. A network failure is repaired well within it, and dead instances
 /// should not stay longer.
 const HOLD_MAX: Duration = Duration::from_secs(3_600);
 
 const NEEDS_TLS: &str = "other machines can reach this address. Make certificates with `trimtab cert cluster HOST...`, \
     then add --tls. If you trust all machines on the network, add --insecure instead";
-
-const DEFAULT_TICK: Duration = Duration::from_millis(50);
 
 /// The cluster to create or join when the data directory is empty.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -95,8 +97,8 @@ pub struct Config {
     pub webhook_key_file: Option<PathBuf>,
     /// Counts the log lines that the process has dropped, for the metrics.
     pub dropped_log_lines: Arc<AtomicU64>,
-    /// Tick of the Raft clock. An election starts after 10 to 20 ticks without a leader.
-    pub tick_interval: Duration,
+    /// How long the leader may be silent. An election starts after one to two times this duration.
+    pub election_timeout: Duration,
 }
 
 impl ServeArgs {
@@ -114,6 +116,7 @@ impl ServeArgs {
 
     fn check(self) -> Result<Config, ConfigError> {
         let leases = self.lease_settings()?;
+        let election_timeout = self.election_timeout()?;
         let tls = self.tls_settings()?.map(Arc::new);
         let id = self.id.unwrap_or(1);
         if id == 0 {
@@ -201,7 +204,7 @@ impl ServeArgs {
             webhook_url_file: self.webhook_url_file,
             webhook_key_file: self.webhook_key_file,
             dropped_log_lines: Arc::default(),
-            tick_interval: DEFAULT_TICK,
+            election_timeout,
         })
     }
 
@@ -317,6 +320,18 @@ impl ServeArgs {
         }))
     }
 
+    fn election_timeout(&self) -> Result<Duration, ConfigError> {
+        let Some(text) = &self.election_timeout else {
+            return Ok(DEFAULT_ELECTION_TIMEOUT);
+        };
+        let timeout = parse_duration("--election-timeout", text, ELECTION_TIMEOUT_MAX)?;
+        if timeout < DEFAULT_ELECTION_TIMEOUT {
+            let rule = format!("at least {DEFAULT_ELECTION_TIMEOUT:?}");
+            return Err(invalid("--election-timeout", text.clone(), rule));
+        }
+        Ok(timeout)
+    }
+
     fn lease_settings(&self) -> Result<LeaseSettings, ConfigError> {
         let default = LeaseSettings::default();
         let hold = self.mass_expiry_hold.as_deref();
@@ -356,30 +371,6 @@ fn parse_duration(
 }
 
 impl Config {
-    /// Settings of a single replica, as `trimtab serve` uses without arguments.
-    pub fn single(listen: SocketAddr, data_dir: PathBuf) -> Config {
-        Config {
-            id: 1,
-            listen,
-            listeners: Listeners::default(),
-            eureka: EurekaSettings::default(),
-            http_hosts: Vec::new(),
-            console: ConsoleSettings::default(),
-            members: BTreeMap::from([(1, listen.to_string())]),
-            join: Vec::new(),
-            data_dir,
-            snapshot_every: DEFAULT_SNAPSHOT_EVERY,
-            memory_limit: None,
-            leases: LeaseSettings::default(),
-            tls: None,
-            audit: None,
-            webhook_url_file: None,
-            webhook_key_file: None,
-            dropped_log_lines: Arc::default(),
-            tick_interval: DEFAULT_TICK,
-        }
-    }
-
     /// The cluster to create or join when the data directory is empty.
     pub fn initial_cluster(&self) -> InitialCluster {
         if self.join.is_empty() {

@@ -52,7 +52,7 @@ use crate::load::reports::Reports;
 use crate::net::bind;
 use crate::net::connection_limit::{ConnectionLimit, raise_file_limit};
 use crate::net::listener::Acceptor;
-use crate::raft::config::ReplicaConfig;
+use crate::raft::config::{ReplicaConfig, ticks_in};
 use crate::raft::membership::Member;
 use crate::raft::start::{self, StartError};
 use crate::raft::storage::disk_usage::DiskUsageMeter;
@@ -280,7 +280,7 @@ impl Node {
             published: Revision::default(),
         };
         let replica_config = ReplicaConfig {
-            tick_interval: config.tick_interval,
+            election_ticks: ticks_in(config.election_timeout),
             snapshot_every: config.snapshot_every,
             ..ReplicaConfig::new(storage.identity(), rand::random())
         };

@@ -122,6 +122,10 @@ pub struct ServeArgs {
     /// Take a snapshot and shorten the log after this many entries [default: 10000]
     #[arg(long, env = "TRIMTAB_SNAPSHOT_EVERY", value_name = "ENTRIES")]
     pub snapshot_every: Option<u64>,
+    /// How long the leader may be silent before the other replicas replace it, from 500ms to 10s.
+    /// Raise it on all replicas if their machines or disks often stall [default: 500ms]
+    #[arg(long, env = "TRIMTAB_ELECTION_TIMEOUT", value_name = "DURATION")]
+    pub election_timeout: Option<String>,
     /// The memory that this replica may use. Near it, the replica refuses new callers [default on
     /// Linux: the limit of its container, else the memory of the machine]
     #[arg(long, env = "TRIMTAB_MEMORY_LIMIT", value_name = "MIB")]
@@ -220,6 +224,7 @@ impl ServeArgs {
             join: self.join.or(file.join),
             data_dir: self.data_dir.or(file.data_dir),
             snapshot_every: self.snapshot_every.or(file.snapshot_every),
+            election_timeout: self.election_timeout.or(file.election_timeout),
             memory_limit: self.memory_limit.or(file.memory_limit),
             mass_expiry_hold: self.mass_expiry_hold.or(file.mass_expiry_hold),
             mass_expiry_share: self.mass_expiry_share.or(file.mass_expiry_share),

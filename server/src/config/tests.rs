@@ -194,3 +194,15 @@ fn invalid_mass_expiry_setting_is_refused_with_its_value() {
         assert!(refused.contains(words), "{refused}");
     }
 }
+
+#[test]
+fn election_timeout_is_between_its_default_and_ten_seconds() {
+    let with = |timeout: &str| ServeArgs {
+        election_timeout: Some(timeout.to_owned()),
+        ..args()
+    };
+    let config = with("2s").resolve().expect("valid");
+    assert_eq!(config.election_timeout, Duration::from_secs(2));
+    assert!(refusal(with("499ms")).contains("at least 500ms"));
+    assert!(refusal(with("11s")).contains("at most 10s"));
+}

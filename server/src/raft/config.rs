@@ -6,6 +6,11 @@ use raft::{Config, ReadOnlyOption};
 
 use crate::raft::storage::records::Identity;
 
+/// The default of `--election-timeout`, which is also its minimum.
+pub const DEFAULT_ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Maximum size of the entries in one message, in bytes. The limit of the transport leaves room for
 /// one more entry of the largest size.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -48,13 +53,18 @@ impl ReplicaConfig {
             id: identity.replica_id,
             disk_id: identity.disk_id,
             incarnation,
-            tick_interval: Duration::from_millis(50),
+            tick_interval: TICK_INTERVAL,
             heartbeat_ticks: 2,
-            election_ticks: 10,
+            election_ticks: ticks_in(DEFAULT_ELECTION_TIMEOUT),
             snapshot_every: 10_000,
             trailing_entries: 2_000,
         }
     }
+}
+
+/// The number of whole ticks of 50 ms in a duration.
+pub const fn ticks_in(duration: Duration) -> usize {
+    (duration.as_millis() / TICK_INTERVAL.as_millis()) as usize
 }
 
 /// The configuration of the `raft` crate for a replica that has applied entries up to `applied`.

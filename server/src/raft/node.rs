@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Message, MessageType, Snapshot};
-use raft::{RawNode, Ready, SnapshotStatus, StateRole};
+use raft::{INVALID_ID, RawNode, Ready, SnapshotStatus, StateRole};
 use trimtab_registry::revision::Position;
 use trimtab_registry::state::Registry;
 
 use self::own_progress::OwnProgress;
-use super::config::{ReplicaConfig, raft_config};
+use super::config::{DEFAULT_ELECTION_TIMEOUT, ReplicaConfig, raft_config, ticks_in};
 use super::entry::{EntryError, ProposalId, State, command_of, decode_state, malformed};
 use super::error::FatalError;
 use super::log::{Log, size_of};
@@ -161,10 +161,23 @@ impl Replica {
     pub fn tick(&mut self) {
         self.peer_activity.tick();
         self.node.tick();
+        self.hurry_without_leader();
         self.tick_fast_election();
         self.divergence.tick();
         self.tick_own_progress();
         self.tick_follower_progress();
+    }
+
+    /// A long election timeout gives a silent leader more time. A replica that knows no leader,
+    /// such as after its start, has no reason to wait that long. So it gets additional ticks, and
+    /// starts an election about as soon as it does with the default timeout.
+    fn hurry_without_leader(&mut self) {
+        let speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
+        for _ in 1..speed {
+            if self.node.raft.leader_id == INVALID_ID {
+                self.node.tick();
+            }
+        }
     }
 
     pub fn campaign(&mut self) {

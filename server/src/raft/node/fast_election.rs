@@ -8,8 +8,6 @@
 //! receives heartbeats gives none before its timeout. A wrong or late report costs a few messages,
 //! and the leader's next heartbeat ends it.
 
-use raft::INVALID_ID;
-
 use super::*;
 
 /// How often each voter tries before it leaves the election to the usual timeout. On a busy machine

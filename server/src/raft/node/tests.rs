@@ -33,6 +33,28 @@ fn proposals_of_elected_leader_are_applied_on_all_replicas() {
 }
 
 #[test]
+fn long_election_timeout_keeps_a_silent_leader_and_does_not_delay_the_first_election() {
+    const ELECTION_TICKS: usize = 1_000;
+    let mut cluster = Cluster::new(3, 1_000, 100);
+    for id in 1..=3 {
+        let config = cluster.configs.get_mut(&id).expect("a replica");
+        config.election_ticks = ELECTION_TICKS;
+        cluster.restart(id);
+    }
+
+    cluster.tick(ELECTION_TICKS / 2);
+    let leader = cluster.at(1).leader_id();
+    assert_ne!(leader, INVALID_ID);
+
+    let follower = leader % 3 + 1;
+    cluster.isolate(leader);
+    cluster.tick(ELECTION_TICKS - 10);
+    assert_eq!(cluster.at(follower).leader_id(), leader);
+    cluster.tick(2 * ELECTION_TICKS);
+    assert!(![leader, INVALID_ID].contains(&cluster.at(follower).leader_id()));
+}
+
+#[test]
 fn single_replica_leads_and_commits_at_once() {
     let mut cluster = Cluster::new(1, 1_000, 100);
     cluster.elect(1);
