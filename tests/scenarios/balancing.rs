@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use trimtab_admin::change::{Adjustment, ChangeOptions, Teardown};
@@ -11,7 +11,7 @@ use trimtab_client::{Balancer, Client, PickInfo, PickedEndpoint};
 use trimtab_proto::demo::v1::GetItemRequest;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_tests::cluster::Cluster;
-use trimtab_tests::eventually::eventually;
+use trimtab_tests::eventually::{eventually, until};
 use trimtab_tests::instance::Instance;
 use trimtab_tests::traffic::Traffic;
 
@@ -50,11 +50,12 @@ async fn call(client: &mut CatalogClient<Balancer>, counts: &mut Counts) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_caller_keeps_the_weights_within_a_call_or_two() {
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::start(1).await;
     let _instances = instances(&cluster, &[("v1", 5), ("v2", 1), ("v3", 2)]).await;
     let stop = Arc::new(AtomicBool::new(false));
+    let made = [(); 3].map(|()| Arc::new(AtomicU64::new(0)));
     let mut callers = Vec::new();
-    for _ in 0..3 {
+    for made in made.clone() {
         let client = Client::new(&cluster.endpoints()).expect("valid");
         let balancer = client.service("catalog").await.expect("known");
         let stop = Arc::clone(&stop);
@@ -63,6 +64,7 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
             let mut counts = Counts::new();
             while !stop.load(Ordering::Relaxed) {
                 call(&mut client, &mut counts).await;
+                made.fetch_add(1, Ordering::Relaxed);
             }
             counts
         }));
@@ -78,19 +80,12 @@ async fn every_caller_keeps_the_weights_within_a_call_or_two() {
     for weights in plans {
         let revision = cluster.shift("catalog", weights).await;
         routes.insert(revision, weights);
-        // Wait for more calls with these weights, also on a slow machine.
-        let status = async || {
-            cluster
-                .operator()
-                .describe("catalog")
-                .await
-                .expect("described")
-        };
-        let total = |groups: &[trimtab_proto::v1::GroupStatus]| {
-            groups.iter().map(|group| group.calls).sum::<u64>()
-        };
-        let before = total(&status().await.groups);
-        eventually("more calls", status, |now| total(&now.groups) != before).await;
+        let count = || made.each_ref().map(|made| made.load(Ordering::Relaxed));
+        let before = count();
+        until("100 more calls of each caller", || {
+            (count().iter().zip(before)).all(|(now, before)| *now > before + 100)
+        })
+        .await;
     }
     stop.store(true, Ordering::Relaxed);
     for caller in callers {

@@ -10,10 +10,13 @@ use trimtab_proto::v1::AcksRequest;
 use trimtab_proto::v1::routing_client::RoutingClient;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::harness::Harness;
 
-/// Longer than an election. Without heartbeats, the leader steps down after 0.5 s, and the other
-/// replicas elect another leader within 1 s.
-const BUSY_FOR: Duration = Duration::from_secs(3);
+/// Longer than a busy machine delays a thread, and short enough to wait for it twice.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Without heartbeats, another leader is elected within twice the election timeout.
+const BUSY_FOR: Duration = Duration::from_secs(8);
 
 async fn leader_and_term(cluster: &Cluster) -> (u64, u64) {
     let leader = cluster.leader().await;
@@ -24,7 +27,8 @@ async fn leader_and_term(cluster: &Cluster) -> (u64, u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_stays_while_the_requests_of_clients_take_all_threads() {
-    let cluster = Cluster::start_secure(3).await;
+    let harness = Harness::replicas(3).election_timeout(ELECTION_TIMEOUT);
+    let cluster = harness.tls().start().await;
     let before = leader_and_term(&cluster).await;
     let threads = Handle::current().metrics().num_workers();
     let (began, ends) = (

@@ -15,6 +15,7 @@ use trimtab_proto::v1::{
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
+use trimtab_tests::harness::Harness;
 use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::credentials::GRACE_MAX;
 
@@ -87,7 +88,10 @@ async fn new_certificates_are_used_unnoticed_and_missing_ones_raise_alarms() {
     for role in [&RENEWED[..], &[CART]].concat() {
         certificates.issue(role, issued, LIFETIME, &certificates.of(role));
     }
-    let cluster = Cluster::start_with_certificates(3, certificates).await;
+    let cluster = Harness::replicas(3)
+        .certificates(certificates)
+        .start()
+        .await;
     let certificates = cluster.certificates();
     let mut registrations = Vec::new();
     for service in ["catalog", "cart"] {

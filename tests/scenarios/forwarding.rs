@@ -7,11 +7,12 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_proto::v1::{
     InstanceStatus, LeaseRef, ResolveRequest, SetStatusRequest, View, resolve_response,
 };
-use trimtab_server::config::Config;
 use trimtab_server::node::Node;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::harness::config_at;
 
 /// The view that replica `id` returns for a linearizable read.
 async fn resolve(cluster: &Cluster, id: u64, service: &str) -> View {
@@ -151,7 +152,10 @@ async fn all_replicas_restart_from_their_disks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_was_away_for_long_catches_up_from_a_snapshot() {
-    let mut cluster = Cluster::start_with(3, 20).await;
+    let mut cluster = Harness::replicas(3)
+        .flags(&["--snapshot-every=20"])
+        .start()
+        .await;
     let away = *cluster.running().iter().max().expect("three replicas");
     cluster.stop(away).await;
     let here = cluster.running()[0];
@@ -212,7 +216,7 @@ async fn a_replica_may_move_to_another_address_and_its_log_says_who_its_members_
             .await
             .expect("a free port");
         let address = listener.local_addr().expect("bound");
-        let mut config = Config::single(address, directory.path().to_owned());
+        let mut config = config_at(address, directory.path());
         for id in members {
             config.members.insert(*id, format!("127.0.0.1:{id}"));
         }

@@ -347,3 +347,24 @@ async fn keepalive_that_reaches_no_leader_gets_no_success() {
     let status = until(&cluster, "a", Some(InstanceStatus::Ready)).await;
     assert_eq!(status.instances.len(), 1);
 }
+
+/// Another leader, which this one does not know of, may have granted the lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn leader_without_quorum_reports_no_lease_as_lost() {
+    let mut cluster = Cluster::start(3).await;
+    let leader = cluster.leader().await;
+    let unknown = [lease_of("a", 7)];
+    let mut stream = Renewals::open(&cluster, leader).await;
+    assert_eq!(stream.renew(&unknown).await.lost, unknown);
+
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    let request = KeepaliveRequest {
+        leases: unknown.into(),
+        ..KeepaliveRequest::default()
+    };
+    stream.requests.send(request).await.expect("open");
+    let answer = stream.responses.next().await.expect("an answer");
+    assert_eq!(answer.expect_err("refused").code(), Code::Unavailable);
+}

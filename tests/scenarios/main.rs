@@ -36,8 +36,6 @@ mod liveness;
 mod mass_expiry;
 mod members;
 mod policy;
-#[cfg(feature = "full")]
-mod read_load;
 mod recovery;
 mod register_batch;
 mod roles;

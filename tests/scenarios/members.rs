@@ -22,6 +22,7 @@ use trimtab_proto::v1::{Instance, RegisterRequest};
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::eventually;
+use trimtab_tests::harness::Harness;
 
 /// The time limit for one attempt, longer than an election. After it, the writer tries the next
 /// replica.
@@ -188,7 +189,10 @@ async fn a_replica_gets_a_vote_right_after_it_was_taken_in() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_registry_grows_is_mended_and_shrinks_while_it_is_used() {
-    let mut cluster = Cluster::start_with(1, 40).await;
+    let mut cluster = Harness::replicas(1)
+        .flags(&["--snapshot-every=40"])
+        .start()
+        .await;
     for id in 2..=4 {
         cluster.reserve(id);
     }
@@ -332,7 +336,10 @@ async fn replica_that_lost_its_disk_votes_again_after_remove_add_and_promote() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_of_all_replicas_loses_no_write() {
-    let mut cluster = Cluster::start_with(3, 40).await;
+    let mut cluster = Harness::replicas(3)
+        .flags(&["--snapshot-every=40"])
+        .start()
+        .await;
     let operator = cluster.operator();
     let writer = Writer::start(cluster.endpoints());
     let follower = Follower::start(&operator, "follower");

@@ -26,12 +26,12 @@ use trimtab_server::backup::data_dir::StoppedReplica;
 use trimtab_server::backup::file::SnapshotFile;
 use trimtab_server::backup::format;
 use trimtab_server::backup::restore::{REVISION_JUMP, RestoreOptions, SETTLE, restore};
-use trimtab_server::config::Config;
 use trimtab_server::node::Node;
 use trimtab_server::raft::entry::encode_state;
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::harness::config_at;
 
 use self::actors::{instance, start_caller};
 
@@ -123,7 +123,7 @@ async fn begin_anew(
     let from = snapshot.state.registry.applied().index;
     let founded = restore(snapshot, &directory, &plan).expect("restored");
     assert_eq!(founded.revision.0, from + REVISION_JUMP);
-    let node = Node::start(Config::single(address, directory)).await;
+    let node = Node::start(config_at(address, &directory)).await;
     let node = node.expect("starts");
     node.ready().await.expect("serves");
     let replica = Replicas::parse(&address.to_string()).expect("valid");
@@ -244,7 +244,7 @@ async fn the_survivor_of_a_lost_quorum_becomes_a_new_cluster_that_all_follow() {
 
     // An old replica starts again. Neither cluster accepts the Raft messages of the other one.
     let listener = TcpListener::bind(cluster.address(1)).await.expect("free");
-    let mut config = Config::single(cluster.address(1), old);
+    let mut config = config_at(cluster.address(1), &old);
     config.members = (1..=3)
         .map(|id| (id, cluster.address(id).to_string()))
         .collect();
@@ -453,7 +453,7 @@ async fn callers_stay_with_the_registry_they_follow_while_an_endpoint_answers_wi
     }
     cluster.all_ready().await;
     node.shutdown().await;
-    let node = Node::start(Config::single(cluster.address(2), new)).await;
+    let node = Node::start(config_at(cluster.address(2), &new)).await;
     let node = node.expect("starts again");
     node.ready().await.expect("serves");
     let before = caller.answered_by("v1");

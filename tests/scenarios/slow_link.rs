@@ -10,11 +10,15 @@ use trimtab_proto::v1::{Instance, RegisterBatchRequest, RegisterRequest};
 use trimtab_server::node::Node;
 use trimtab_tests::cluster::{Cluster, address_of};
 use trimtab_tests::eventually::{PATIENCE, eventually};
+use trimtab_tests::harness::Harness;
 use trimtab_tests::proxy::{Proxy, Slowness};
 
 /// Starts a registry whose service `catalog` has this many megabytes.
 async fn registry(megabytes: u32) -> Cluster {
-    let cluster = Cluster::start_with(1, 1).await;
+    let cluster = Harness::replicas(1)
+        .flags(&["--snapshot-every=1"])
+        .start()
+        .await;
     for batch in 0..megabytes {
         let instances = (0..250).map(|number| {
             let id = format!("{batch}-{number}");

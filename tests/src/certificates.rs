@@ -1,44 +1,50 @@
 //! Certificates of a CA that exists for one test.
 
-use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use tempfile::TempDir;
-use trimtab_server::auth::tls_settings::TlsSettings;
 use trimtab_tls::credentials::{CA_FILE, GRACE_MAX};
 use trimtab_tls::issue::Authority;
-use trimtab_tls::{Credentials, Role, RoleMapping};
-
-/// The hosts in every certificate. Stock gRPC clients verify the host of a server.
-const HOSTS: [&str; 2] = ["127.0.0.1", "localhost"];
+use trimtab_tls::{Credentials, Role};
 
 /// A CA, and a directory with a certificate for each role.
 #[derive(Debug)]
 pub struct Certificates {
     authority: Authority,
     directory: TempDir,
+    /// The hosts in every certificate. gRPC clients and browsers verify the host of a server.
+    pub(crate) hosts: Vec<String>,
 }
 
 impl Default for Certificates {
     fn default() -> Self {
+        let authority = Authority::new().expect("a CA");
+        let directory = TempDir::new().expect("a temporary directory");
+        let written = authority.write(&directory.path().join("ca"));
+        written.expect("written");
         Self {
-            authority: Authority::new().expect("a CA"),
-            directory: TempDir::new().expect("a temporary directory"),
+            authority,
+            directory,
+            hosts: vec!["127.0.0.1".to_owned(), "localhost".to_owned()],
         }
     }
 }
 
 impl Certificates {
+    /// The directory with the CA in `ca`, and with certificates such as `service-catalog`.
+    pub fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
     /// Returns the directory with the certificate of a role, such as `service/catalog`. Issues the
     /// certificate if it does not exist.
     ///
     /// # Panics
     /// When `role` is not a role, or the disk is full.
     pub fn of(&self, role: &str) -> PathBuf {
-        let directory = self.directory.path().join(role);
+        let directory = self.directory().join(role.replace('/', "-"));
         if !directory.exists() {
             let day = Duration::from_secs(86_400);
             self.issue(role, SystemTime::now(), day, &directory);
@@ -53,8 +59,7 @@ impl Certificates {
     /// When `role` is not a role, or the disk is full.
     pub fn issue(&self, role: &str, from: SystemTime, lifetime: Duration, directory: &Path) {
         let role = Role::parse(role).expect("a role");
-        let hosts = HOSTS.map(str::to_owned);
-        let issued = self.authority.issue(&role, &hosts, from, lifetime);
+        let issued = self.authority.issue(&role, &self.hosts, from, lifetime);
         issued.expect("issued").write(directory).expect("written");
     }
 
@@ -77,23 +82,5 @@ impl Certificates {
     /// As [`Certificates::of`].
     pub fn credentials(&self, role: &str) -> Credentials {
         Credentials::load(&self.of(role), GRACE_MAX).expect("valid files")
-    }
-
-    /// Returns the TLS settings of a replica. The source `deploying` may ship releases.
-    ///
-    /// # Panics
-    /// As [`Certificates::of`].
-    pub fn replica(&self, id: u64) -> Arc<TlsSettings> {
-        let credentials = self.credentials(&format!("replica/{id}"));
-        let roles = RoleMapping::new(credentials.current().identity(), &[]);
-        Arc::new(TlsSettings {
-            revoked: HashSet::new(),
-            deploying_sources: vec!["deploying".parse().expect("a name")],
-            credentials,
-            roles: roles.expect("no mappings"),
-            max_grace: GRACE_MAX,
-            allow_plain_text: false,
-            allow_anonymous: false,
-        })
     }
 }

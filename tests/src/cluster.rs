@@ -1,12 +1,12 @@
-//! Replicas of a registry in the test process.
+//! Replicas of a registry in the test process. [`Harness`] creates them.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use futures_util::future::join_all;
-use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use trimtab_admin::AdminClient;
 use trimtab_client::registry::Replicas;
@@ -25,10 +25,14 @@ use trimtab_tls::{Expected, RoleMapping};
 use crate::address::unused_address;
 use crate::certificates::Certificates;
 use crate::eventually::eventually;
-use crate::time_limit;
+use crate::harness::{self, Harness};
 
 /// The role of [`Cluster::operator`].
 const OPERATOR: &str = "operator/ann";
+
+/// The deadline of the operator's requests. On a busy machine, the default can end before the
+/// response. A request that a test expects to fail takes this long.
+const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A loopback address that is derived from the id of an instance. Nothing listens there.
 pub fn address_of(instance: &str) -> String {
@@ -40,29 +44,17 @@ pub fn address_of(instance: &str) -> String {
 /// A registry whose replicas can be stopped and started again.
 #[derive(Debug)]
 pub struct Cluster {
-    addresses: BTreeMap<u64, SocketAddr>,
     running: BTreeMap<u64, Node>,
-    snapshot_every: u64,
-    directory: TempDir,
-    /// `None`: without TLS.
-    certificates: Option<Certificates>,
+    harness: Harness,
 }
 
 impl Cluster {
-    /// Starts `size` replicas and waits until all of them serve.
+    /// Starts `size` replicas with the defaults of [`Harness`], and waits until all of them serve.
     ///
     /// # Panics
     /// When a replica cannot start.
     pub async fn start(size: u64) -> Cluster {
-        Cluster::start_with(size, 10_000).await
-    }
-
-    /// As [`Cluster::start`], with another number of entries between snapshots.
-    ///
-    /// # Panics
-    /// When a replica cannot start.
-    pub async fn start_with(size: u64, snapshot_every: u64) -> Cluster {
-        Cluster::start_all(size, snapshot_every, None).await
+        Harness::replicas(size).start().await
     }
 
     /// As [`Cluster::start`], with TLS. [`Cluster::operator`] uses the certificate of an operator.
@@ -70,84 +62,49 @@ impl Cluster {
     /// # Panics
     /// When a replica cannot start.
     pub async fn start_secure(size: u64) -> Cluster {
-        Cluster::start_with_certificates(size, Certificates::default()).await
+        Harness::replicas(size).tls().start().await
     }
 
-    /// As [`Cluster::start_secure`], with existing certificates.
-    ///
-    /// # Panics
-    /// When a replica cannot start.
-    pub async fn start_with_certificates(size: u64, certificates: Certificates) -> Cluster {
-        Cluster::start_all(size, 10_000, Some(certificates)).await
-    }
-
-    async fn start_all(
-        size: u64,
-        snapshot_every: u64,
-        certificates: Option<Certificates>,
-    ) -> Cluster {
-        time_limit::start();
-        let mut listeners = BTreeMap::new();
-        for id in 1..=size {
-            let listener = TcpListener::bind(unused_address()).await;
-            let listener = listener.expect("a free address");
-            listeners.insert(id, listener);
-        }
-        let addresses = listeners
-            .iter()
-            .map(|(id, listener)| (*id, listener.local_addr().expect("bound")))
-            .collect();
-        let mut cluster = Cluster {
-            addresses,
-            running: BTreeMap::new(),
-            snapshot_every,
-            directory: TempDir::new().expect("a temporary directory"),
-            certificates,
-        };
+    pub(crate) async fn new(harness: Harness) -> Cluster {
+        let running = BTreeMap::new();
+        let mut cluster = Cluster { running, harness };
+        let ids = cluster.harness.addresses.keys();
         // Start them at the same time: each replica waits for the others.
-        let starting = listeners.into_iter().map(|(id, listener)| {
+        let starting = ids.map(|&id| {
             let mut config = cluster.config(id);
-            if size == 1 {
+            if config.members.len() == 1 {
                 // With port 0, the replica does not wait for members of an earlier cluster.
-                config.members = BTreeMap::from([(id, "127.0.0.1:0".to_owned())]);
+                config.members.insert(id, "127.0.0.1:0".to_owned());
             }
-            async move { (id, Node::start_on(listener, config).await) }
+            async move { (id, Node::start(config).await.expect("the replica starts")) }
         });
-        for (id, node) in join_all(starting).await {
-            cluster
-                .running
-                .insert(id, node.expect("the replica starts"));
-        }
+        cluster.running = join_all(starting).await.into_iter().collect();
         cluster.all_ready().await;
         cluster
     }
 
     fn config(&self, id: u64) -> Config {
-        let mut config = Config::single(self.addresses[&id], self.data_dir(id));
-        config.id = id;
-        config.members = self
-            .addresses
-            .iter()
-            .map(|(id, address)| (*id, address.to_string()))
-            .collect();
-        config.snapshot_every = self.snapshot_every;
-        config.tls = self
-            .certificates
-            .as_ref()
-            .map(|certificates| certificates.replica(id));
-        config.audit = config.tls.is_some().then(|| self.audit_file(id));
-        config.listeners.xds = Some(unused_address());
-        config
+        let mut arguments = self.harness.arguments(id);
+        arguments.push(format!("--listen={}", self.address(id)));
+        arguments.push(format!("--xds={}", unused_address()));
+        if self.harness.certificates.is_some() {
+            arguments.push(format!("--audit={}", self.audit_file(id).display()));
+        }
+        let addresses = self.harness.addresses.iter();
+        Config {
+            members: addresses.map(|(id, at)| (*id, at.to_string())).collect(),
+            ..harness::config(arguments)
+        }
     }
 
     /// The data directory of a replica.
     pub fn data_dir(&self, id: u64) -> PathBuf {
-        self.directory.path().join(id.to_string())
+        self.harness.data_dir(id)
     }
 
     /// The audit file of a replica with TLS.
     pub fn audit_file(&self, id: u64) -> PathBuf {
-        self.directory.path().join(format!("audit-{id}.json"))
+        self.harness.directory.join(format!("audit-{id}.json"))
     }
 
     /// Stops a replica gracefully, as on SIGTERM.
@@ -174,7 +131,7 @@ impl Cluster {
     /// When the machine has no free address.
     pub fn reserve(&mut self, id: u64) -> SocketAddr {
         let address = unused_address();
-        self.addresses.insert(id, address);
+        self.harness.addresses.insert(id, address);
         address
     }
 
@@ -213,7 +170,9 @@ impl Cluster {
         let mut config = self.config(id);
         config.members.retain(|member, _| *member == id);
         let others = self.running.keys();
-        config.join = others.map(|id| self.addresses[id].to_string()).collect();
+        config.join = others
+            .map(|id| self.harness.addresses[id].to_string())
+            .collect();
         config
     }
 
@@ -239,7 +198,11 @@ impl Cluster {
     /// When the replica cannot start.
     pub async fn start_again(&mut self, id: u64) {
         // A process that another test is starting has a copy of the old listener until its `exec`.
-        let is_closed = async || TcpStream::connect(self.addresses[&id]).await.is_err();
+        let is_closed = async || {
+            TcpStream::connect(self.harness.addresses[&id])
+                .await
+                .is_err()
+        };
         eventually("the old listener to close", is_closed, |is_closed| {
             *is_closed
         })
@@ -265,13 +228,12 @@ impl Cluster {
 
     /// The addresses of all replicas, running or not, in the format of `--endpoints`.
     pub fn endpoints(&self) -> String {
-        let addresses: Vec<String> = self.addresses.values().map(ToString::to_string).collect();
-        addresses.join(",")
+        self.harness.endpoints_of(self.harness.addresses.keys())
     }
 
     /// The address of a replica.
     pub fn address(&self, id: u64) -> SocketAddr {
-        self.addresses[&id]
+        self.harness.addresses[&id]
     }
 
     /// An admin client that uses any available replica.
@@ -279,12 +241,12 @@ impl Cluster {
     /// # Panics
     /// Never: the addresses are valid.
     pub fn operator(&self) -> AdminClient {
-        AdminClient::new(self.replicas(&self.endpoints()))
+        AdminClient::new(self.replicas(&self.endpoints())).with_deadline(DEADLINE)
     }
 
     fn replicas(&self, endpoints: &str) -> Replicas {
         let replicas = Replicas::parse(endpoints).expect("valid addresses");
-        match &self.certificates {
+        match &self.harness.certificates {
             Some(certificates) => replicas.with_tls(&certificates.credentials(OPERATOR)),
             None => replicas,
         }
@@ -295,7 +257,10 @@ impl Cluster {
     /// # Panics
     /// When the cluster has no TLS.
     pub fn certificates(&self) -> &Certificates {
-        self.certificates.as_ref().expect("a cluster with TLS")
+        self.harness
+            .certificates
+            .as_ref()
+            .expect("a cluster with TLS")
     }
 
     /// An admin client that uses only this replica.
@@ -303,7 +268,7 @@ impl Cluster {
     /// # Panics
     /// Never: the address is valid.
     pub fn operator_of(&self, id: u64) -> AdminClient {
-        AdminClient::new(self.replicas(&self.address(id).to_string()))
+        AdminClient::new(self.replicas(&self.address(id).to_string())).with_deadline(DEADLINE)
     }
 
     /// The address for xDS clients of a running replica. It changes with each start.
@@ -316,7 +281,7 @@ impl Cluster {
     }
 
     fn channel(&self, id: u64) -> Channel {
-        match &self.certificates {
+        match &self.harness.certificates {
             Some(_) => self.channel_as(id, OPERATOR),
             None => self.endpoint(id).connect_lazy(),
         }

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::time_limit;
-
 /// The time limit for a condition, long enough for a busy machine. Only a test that fails waits
 /// this long.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -22,7 +20,6 @@ pub async fn eventually<T: Debug>(
     mut ask: impl AsyncFnMut() -> T,
     is_done: impl Fn(&T) -> bool,
 ) -> T {
-    time_limit::start();
     let deadline = Instant::now() + PATIENCE;
     loop {
         let answer = ask().await;

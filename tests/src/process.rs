@@ -4,13 +4,14 @@ use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
 pub use rustix::process::Signal;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
+use serde_json::Value;
 
 use crate::eventually::{PATIENCE, wait_until};
 
@@ -18,6 +19,19 @@ use crate::eventually::{PATIENCE, wait_until};
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     clear_settings(&mut command);
+    command
+}
+
+/// A command whose output a test reads. The output does not depend on the user or the terminal of
+/// the test run.
+pub fn user_command(program: impl AsRef<OsStr>, arguments: &[&str]) -> Command {
+    let mut command = command(program);
+    command
+        .args(arguments)
+        .env_remove("COLUMNS")
+        .env("USER", "tester")
+        .env("TRIMTAB_LOG", "warn")
+        .stdin(Stdio::null());
     command
 }
 
@@ -38,6 +52,40 @@ pub fn log_file(name: &str, directory: &Path) -> File {
     let path = directory.join(format!("{name}.log"));
     let log = OpenOptions::new().create(true).append(true).open(path);
     log.expect("a log file")
+}
+
+/// The result of a command that has ended.
+#[derive(Debug)]
+pub struct Done {
+    /// The exit code. `None`: a signal ended the command.
+    pub code: Option<i32>,
+    /// What the command printed as its result.
+    pub stdout: String,
+    /// What the command printed as progress, warnings and errors.
+    pub stderr: String,
+}
+
+impl Done {
+    /// Takes the output of a command.
+    ///
+    /// # Panics
+    /// When the output is not UTF-8.
+    pub fn of(output: Output) -> Self {
+        Self {
+            code: output.status.code(),
+            stdout: String::from_utf8(output.stdout).expect("UTF-8"),
+            stderr: String::from_utf8(output.stderr).expect("UTF-8"),
+        }
+    }
+
+    /// The JSON that the command printed.
+    ///
+    /// # Panics
+    /// When the exit code is not 0, or the output is not JSON.
+    pub fn json(&self) -> Value {
+        assert_eq!(self.code, Some(0), "{}{}", self.stdout, self.stderr);
+        serde_json::from_str(&self.stdout).unwrap_or_else(|_| panic!("{}", self.stdout))
+    }
 }
 
 /// A running program. Dropping this value kills the program. Its stdin closes when the test process

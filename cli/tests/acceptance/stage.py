@@ -2,6 +2,7 @@
 
 import json
 import os
+import signal
 import socket
 import subprocess
 import threading
@@ -63,9 +64,8 @@ class Processes:
         inherited = {key: value for key, value in os.environ.items() if not key.startswith("TRIMTAB_")}
         with self.lock, open(self.directory / f"{name}.log", "a") as log:
             require(not self.is_over, "interrupted")
-            process = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=stdout or log, stderr=log, text=True, env=inherited | variables
-            )
+            files = {"stdin": subprocess.PIPE, "stdout": stdout or log, "stderr": log}
+            process = subprocess.Popen(command, **files, text=True, env=inherited | variables, process_group=0)
             self.started = [other for other in self.started if other.poll() is None] + [process]
         return process
 
@@ -73,47 +73,50 @@ class Processes:
         with self.lock:
             self.is_over = True
             for process in reversed(self.started):
-                process.kill()
-                process.wait()
+                if process.poll() is None:
+                    # The whole group, because the replicas are children of the harness.
+                    os.killpg(process.pid, signal.SIGKILL)
+                    process.wait()
 
 
 class Registry:
-    """Three replicas."""
+    """Three replicas of the Rust harness. Its program test-registry must be beside `trimtab`."""
 
     def __init__(self, trimtab, processes, tls=False, flags=()):
-        self.trimtab, self.processes, self.replicas = trimtab, processes, {}
-        addresses = free_addresses(9)
-        self.addresses, self.xds, self.eureka = addresses[:3], addresses[3:6], addresses[6:]
-        self.flags, self.certificates = flags, tls and processes.directory / "certs"
-        if tls:
-            processes.start("commands", [trimtab, "cert", "cluster", *["127.0.0.1"] * 3, "--out", self.certificates]).wait()
-        self.endpoints = ",".join(self.addresses)
-        self.start(1, 2, 3)
-        until("a leader", 60, self.leader)
+        self.trimtab, self.processes = trimtab, processes
+        settings = ["--replicas=3", "--ports=xds,eureka", *["--tls"] * tls, "--", *flags]
+        command = [Path(trimtab).with_name("test-registry"), trimtab, processes.directory, *settings]
+        self.harness = processes.start("harness", command, subprocess.PIPE, TMPDIR=str(processes.directory))
+        described = self.answer()
+        self.certificates = described["certificates"] and Path(described["certificates"])
+        self.eureka = [replica["eureka"] for replica in described["replicas"]]
+        self.endpoints = ",".join(replica["address"] for replica in described["replicas"])
+        self.tell("start", 1, 2, 3)
+
+    def tell(self, *words):
+        """Sends a command to the harness, and waits until it is done."""
+        print(*words, file=self.harness.stdin, flush=True)
+        self.answer()
+
+    def answer(self):
+        line = self.harness.stdout.readline()
+        require(line, "the harness has ended: see harness.log")
+        return json.loads(line)
 
     def start(self, *ids):
-        peers = ",".join(f"{id}={address}" for id, address in enumerate(self.addresses, 1))
-        for id in ids:
-            flags = f"--id={id} --listen={self.addresses[id - 1]} --xds={self.xds[id - 1]} --peers={peers}".split()
-            flags += [f"--eureka={self.eureka[id - 1]}", *self.tls(id), *self.flags]
-            data = self.processes.directory / f"replica-{id}"
-            command = [self.trimtab, "serve", "--until-stdin-closes", "--data-dir", data, *flags]
-            self.replicas[id] = self.processes.start(f"replica-{id}", command)
-
-    def tls(self, id):
-        return [f"--tls={self.certificates}/replica-{id}"] if self.certificates else []
+        """Starts replicas, and does not wait until they serve."""
+        self.tell("launch", *ids)
 
     def kill(self, *ids):
-        for id in ids:
-            self.replicas[id].kill()
-            self.replicas[id].wait()
+        self.tell("kill", *ids)
 
     def leader(self):
         return (self.json("cluster status") or {}).get("leader_id")
 
     def run(self, line):
         """Runs a command of `trimtab`. Returns its exit code and its output."""
-        command = [self.trimtab, "--endpoints", self.endpoints, *self.tls(1), *line.split()]
+        tls = [f"--tls={self.certificates}/operator-ann"] if self.certificates else []
+        command = [self.trimtab, "--endpoints", self.endpoints, *tls, *line.split()]
         process = self.processes.start("commands", command, subprocess.PIPE)
         output, _ = process.communicate()
         return process.returncode, output

@@ -8,10 +8,12 @@ use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
 use crate::other_protocols::metrics;
-use crate::process::Registry;
+use crate::process::{TRIMTAB, start_registry};
 
 fn start(registry: &Registry, arguments: &[&str]) -> Process {
     let held = registry.start_command(arguments);
@@ -33,7 +35,7 @@ fn has_alarm(status: &Value, kind: &str, words: &[&str]) -> bool {
 
 #[test]
 fn release_that_fails_is_named_and_gets_no_more_calls() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _good = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
     let bad = ["demo", "server", "catalog", "v44", "b", "--fail", "30%"];
     let _bad = start(&registry, &bad);
@@ -63,7 +65,7 @@ fn release_that_fails_is_named_and_gets_no_more_calls() {
 
 #[test]
 fn instance_that_fails_is_named() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let server = |id| ["demo", "server", "catalog", "v41", id];
     let _good = start(&registry, &server("a"));
     let _bad = start(&registry, &[&server("b")[..], &["--fail", "50%"]].concat());
@@ -82,7 +84,7 @@ fn instance_that_fails_is_named() {
 /// The service has only one release, so there is no other error rate to compare with.
 #[test]
 fn release_that_fails_after_a_switch_has_an_alarm() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let server = ["demo", "server", "catalog", "v44", "b", "--fail", "10%"];
     let _server = start(&registry, &server);
     let caller = [
@@ -97,7 +99,7 @@ fn release_that_fails_after_a_switch_has_an_alarm() {
 
 #[test]
 fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _servers = [("v41", "a"), ("v42", "b")]
         .map(|(group, id)| start(&registry, &["demo", "server", "catalog", group, id]));
     let caller = [
@@ -127,7 +129,7 @@ fn drained_group_names_undrain_and_has_no_alarm_afterwards() {
 
 #[test]
 fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let register = |id: &'static str, address: &'static str| {
         let register = [
             "register", "catalog", "v41", address, "--id", id, "--ttl", "3s",
@@ -163,7 +165,7 @@ fn only_group_that_lost_half_of_its_instances_has_an_alarm() {
 
 #[test]
 fn calls_without_an_instance_count_as_failed() {
-    let registry = Registry::start();
+    let registry = start_registry();
     // The instance is READY, but callers cannot connect to it.
     let _held = registry.register("cart", "v7", "a", &unused_address().to_string());
     let caller = ["demo", "caller", "cart", "--name", "web", "--rate", "100"];
@@ -182,7 +184,7 @@ fn kinds(status: &Value) -> Vec<&str> {
 
 #[test]
 fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
-    let registry = Registry::start_with(&["--xds", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    let registry = Harness::replicas(1).ports(&["xds", "http"]).spawn(TRIMTAB);
     let _held = registry.register("catalog", "v1", "a", &unused_address().to_string());
     let runtime = Runtime::new().unwrap();
     let _stream = runtime.block_on(async {
@@ -193,7 +195,7 @@ fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
         };
         let (requests, receiver) = mpsc::channel(2);
         requests.send(request.clone()).await.unwrap();
-        let url = format!("http://{}", registry.ready("xds"));
+        let url = format!("http://{}", registry.port(1, "xds"));
         let mut client = AggregatedDiscoveryServiceClient::connect(url)
             .await
             .unwrap();
@@ -219,7 +221,7 @@ fn rejected_update_is_in_the_status_the_overview_and_the_metrics() {
 
 #[test]
 fn outage_has_one_alarm() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let server = start(&registry, &["demo", "server", "catalog", "v41", "a"]);
     let _caller = start(&registry, &["demo", "caller", "catalog", "--rate", "200"]);
     server.terminate();

@@ -11,15 +11,16 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use trimtab_client::Client;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
-use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{wait_at_most, wait_until};
+use trimtab_tests::harness::Harness;
 use trimtab_tests::instance::Instance;
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Process, user_command};
 use trimtab_tests::proxy::Proxy;
+use trimtab_tests::registry::Registry;
 use trimtab_tests::traffic::Traffic;
 
 use crate::other_protocols::ask;
-use crate::process::{Trio, bare, start, trimtab};
+use crate::process::{TRIMTAB, start};
 use crate::statefulset::probe;
 
 /// The TTL of the instances, and a longer time.
@@ -40,7 +41,7 @@ impl Volume {
             mkfs.ext4 -q "$0" && mount -o loop "$0" "$1" && echo done || exit
             while read -r flag; do fsfreeze "$flag" "$1" && echo done; done
             fsfreeze --unfreeze "$1" 2> /dev/null; umount --lazy "$1""#;
-        let mut shell = bare("sh", &["-c", script]);
+        let mut shell = user_command("sh", &["-c", script]);
         shell.arg(image).arg(path);
         let shell = Process::start_with_lines("mount", shell);
         shell.line();
@@ -68,12 +69,11 @@ struct Replica {
 }
 
 impl Replica {
-    fn start(trio: &mut Trio, id: u64) -> Replica {
-        let volume = Volume::mount(&trio.processes.data_dir(id));
-        let [xds, dns, http] = [(); 3].map(|()| unused_address());
-        let flags = format!("--xds {xds} --dns {dns} --http {http}");
-        trio.processes
-            .start(id, trimtab(&[]), &Vec::from_iter(flags.split(' ')));
+    fn start(registry: &mut Registry, id: u64) -> Replica {
+        let volume = Volume::mount(&registry.data_dir(id));
+        registry.launch(id);
+        let port = |name| registry.port(id, name).parse().unwrap();
+        let [xds, dns, http] = ["xds", "dns", "http"].map(port);
         Replica {
             volume,
             xds,
@@ -99,12 +99,12 @@ impl Replica {
 }
 
 /// Drop the replicas first: a process that waits for a frozen volume cannot be killed.
-fn start_replicas(trio: &mut Trio) -> [Replica; 3] {
-    let replicas = [1, 2, 3].map(|id| Replica::start(trio, id));
-    for id in 1..=3 {
-        trio.processes.process(id).line();
-    }
-    replicas
+fn start_replicas() -> (Registry, [Replica; 3]) {
+    let harness = Harness::replicas(3).default_election_timeout();
+    let mut registry = harness.ports(&["xds", "dns", "http"]).prepare(TRIMTAB);
+    let replicas = [1, 2, 3].map(|id| Replica::start(&mut registry, id));
+    registry.until_ready(&[1, 2, 3]);
+    (registry, replicas)
 }
 
 fn register(instance: &Instance, endpoint: &str) -> Process {
@@ -116,27 +116,26 @@ fn register(instance: &Instance, endpoint: &str) -> Process {
 }
 
 /// Waits until `cluster status` names the disk of a replica.
-fn until_alarm(trio: &Trio, id: u64) {
+fn until_alarm(registry: &Registry, id: u64) {
     wait_until("the alarm disk_slow", || {
-        let status = trio.run(&[1, 2, 3], &["cluster", "status", "--output", "json"]);
+        let status = registry.run(&["cluster", "status", "--output", "json"]);
         let status: Value = serde_json::from_str(&status.stdout).ok()?;
         let names_it = |alarm: &&Value| alarm["kind"] == "disk_slow" && alarm["replica_id"] == id;
         status["alarms"].as_array()?.iter().find(names_it).map(drop)
     });
 }
 
-fn clients_leave(choose: fn(&Trio) -> u64) {
-    let mut trio = Trio::new();
-    let replicas = start_replicas(&mut trio);
-    let id = choose(&trio);
-    let (blocked, others) = (&replicas[id as usize - 1], trio.others(id));
+fn clients_leave(choose: fn(&Registry) -> u64) {
+    let (registry, replicas) = start_replicas();
+    let id = choose(&registry);
+    let (blocked, others) = (&replicas[id as usize - 1], registry.others(&[id]));
     // All clients begin at the blocked replica. The instance of v1 knows no other one.
-    let balancer = Proxy::start(&[trio.processes.address(id)]);
+    let balancer = Proxy::start(&[&registry.address(id)]);
     let [v1, v2] = ["v1", "v2"].map(|group| Instance::start(group, group));
-    let _v1 = register(&v1, trio.processes.address(id));
+    let _v1 = register(&v1, &registry.address(id));
     let _v2 = register(&v2, &balancer.address());
     let change = |command| {
-        let done = trio.run(&others, &[command, "catalog", "v2", "--no-wait"]);
+        let done = registry.run_at(&others, &[command, "catalog", "v2", "--no-wait"]);
         assert_eq!(done.code, Some(0), "{}", done.stderr);
     };
     change("switch");
@@ -146,16 +145,16 @@ fn clients_leave(choose: fn(&Trio) -> u64) {
     let catalog = runtime.block_on(async { client.service("catalog").await.unwrap() });
     let traffic = Traffic::start(&CatalogClient::new(catalog), 1);
     runtime.block_on(traffic.reaches("v2"));
-    balancer.set_targets(&[1, 2, 3].map(|id| trio.processes.address(id)));
+    balancer.set_targets(&Vec::from_iter(registry.endpoints().split(',')));
 
     blocked.volume.fsfreeze("--freeze");
     change("rollback");
     runtime.block_on(traffic.reaches("v1"));
     runtime.block_on(traffic.end_without_failure());
     blocked.until_it_serves(false);
-    until_alarm(&trio, id);
+    until_alarm(&registry, id);
     let removal = wait_at_most(LONGER_THAN_TTL, || {
-        let view = trio.run(&others, &["resolve", "catalog", "--output", "json"]);
+        let view = registry.run_at(&others, &["resolve", "catalog", "--output", "json"]);
         Some(view.json()).filter(|view| view["instances"][1].is_null())
     });
     assert_eq!(removal, None);
@@ -166,32 +165,37 @@ fn clients_leave(choose: fn(&Trio) -> u64) {
 
 #[test]
 fn clients_leave_a_leader_whose_disk_blocks() {
-    clients_leave(Trio::leader);
+    clients_leave(Registry::leader);
 }
 
 #[test]
 fn clients_leave_a_follower_whose_disk_blocks() {
-    clients_leave(|trio| trio.others(trio.leader())[0]);
+    clients_leave(|registry| registry.others(&[registry.leader()])[0]);
 }
 
 #[test]
 fn replica_whose_disk_blocks_serves_while_no_other_one_can() {
-    let mut trio = Trio::new();
-    let replicas = start_replicas(&mut trio);
-    let id = trio.leader();
+    let (mut registry, replicas) = start_replicas();
+    let id = registry.leader();
     let blocked = &replicas[id as usize - 1];
     let instance = Instance::start("v1", "a");
-    let _registered = register(&instance, trio.processes.address(id));
+    let _registered = register(&instance, &registry.address(id));
     blocked.volume.fsfreeze("--freeze");
-    trio.run(&trio.others(id), &["switch", "catalog", "v1", "--no-wait"]);
+    registry.run_at(
+        &registry.others(&[id]),
+        &["switch", "catalog", "v1", "--no-wait"],
+    );
     blocked.until_it_serves(false);
 
-    trio.processes.kill(trio.others(id)[0]);
+    registry.kill(registry.others(&[id])[0]);
     blocked.until_it_serves(true);
     let refusal = wait_at_most(LONGER_THAN_TTL, || {
         Some(blocked.serves()).filter(|serves| *serves != [true; 3])
     });
     assert_eq!(refusal, None);
-    let view = trio.run(&[id], &["resolve", "catalog", "--output", "json"]);
+    let view = registry.run_at(&[id], &["resolve", "catalog", "--output", "json"]);
     assert_eq!(view.json()["instances"][0]["group"], "v1");
+    // The Raft thread waits for the disk, so a list must not need that thread.
+    let services = registry.run_at(&[id], &["services"]);
+    assert!(services.stdout.contains("catalog"), "{}", services.stderr);
 }

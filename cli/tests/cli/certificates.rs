@@ -7,22 +7,21 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use serde_json::Value;
-use tempfile::TempDir;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::Process;
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Done, Process};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, run, trimtab};
+use crate::process::{TRIMTAB, run, trimtab};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Three replicas. The instances and callers are programs of `trimtab demo`.
 struct Stage {
     certificates: Certificates,
-    replicas: ReplicaProcesses,
+    registry: Registry,
     calls: Arc<Mutex<Calls>>,
-    directory: TempDir,
 }
 
 #[derive(Debug, Default)]
@@ -37,19 +36,15 @@ impl Stage {
     /// Starts three replicas with these flags. `TLS` stands for `--tls` with the certificate of the
     /// replica.
     fn start(flags: &[&str]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
         let mut stage = Self {
             certificates: Certificates::default(),
-            replicas: ReplicaProcesses::on_loopback(3, directory.path()),
+            registry: Harness::replicas(3).prepare(TRIMTAB),
             calls: Arc::default(),
-            directory,
         };
-        for id in stage.replicas.ids() {
+        for id in stage.registry.ids() {
             stage.start_replica(id, flags);
         }
-        for id in stage.replicas.ids() {
-            stage.replicas.process(id).line();
-        }
+        stage.registry.until_ready(&[1, 2, 3]);
         stage
     }
 
@@ -61,27 +56,27 @@ impl Stage {
         });
         let flags: Vec<String> = flags.collect();
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-        self.replicas.start(id, trimtab(&[]), &flags);
+        self.registry.launch_with(id, trimtab(&[]), &flags);
     }
 
     /// Restarts the replicas one after another, with these flags.
     fn restart_replicas(&mut self, flags: &[&str]) {
-        for id in self.replicas.ids() {
-            self.replicas.stop(id);
+        for id in self.registry.ids() {
+            self.registry.stop(id);
             self.start_replica(id, flags);
-            self.replicas.process(id).line();
+            self.registry.process(id).line();
         }
     }
 
     /// Starts `trimtab demo` with these arguments. `role` selects the certificate. `None`: no TLS.
     fn start_program(&self, name: &str, arguments: &[&str], role: Option<&str>) -> Process {
-        let endpoints = self.replicas.endpoints();
+        let endpoints = self.registry.endpoints();
         let mut command = trimtab(&[&["demo"], arguments, &["--endpoints", &endpoints]].concat());
         if let Some(role) = role {
             command.arg("--tls").arg(self.certificates.of(role));
         }
         let (calls, caller) = (Arc::clone(&self.calls), name.to_owned());
-        let log = self.directory.path();
+        let log = &PathBuf::from(self.registry.beside(""));
         Process::start(name, command, log, move |line| {
             let mut calls = calls.lock().unwrap();
             match serde_json::from_str::<Value>(&line) {
@@ -123,7 +118,7 @@ impl Stage {
     }
 
     fn run(&self, arguments: &[&str], tls: Option<&Path>) -> Done {
-        let endpoints = self.replicas.endpoints();
+        let endpoints = self.registry.endpoints();
         let mut arguments = [arguments, &["--endpoints", &endpoints]].concat();
         let tls = tls.map(|directory| directory.to_str().unwrap().to_owned());
         if let Some(tls) = &tls {
@@ -253,7 +248,7 @@ fn certificates_and_their_ca_are_replaced_without_a_failed_call() {
     for (id, directory) in (1..=3).zip(&directories) {
         let expected = fs::read_to_string(directory.join("tls.crt")).unwrap();
         wait_until(&format!("the new certificate of replica {id}"), || {
-            let presented = presented(stage.replicas.address(id), directory);
+            let presented = presented(&stage.registry.address(id), directory);
             (presented.len() > 100 && expected.starts_with(&presented)).then_some(())
         });
     }
@@ -329,7 +324,7 @@ fn calls_and_leases_outlive_expired_certificates_and_changes_are_refused() {
 fn replica_without_grace_waits_for_its_new_certificate() {
     let mut stage = Stage::start(&["TLS", "--expired-grace", "0s"]);
     let directory = stage.certificates.of("replica/3");
-    stage.replicas.stop(3);
+    stage.registry.stop(3);
     let expired = SystemTime::now() - HOUR - Duration::from_secs(1);
     stage
         .certificates
@@ -348,5 +343,5 @@ fn replica_without_grace_waits_for_its_new_certificate() {
         .certificates
         .issue("replica/3", SystemTime::now(), HOUR, &directory);
     wait_until("replica 3", || is_reachable(&stage).then_some(()));
-    stage.replicas.process(3).line();
+    stage.registry.process(3).line();
 }

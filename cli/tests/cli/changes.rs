@@ -8,13 +8,14 @@ use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind;
 use trimtab_proto::v1::{Hello, Subscribe, WatchRequest};
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
 use crate::golden;
-use crate::process::{Registry, SHORT_TIMEOUT};
+use crate::process::{SHORT_TIMEOUT, start_registry};
 
 /// Registers one instance of v41 and one of v42 in `catalog`. v41 has all calls, v42 is dark.
 fn registry() -> (Registry, Vec<Process>) {
-    let registry = Registry::start();
+    let registry = start_registry();
     let held = vec![
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
         registry.register("catalog", "v42", "b1", "127.0.0.1:9002"),
@@ -240,7 +241,7 @@ fn a_change_with_the_same_id_is_made_once() {
 #[test]
 fn caller_without_ack_is_named() {
     let (registry, _held) = registry();
-    let _laggard = Laggard::watch(&registry.endpoint, "catalog");
+    let _laggard = Laggard::watch(&registry.endpoints(), "catalog");
     let watched = |status: &Value| status["callers"] == 1;
     registry.until(&["status", "catalog"], watched);
     let wait = ["--wait", "--timeout", SHORT_TIMEOUT];

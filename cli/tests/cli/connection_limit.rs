@@ -9,17 +9,17 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpSocket;
 use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::PATIENCE;
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Process, user_command};
 use trimtab_tls::Expected;
 use trimtab_tls::connect::connect;
 
-use crate::process::{TRIMTAB, bare, run};
+use crate::process::{TRIMTAB, run};
 
 /// Starts `trimtab` with a limit of 96 open files. A replica reserves half of them, so it accepts
 /// 48 connections.
 fn start_with_few_files(arguments: &[&str]) -> Process {
     let script = "ulimit -n 96 && exec \"$0\" \"$@\"";
-    let command = bare("sh", &[&["-c", script, TRIMTAB], arguments].concat());
+    let command = user_command("sh", &[&["-c", script, TRIMTAB], arguments].concat());
     Process::start_with_lines("replica", command)
 }
 

@@ -12,12 +12,12 @@ use tokio::runtime::Runtime;
 use trimtab_client::{Client, Registration};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{PATIENCE, wait_at_most, wait_until};
-use trimtab_tests::process::Process;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Process, user_command};
+use trimtab_tests::registry::Registry;
 
 use crate::other_protocols::{ask, ask_over_tcp, ports};
-use crate::process::{Registry, TRIMTAB, bare, read_all};
-
-const DNS: &[&str] = &["--dns", "127.0.0.1:0"];
+use crate::process::{TRIMTAB, read_all};
 
 /// The instances of v1 have ports from this one, and those of v2 from twice this one.
 const FIRST_PORT: u16 = 10_000;
@@ -38,10 +38,10 @@ struct Catalog {
 
 impl Catalog {
     fn start(v1: u16, v2: u16, v2_percent: u8) -> Self {
-        let registry = Registry::start_with(DNS);
+        let registry = Harness::replicas(1).ports(&["dns"]).spawn(TRIMTAB);
         let runtime = Runtime::new().unwrap();
         let instances = runtime.block_on(async {
-            let client = Client::new(&registry.endpoint).unwrap();
+            let client = Client::new(&registry.endpoints()).unwrap();
             let mut instances = Vec::new();
             for (group, first, count) in [("v1", FIRST_PORT, v1), ("v2", 2 * FIRST_PORT, v2)] {
                 for port in first..first + count {
@@ -61,7 +61,7 @@ impl Catalog {
     }
 
     fn dns(&self) -> &str {
-        self.registry.ready("dns")
+        self.registry.port(1, "dns")
     }
 }
 
@@ -86,7 +86,7 @@ impl Haproxy {
         );
         let config = global + &documented;
         fs::write(&file, config.replace("resolve 1s", "resolve 100ms")).unwrap();
-        let mut haproxy = bare("haproxy", &["-q", "-db", "-f", &file]);
+        let mut haproxy = user_command("haproxy", &["-q", "-db", "-f", &file]);
         haproxy.stderr(std::process::Stdio::null());
         Self {
             _process: Process::start_with_lines("haproxy", haproxy),
@@ -180,7 +180,8 @@ fn unbound_resolves_a_service_with_a_replica_on_loopback() {
         address.port()
     );
     fs::write(&file, own + &documented).unwrap();
-    let _unbound = Process::start_with_lines("unbound", bare("unbound", &["-d", "-c", &file]));
+    let _unbound =
+        Process::start_with_lines("unbound", user_command("unbound", &["-d", "-c", &file]));
     wait_until("unbound listens", || {
         std::net::TcpStream::connect(address).ok()
     });
@@ -210,7 +211,7 @@ fn replica_on_all_addresses_responds_from_the_address_of_the_query() {
         }"#;
     for all in ["0.0.0.0", "[::]"] {
         let directory = tempfile::tempdir().unwrap();
-        let mut unshare = bare("unshare", &namespace);
+        let mut unshare = user_command("unshare", &namespace);
         unshare.args(["sh", "-c", script, TRIMTAB]);
         unshare.arg(directory.path()).arg(all);
         let line = Process::start_with_lines("unshare", unshare).line();

@@ -1,5 +1,7 @@
-//! Checks README.md and docs/: all subcommands and flags in commands exist, and blocks that begin
-//! with "```sh run" succeed.
+//! Checks README.md, docs/ and the help texts: all subcommands and flags in commands exist, and
+//! blocks that begin with "```sh run" succeed.
+
+mod help_texts;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -9,8 +11,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::process::user_command;
 
-use crate::process::{TRIMTAB, bare, run};
+use crate::process::{TRIMTAB, run};
 
 /// The time limit for all runnable blocks of a page together.
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -23,13 +26,9 @@ fn commands_in_pages_exist() {
             if !checked.insert(arguments.clone()) {
                 continue;
             }
-            // With `--help`, `trimtab` checks the arguments before it, and runs no command.
-            let words: Vec<&str> = arguments.split(' ').chain(["--help"]).collect();
-            let done = run(&words);
-            // Other errors are about values, because pages contain placeholders such as IP:PORT.
-            let errors = ["unrecognized subcommand", "unexpected argument"];
-            let is_wrong = errors.iter().any(|error| done.stderr.contains(error));
-            assert!(!is_wrong, "{page}: trimtab {arguments}\n{}", done.stderr);
+            if let Some(error) = usage_error(&arguments) {
+                panic!("{page}: {error}");
+            }
         }
     }
     assert!(checked.len() > 50, "{checked:#?}");
@@ -69,6 +68,17 @@ fn variables_in_deployment_files_exist() {
     assert!(checked.len() > 5, "{checked:?}");
 }
 
+/// The error for arguments of `trimtab` with a subcommand or a flag that does not exist.
+fn usage_error(arguments: &str) -> Option<String> {
+    // With `--help`, `trimtab` checks the arguments before it, and runs no command.
+    let words: Vec<&str> = arguments.split(' ').chain(["--help"]).collect();
+    let said = run(&words).stderr;
+    // Other errors are about values, because texts contain placeholders such as IP:PORT.
+    let errors = ["unrecognized subcommand", "unexpected argument"];
+    let is_wrong = errors.iter().any(|error| said.contains(error));
+    is_wrong.then(|| format!("trimtab {arguments}\n{said}"))
+}
+
 /// Runs a script in an empty directory, with `trimtab` on PATH. Then kills all processes that the
 /// script started.
 fn run_script(page: &str, script: &str) {
@@ -77,7 +87,7 @@ fn run_script(page: &str, script: &str) {
     let script = &format!("ip link set lo up\n{script}");
     let output = tempfile::NamedTempFile::new().unwrap();
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
-    let mut shell = bare(
+    let mut shell = user_command(
         "unshare",
         &["--map-root-user", "--net", "sh", "-euc", script],
     )

@@ -5,8 +5,9 @@ use std::fs::{self, File};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Registry, TRIMTAB, trimtab};
+use crate::process::{TRIMTAB, start_registry, trimtab};
 
 const DRAINED: &str = "an operator has drained";
 const UNDRAINED: &str = "no longer drained";
@@ -14,7 +15,7 @@ const UNDRAINED: &str = "no longer drained";
 /// Starts a command with its stderr in the file `log`.
 fn start(registry: &Registry, arguments: &[&str], log: &str) -> Process {
     let mut command = trimtab(arguments);
-    command.env("TRIMTAB_ENDPOINTS", &registry.endpoint);
+    command.env("TRIMTAB_ENDPOINTS", &registry.endpoints());
     command.env_remove("TRIMTAB_LOG");
     command.stderr(File::create(log).unwrap());
     Process::start_with_lines(arguments[0], command)
@@ -29,7 +30,7 @@ fn wait_for_line(log: &str, text: &str) {
 
 #[test]
 fn drain_ends_when_its_id_registers_in_another_group() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let old = registry.register("catalog", "v1", "a", "127.0.0.1:9041");
     registry.json(&["instance", "drain", "catalog", "a", "--force"]);
     assert_eq!(old.terminate(), Some(0));
@@ -44,7 +45,7 @@ fn drain_ends_when_its_id_registers_in_another_group() {
 
 #[test]
 fn drained_process_says_so_also_after_a_restart() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let log = registry.beside("instance.log");
     let register = ["register", "catalog", "v1", "127.0.0.1:9041", "--id", "a"];
     let first = start(&registry, &register, &log);

@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Done, Process};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, Registry};
+use crate::process::start_registry;
 
 const REFUSED: i32 = 5;
 const NOT_READY: i32 = 12;
@@ -17,7 +18,7 @@ struct Catalog {
 
 impl Catalog {
     fn start() -> Catalog {
-        let registry = Registry::start();
+        let registry = start_registry();
         let register =
             |group| registry.register("catalog", group, group, &unused_address().to_string());
         let instances = ["v1", "v2", "v3"].map(register).into();
@@ -51,9 +52,9 @@ impl Catalog {
     /// Returns the status after the recovery.
     fn lose_data(&mut self) -> Value {
         // A replica that stops tells the instances the newest route.
-        self.registry.stop();
-        self.registry.lose_data();
-        self.registry.serve();
+        self.registry.stop(1);
+        self.registry.lose_data(1);
+        self.registry.launch(1);
         let is_back = |status: &Value| status["totals"]["ready"] == 3;
         self.registry.until(&["status", "catalog"], is_back)
     }

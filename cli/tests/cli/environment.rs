@@ -10,9 +10,9 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::{PATIENCE, wait_until};
-use trimtab_tests::process::{Process, Signal, log_file};
+use trimtab_tests::process::{Process, Signal, log_file, user_command};
 
-use crate::process::{Registry, TRIMTAB, bare, run};
+use crate::process::{TRIMTAB, run, start_registry};
 
 /// A replica that writes stdout and stderr to one output.
 struct Replica {
@@ -27,7 +27,7 @@ impl Replica {
     fn start(output: impl Into<Stdio>) -> Replica {
         let directory = tempfile::tempdir().unwrap();
         let [endpoint, metrics] = [(); 2].map(|()| unused_address().to_string());
-        let mut command = bare("sh", &["-c", r#"exec "$0" "$@" >&2"#, TRIMTAB, "serve"]);
+        let mut command = user_command("sh", &["-c", r#"exec "$0" "$@" >&2"#, TRIMTAB, "serve"]);
         command.args(["--until-stdin-closes", "--listen", &endpoint]);
         command.args(["--http", &metrics, "--data-dir"]);
         command.arg(directory.path());
@@ -70,7 +70,7 @@ fn replica_with_a_blocked_output_accepts_changes_and_stops_in_order() {
     let (_reader, writer) = full_socket();
     writer.set_nonblocking(false).unwrap();
     let replica = Replica::start(OwnedFd::from(writer));
-    let mut register = bare(TRIMTAB, &["register", "cart", "v1", "127.0.0.1:9"]);
+    let mut register = user_command(TRIMTAB, &["register", "cart", "v1", "127.0.0.1:9"]);
     register.args(["--endpoints", &replica.endpoint]);
     let register = Process::start_with_lines("register", register);
     assert!(register.line().contains("is registered"));
@@ -109,10 +109,11 @@ fn replica_logs_sighup_and_continues() {
 #[cfg(target_os = "linux")]
 #[test]
 fn register_deregisters_on_sighup_unless_it_runs_under_nohup() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let start = |wrapper, flag, address| {
-        let mut command = bare(wrapper, &[flag, TRIMTAB, "register", "cart", "v1", address]);
-        command.args(["--ttl", "10m", "--endpoints", &registry.endpoint]);
+        let mut command =
+            user_command(wrapper, &[flag, TRIMTAB, "register", "cart", "v1", address]);
+        command.args(["--ttl", "10m", "--endpoints", &registry.endpoints()]);
         let process = Process::start_with_lines("register", command);
         process.line();
         process.signal(Signal::HUP);

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 
-use crate::process::{Registry, Trio, run, start};
+use crate::process::{TRIMTAB, run, start, start_registry};
 
 #[test]
 fn an_unreadable_command_line_is_usage() {
@@ -44,21 +45,23 @@ fn unreachable_registry_is_unavailable_and_named() {
 
 #[test]
 fn registry_that_waits_for_founders_is_unavailable_and_names_them() {
-    let mut trio = Trio::new();
-    trio.start_replica(1);
-    let address = trio.processes.address(1);
+    let mut registry = Harness::replicas(3).prepare(TRIMTAB);
+    registry.launch(1);
+    let address = &registry.address(1);
     wait_until("replica 1 to listen", || TcpStream::connect(address).ok());
-    let done = trio.run(&[1], &["switch", "catalog", "v42", "--timeout", "3s"]);
+    let done = registry.run_at(&[1], &["switch", "catalog", "v42", "--timeout", "3s"]);
     assert_eq!(done.code, Some(6), "{}", done.stderr);
     assert!(done.stderr.contains("replicas 2, 3"), "{}", done.stderr);
 }
 
 #[test]
 fn a_registry_without_a_quorum_is_unavailable() {
-    let mut trio = Trio::start();
-    trio.processes.kill(2);
-    trio.processes.kill(3);
-    let done = trio.run(&[1], &["switch", "catalog", "v42", "--timeout", "5s"]);
+    let mut registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    registry.kill(2);
+    registry.kill(3);
+    let done = registry.run_at(&[1], &["switch", "catalog", "v42", "--timeout", "5s"]);
     assert_eq!(done.code, Some(6), "{}", done.stderr);
     let told: Vec<&str> = done
         .stderr
@@ -67,7 +70,9 @@ fn a_registry_without_a_quorum_is_unavailable() {
         .collect();
     let cause = "error: nothing was changed: no quorum: replicas 2, 3 do not answer";
     assert_eq!(told, [cause], "{}", done.stderr);
-    let status = trio.run(&[1], &["status", "--output", "json"]).json();
+    let status = registry
+        .run_at(&[1], &["status", "--output", "json"])
+        .json();
     assert_eq!(
         status["alarms"].as_array().map(Vec::len),
         Some(1),
@@ -168,12 +173,12 @@ fn lose_answers_from(id: &'static str, registry: &str) -> String {
 
 #[test]
 fn change_without_a_response_exits_with_16() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _instances = [
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
         registry.register("catalog", "v42", "b1", "127.0.0.1:9002"),
     ];
-    let endpoint = lose_answers_from("deploy-42", &registry.endpoint);
+    let endpoint = lose_answers_from("deploy-42", &registry.endpoints());
     let change = ["switch", "catalog", "v42", "--request-id", "deploy-42"];
     let lost = [
         "--timeout",
@@ -205,7 +210,7 @@ fn malformed_endpoint_is_an_invalid_argument() {
 
 #[test]
 fn errors_are_json_with_output_json() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let done = registry.run(&["status", "nothing-here", "--output", "json"]);
     assert_eq!(done.code, Some(4));
     let error: Value = serde_json::from_str(&done.stderr).unwrap();
@@ -217,7 +222,7 @@ fn errors_are_json_with_output_json() {
 
 #[test]
 fn invalid_name_is_quoted_with_its_rule() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let done = registry.run(&["switch", "catalog", "V 42"]);
     assert_eq!(done.code, Some(3));
     assert!(done.stderr.contains("\"V 42\""), "{}", done.stderr);

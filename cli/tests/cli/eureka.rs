@@ -3,18 +3,20 @@
 mod client;
 
 use serde_json::json;
-use trimtab_tests::address::unused_address;
-use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::registry::Registry;
 
 use self::client::{Caller, instance, post, register, send, status};
-use crate::process::{Registry, run, start, trimtab};
+use crate::process::{TRIMTAB, run, start};
 
 /// A registry in which catalog has v1 on port 1001, and the dark v2 on port 1002.
 fn two_releases() -> (Registry, String) {
-    let registry = Registry::start_with(&["--eureka=127.0.0.1:0", "--eureka-export=shared-*"]);
-    let address = registry.ready("eureka").to_owned();
+    let registry = Harness::replicas(1)
+        .ports(&["eureka"])
+        .flags(&["--eureka-export=shared-*"])
+        .spawn(TRIMTAB);
+    let address = registry.port(1, "eureka").to_owned();
     register(&address, &instance("catalog", "v1", 1001));
     register(&address, &instance("catalog", "v2", 1002));
     (registry, address)
@@ -165,9 +167,9 @@ fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_
     let ((mut registry, address), mut running) = (two_releases(), Caller::default());
     running.poll(&address).unwrap();
     for order in [[("v2", 1002), ("v1", 1001)], [("v1", 1001), ("v2", 1002)]] {
-        registry.lose_data();
-        registry.kill_and_restart();
-        let address = registry.ready("eureka");
+        registry.lose_data(1);
+        registry.start(&[1]);
+        let address = registry.port(1, "eureka");
         assert_eq!(running.poll(address), Err(503));
         assert_eq!(running.fetch(address, "GET /"), Err(503));
         for (count, (group, port)) in order.into_iter().enumerate() {
@@ -178,31 +180,21 @@ fn after_a_loss_of_data_callers_keep_their_list_and_the_oldest_release_gets_all_
         assert_eq!(Caller::default().poll(address), Ok(vec![(1001, 1)]));
     }
     registry.json(&["switch", "catalog", "v1"]);
-    register(registry.ready("eureka"), &instance("catalog", "v0", 1000));
+    register(registry.port(1, "eureka"), &instance("catalog", "v0", 1000));
     assert_eq!(
-        Caller::default().poll(registry.ready("eureka")),
+        Caller::default().poll(registry.port(1, "eureka")),
         Ok(vec![(1001, 1)])
     );
 }
 
 #[test]
 fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instances() {
-    let (certificates, directory, address) = (
-        Certificates::default(),
-        tempfile::tempdir().unwrap(),
-        unused_address().to_string(),
-    );
-    let tls = |role: &str| format!("--tls={}", certificates.of(role).display());
-    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
-    let flags = [
-        &tls("replica/1"),
-        "--eureka",
-        &address,
-        "--eureka-plain-text=cat*",
-        "--eureka-export=*",
-    ];
-    replicas.start(1, trimtab(&[]), &flags).line();
-    let endpoints = format!("--endpoints={}", replicas.endpoints());
+    let flags = ["--eureka-plain-text=cat*", "--eureka-export=*"];
+    let harness = Harness::replicas(1).tls().ports(&["eureka"]);
+    let registry = harness.flags(&flags).spawn(TRIMTAB);
+    let address = registry.port(1, "eureka").to_owned();
+    let tls = |role: &str| format!("--tls={}", registry.certificates().of(role).display());
+    let endpoints = format!("--endpoints={}", registry.endpoints());
     let _instances =
         [("catalog", "127.0.0.1:1001"), ("bank", "127.0.0.1:1009")].map(|(service, at)| {
             let process = start(&[
@@ -240,34 +232,21 @@ fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instan
 
 #[test]
 fn old_eureka_that_hangs_delays_no_request_and_raises_an_alarm() {
-    let (old, directory, address) = (
-        std::net::TcpListener::bind("127.0.0.1:0").unwrap(),
-        tempfile::tempdir().unwrap(),
-        unused_address().to_string(),
-    );
-    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
+    let old = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let bridge = format!(
         "--eureka-bridge=http://user:secret@{}/eureka",
         old.local_addr().unwrap()
     );
-    replicas
-        .start(
-            1,
-            trimtab(&[]),
-            &["--eureka", &address, &bridge, "--eureka-import=*"],
-        )
-        .line();
+    let harness = Harness::replicas(1).ports(&["eureka"]);
+    let registry = harness
+        .flags(&[&bridge, "--eureka-import=*"])
+        .spawn(TRIMTAB);
+    let address = registry.port(1, "eureka").to_owned();
     // If each waited for the time limit of the bridge, the test would not end in time.
     (1_001..=1_100).for_each(|port| register(&address, &instance("catalog", "v1", port)));
     assert_eq!(Caller::default().poll(&address).unwrap().len(), 100);
     let shown = wait_until("the alarm", || {
-        let done = run(&[
-            "cluster",
-            "status",
-            "--output=json",
-            "--endpoints",
-            &replicas.endpoints(),
-        ]);
+        let done = registry.run(&["cluster", "status", "--output=json"]);
         Some(done.stdout).filter(|shown| shown.contains("eureka_bridge_fails"))
     });
     assert!(!shown.contains("secret"), "{shown}");
@@ -285,10 +264,10 @@ fn new_caller_does_not_count_for_one_that_has_lost_its_replica() {
         (status["stock_callers"][0]["revision"].as_u64() >= status["revision"].as_u64())
             .then_some(())
     });
-    registry.stop();
-    registry.kill_and_restart();
+    registry.stop(1);
+    registry.start(&[1]);
     registry.json(&["switch", "catalog", "v2"]);
-    Caller::default().poll(registry.ready("eureka")).unwrap();
+    Caller::default().poll(registry.port(1, "eureka")).unwrap();
     registry.until(&["status", "catalog"], |status| {
         status["alarms"]
             .to_string()

@@ -1,24 +1,25 @@
 //! Changes while replicas crash or hang.
 
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 use trimtab_client::Client;
 use trimtab_proto::v1::ChangeOptions;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
 use crate::hung_replica::{send, switch};
-use crate::process::{Registry, Trio, start};
+use crate::process::{TRIMTAB, start, start_registry};
 
 /// Instance addresses for tests without callers.
 pub(crate) const NOWHERE: [&str; 2] = ["127.0.0.1:9001", "127.0.0.1:9002"];
 
 /// Registers one instance of v41 and one of v42 in `catalog`, through the replicas `ids`.
-pub(crate) fn register(trio: &Trio, ids: &[u64], addresses: [&str; 2]) -> Vec<Process> {
-    let endpoints = trio.processes.endpoints_of(ids);
+pub(crate) fn register(registry: &Registry, ids: &[u64], addresses: [&str; 2]) -> Vec<Process> {
+    let endpoints = registry.endpoints_of(ids);
     let instances = [("v41", addresses[0]), ("v42", addresses[1])];
     let held = instances.map(|(group, address)| {
         let register = ["register", "catalog", group, address];
@@ -31,46 +32,48 @@ pub(crate) fn register(trio: &Trio, ids: &[u64], addresses: [&str; 2]) -> Vec<Pr
 
 #[test]
 fn change_is_confirmed_by_all_callers_after_a_follower_crashed() {
-    let mut trio = Trio::start();
-    let faulty = trio.others(trio.leader())[0];
-    let others = trio.others(faulty);
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
+    let faulty = registry.others(&[registry.leader()])[0];
+    let others = registry.others(&[faulty]);
     let instances = ["v41", "v42"].map(|group| Instance::start(group, group));
     let addresses = instances.each_ref().map(Instance::address);
-    let _registered = register(&trio, &others, addresses.each_ref().map(String::as_str));
+    let _registered = register(&registry, &others, addresses.each_ref().map(String::as_str));
     // Some callers watch through the replica that crashes.
     let runtime = Runtime::new().unwrap();
-    let endpoints = trio.processes.endpoints_of(&[1, 2, 3]);
+    let endpoints = registry.endpoints_of(&[1, 2, 3]);
     let callers = [(); 8].map(|()| {
         runtime.block_on(async {
             let client = Client::new(&endpoints).unwrap();
             client.service("catalog").await.unwrap()
         })
     });
-    let status = trio.run(&others, &["status", "catalog", "--output", "json"]);
+    let status = registry.run_at(&others, &["status", "catalog", "--output", "json"]);
     assert_eq!(status.json()["callers"], callers.len());
 
-    trio.kill_and_restart(faulty);
-    let done = trio.run(&others, &["switch", "catalog", "v42", "--wait"]);
+    registry.launch(faulty);
+    let done = registry.run_at(&others, &["switch", "catalog", "v42", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(done.stderr.contains("8 of 8 callers"), "{}", done.stderr);
 }
 
 #[test]
 fn changes_succeed_right_after_the_leader_froze() {
-    let trio = Trio::start();
-    let _instances = register(&trio, &[1, 2, 3], NOWHERE);
+    let registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
     // The position of the frozen leader in `--endpoints`: second, then first.
     for (position, group) in [(1, "v42"), (0, "v41")] {
-        let frozen = trio.leader();
-        let mut ids = trio.others(frozen);
+        let frozen = registry.leader();
+        let mut ids = registry.others(&[frozen]);
         ids.insert(position, frozen);
-        trio.freeze(frozen);
+        registry.freeze(frozen);
         let started = Instant::now();
         // `--force`, because an instance that used the previously frozen replica may be SUSPECT for
         // a short time.
-        let done = trio.run(&ids, &["switch", "catalog", group, "--no-wait", "--force"]);
+        let done = registry.run_at(&ids, &["switch", "catalog", group, "--no-wait", "--force"]);
         let took = started.elapsed();
-        trio.thaw(frozen);
+        registry.thaw(frozen);
         assert_eq!(done.code, Some(0), "{}", done.stderr);
         assert!(took < Duration::from_secs(10), "{took:?}: {}", done.stderr);
     }
@@ -78,16 +81,18 @@ fn changes_succeed_right_after_the_leader_froze() {
 
 #[test]
 fn follower_hands_a_change_to_the_next_leader_when_the_old_one_froze() {
-    let trio = Trio::start();
-    let _instances = register(&trio, &[1, 2, 3], NOWHERE);
-    let frozen = trio.leader();
-    let follower = trio.processes.endpoints_of(&trio.others(frozen)[..1]);
+    let registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
+    let frozen = registry.leader();
+    let follower = registry.endpoints_of(&registry.others(&[frozen])[..1]);
     let options = ChangeOptions {
         request_id: "deploy-42".into(),
         ..ChangeOptions::default()
     };
     let runtime = Runtime::new().unwrap();
-    trio.freeze(frozen);
+    registry.freeze(frozen);
     let asked = send(&runtime, &follower, |mut client| async move {
         client.shift(switch("v42", options)).await
     });
@@ -98,38 +103,40 @@ fn follower_hands_a_change_to_the_next_leader_when_the_old_one_froze() {
 /// By default, a change tries for 30 seconds.
 #[test]
 fn change_waits_for_a_quorum_that_is_away_for_a_moment() {
-    let mut trio = Trio::start();
-    let _instances = register(&trio, &[1, 2, 3], NOWHERE);
+    let mut registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let _instances = register(&registry, &[1, 2, 3], NOWHERE);
     for id in [1, 2] {
-        trio.freeze(id);
+        registry.freeze(id);
     }
-    let endpoints = trio.processes.endpoints_of(&[1, 2, 3]);
+    let endpoints = registry.endpoints_of(&[1, 2, 3]);
     let switch = ["switch", "catalog", "v42", "--endpoints", &endpoints];
     let mut change = start(&switch);
     std::thread::sleep(Duration::from_secs(7));
     for id in [1, 2] {
-        trio.kill_and_restart(id);
+        registry.launch(id);
     }
     assert_eq!(change.wait().code(), Some(0));
 }
 
 #[test]
 fn callers_from_before_a_restart_are_waited_for() {
-    let mut registry = Registry::start();
+    let mut registry = start_registry();
     let instances = ["v41", "v42"].map(|group| Instance::start(group, group));
     let _registered = [("v41", &instances[0]), ("v42", &instances[1])]
         .map(|(group, instance)| registry.register("catalog", group, group, &instance.address()));
     let runtime = Runtime::new().unwrap();
     let _caller = runtime.block_on(async {
-        let client = Client::new(&registry.endpoint).unwrap();
+        let client = Client::new(&registry.endpoints()).unwrap();
         client.service("catalog").await.unwrap()
     });
-    let kept = Path::new(&registry.data_dir()).join("callers");
+    let kept = registry.data_dir(1).join("callers");
     let is_kept = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("catalog");
     wait_until("the caller in the callers file", || {
         std::fs::read(&kept).is_ok_and(is_kept).then_some(())
     });
-    registry.kill_and_restart();
+    registry.start(&[1]);
     let done = registry.run(&["switch", "catalog", "v42", "--wait"]);
     assert_eq!(done.code, Some(0), "{}", done.stderr);
     assert!(done.stderr.contains("1 of 1 callers"), "{}", done.stderr);

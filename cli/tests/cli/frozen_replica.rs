@@ -16,9 +16,11 @@ use trimtab_proto::v1::{
     Instance, KeepaliveRequest, LeaseRef, RegisterRequest, ReplicaRole, ResolveRequest,
     resolve_response,
 };
+use trimtab_tests::harness::Harness;
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Registry, Trio};
+use crate::process::TRIMTAB;
 
 /// How long the replica is stopped. Longer than the TTL (3 s) plus the longest mass-expiry hold (1
 /// s).
@@ -26,7 +28,9 @@ const PAUSE: Duration = Duration::from_secs(5);
 
 #[test]
 fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
-    let registry = Registry::start_with(&["--mass-expiry-hold", "1s"]);
+    let registry = Harness::replicas(1)
+        .flags(&["--mass-expiry-hold", "1s"])
+        .spawn(TRIMTAB);
     let arguments = |id| {
         [
             "register",
@@ -50,7 +54,9 @@ fn instances_with_keepalives_stay_after_the_replica_was_frozen() {
     let before = registry.until(&["status", "catalog"], |status| ready(status).len() == 5);
 
     drop(dead);
-    registry.pause(PAUSE);
+    registry.freeze(1);
+    std::thread::sleep(PAUSE);
+    registry.thaw(1);
 
     // The registry removes the dead instance. During the pause, the leases of the other instances
     // could have expired too.
@@ -79,100 +85,108 @@ fn ready(status: &Value) -> Vec<(String, u64)> {
         .collect()
 }
 
-impl Trio {
-    fn channel(&self, id: u64) -> Channel {
-        let endpoint = Endpoint::from_shared(format!("http://{}", self.processes.address(id)));
-        endpoint.unwrap().connect_lazy()
-    }
+fn channel(registry: &Registry, id: u64) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", registry.address(id)));
+    endpoint.unwrap().connect_lazy()
+}
 
-    /// Waits until one of these replicas reports that it is the leader. Returns its id.
-    async fn leader_among(&self, ids: &[u64]) -> u64 {
-        let introduce = IdentifyRequest::default();
-        let mut peers: Vec<_> = ids
-            .iter()
-            .map(|id| PeerClient::new(self.channel(*id)))
-            .collect();
-        let own = peers[0].identify(introduce).await.unwrap().into_inner();
-        loop {
-            for (id, peer) in ids.iter().zip(&mut peers) {
-                let cluster_id = own.cluster_id;
-                let told = peer
-                    .replica_status(ReplicaStatusRequest { cluster_id })
-                    .await;
-                let status = told.unwrap().into_inner().status.unwrap();
-                if status.role() == ReplicaRole::Leader {
-                    return *id;
-                }
+/// Waits until one of these replicas reports that it is the leader. Returns its id.
+async fn leader_among(registry: &Registry, ids: &[u64]) -> u64 {
+    let introduce = IdentifyRequest::default();
+    let mut peers: Vec<_> = ids
+        .iter()
+        .map(|id| PeerClient::new(channel(registry, *id)))
+        .collect();
+    let own = peers[0].identify(introduce).await.unwrap().into_inner();
+    loop {
+        for (id, peer) in ids.iter().zip(&mut peers) {
+            let cluster_id = own.cluster_id;
+            let told = peer
+                .replica_status(ReplicaStatusRequest { cluster_id })
+                .await;
+            let status = told.unwrap().into_inner().status.unwrap();
+            if status.role() == ReplicaRole::Leader {
+                return *id;
             }
-            sleep(Duration::from_millis(5)).await;
         }
+        sleep(Duration::from_millis(5)).await;
     }
+}
 
-    async fn register(&self, through: u64, group: &str) -> LeaseRef {
-        self.try_register(through, group.to_owned()).await.unwrap()
-    }
+async fn register(registry: &Registry, through: u64, group: &str) -> LeaseRef {
+    try_register(registry, through, group.to_owned())
+        .await
+        .unwrap()
+}
 
-    async fn try_register(&self, through: u64, group: String) -> Result<LeaseRef, Status> {
-        let request = RegisterRequest {
-            service: "catalog".into(),
-            instance: Some(Instance {
-                id: format!("instance-of-{group}"),
-                // An instance without keepalives is removed when another one takes its address.
-                address: format!("127.0.0.1:{}", group.trim_start_matches('v')),
-                group,
-                ..Instance::default()
-            }),
-            // The lease must not expire during the test.
-            ttl: Some(Duration::from_secs(600).try_into().unwrap()),
-            ..RegisterRequest::default()
-        };
-        let mut client = RegistrationClient::new(self.channel(through));
-        let registered = client.register(request.clone()).await?;
-        Ok(LeaseRef {
-            service: request.service,
-            instance_id: request.instance.unwrap().id,
-            lease: registered.into_inner().lease,
-        })
-    }
+async fn try_register(
+    registry: &Registry,
+    through: u64,
+    group: String,
+) -> Result<LeaseRef, Status> {
+    let request = RegisterRequest {
+        service: "catalog".into(),
+        instance: Some(Instance {
+            id: format!("instance-of-{group}"),
+            // An instance without keepalives is removed when another one takes its address.
+            address: format!("127.0.0.1:{}", group.trim_start_matches('v')),
+            group,
+            ..Instance::default()
+        }),
+        // The lease must not expire during the test.
+        ttl: Some(Duration::from_secs(600).try_into().unwrap()),
+        ..RegisterRequest::default()
+    };
+    let mut client = RegistrationClient::new(channel(registry, through));
+    let registered = client.register(request.clone()).await?;
+    Ok(LeaseRef {
+        service: request.service,
+        instance_id: request.instance.unwrap().id,
+        lease: registered.into_inner().lease,
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn result_of_a_change_through_a_follower_is_known_while_the_leader_stands_still() {
-    let trio = Trio::start();
-    let leader = trio.leader_among(&[1, 2, 3]).await;
-    let through = trio.others(leader)[0];
-    trio.freeze(leader);
-    let register = |group: &str| trio.try_register(through, group.to_owned());
+    let registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let leader = leader_among(&registry, &[1, 2, 3]).await;
+    let through = registry.others(&[leader])[0];
+    registry.freeze(leader);
+    let register = |group: &str| try_register(&registry, through, group.to_owned());
     let (first, second, third) = tokio::join!(register("v1"), register("v2"), register("v3"));
     for status in [first, second, third].into_iter().filter_map(Result::err) {
         // UNAVAILABLE: the change was not made. On a busy machine, an election can take longer than
         // a request waits.
         assert_eq!(status.code(), Code::Unavailable, "{status}");
     }
-    trio.thaw(leader);
+    registry.thaw(leader);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands_still() {
-    let trio = Trio::start();
-    let leader = trio.leader_among(&[1, 2, 3]).await;
-    let others = trio.others(leader);
-    let lease = trio.register(others[0], "v1").await;
+    let registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let leader = leader_among(&registry, &[1, 2, 3]).await;
+    let others = registry.others(&[leader]);
+    let lease = register(&registry, others[0], "v1").await;
     let keepalive = KeepaliveRequest {
         leases: vec![lease],
         ..KeepaliveRequest::default()
     };
     let (requests, receiver) = tokio::sync::mpsc::channel(4);
-    let mut client = RegistrationClient::new(trio.channel(others[0]));
+    let mut client = RegistrationClient::new(channel(&registry, others[0]));
     requests.send(keepalive.clone()).await.unwrap();
     let receiver = tokio_stream::wrappers::ReceiverStream::new(receiver);
     let mut answers = client.keepalive(receiver).await.unwrap().into_inner();
     answers.next().await.unwrap().unwrap();
 
-    trio.freeze(leader);
+    registry.freeze(leader);
     requests.send(keepalive).await.unwrap();
     let led = async {
-        trio.leader_among(&others).await;
+        leader_among(&registry, &others).await;
         Instant::now()
     };
     let answered = async {
@@ -190,15 +204,17 @@ async fn keepalive_through_follower_reaches_next_leader_while_the_old_one_stands
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
-    let trio = Trio::start();
-    let mut leader = trio.leader_among(&[1, 2, 3]).await;
+    let registry = Harness::replicas(3)
+        .default_election_timeout()
+        .spawn(TRIMTAB);
+    let mut leader = leader_among(&registry, &[1, 2, 3]).await;
     for group in ["v1", "v2"] {
-        trio.register(leader, group).await;
+        register(&registry, leader, group).await;
     }
     for group in ["v2", "v1", "v2"] {
-        let others = trio.others(leader);
+        let others = registry.others(&[leader]);
         let mut callers: Vec<_> = (0..16)
-            .map(|_| DiscoveryClient::new(trio.channel(leader)))
+            .map(|_| DiscoveryClient::new(channel(&registry, leader)))
             .collect();
         let ask = |linearizable| ResolveRequest {
             service: "catalog".into(),
@@ -208,10 +224,10 @@ async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
         for caller in &mut callers {
             caller.resolve(ask(false)).await.unwrap();
         }
-        trio.freeze(leader);
-        let next = trio.leader_among(&others).await;
+        registry.freeze(leader);
+        let next = leader_among(&registry, &others).await;
         let switch = ["switch", "catalog", group, "--no-wait", "--output", "json"];
-        let switched = trio.run(&[next], &switch);
+        let switched = registry.run_at(&[next], &switch);
         let revision = switched.json()["revision"].as_u64().unwrap();
 
         // The requests wait in the sockets of the old leader until it runs again.
@@ -221,7 +237,7 @@ async fn leader_that_wakes_up_does_not_show_old_view_as_fresh() {
         });
         let asked: Vec<_> = asked.collect();
         sleep(Duration::from_millis(100)).await;
-        trio.thaw(leader);
+        registry.thaw(leader);
         for (number, asked) in asked.into_iter().enumerate() {
             let Ok(answer) = asked.await.unwrap() else {
                 // The old leader may return an error, because it cannot know the newest revision.

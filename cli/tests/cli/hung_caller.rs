@@ -9,10 +9,12 @@ use tokio::runtime::{Builder, Runtime};
 use tokio_stream::wrappers::ReceiverStream;
 use trimtab_proto::xds::discovery::v3::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use trimtab_proto::xds::discovery::v3::{DiscoveryRequest, Node};
+use trimtab_tests::harness::Harness;
 use trimtab_tests::instance::Instance;
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Registry, run};
+use crate::process::{TRIMTAB, run, start_registry};
 
 /// The timeout of `switch --wait`. An earlier version disconnected a hung caller after 12 seconds.
 /// Then the command succeeded although the caller still used the old route.
@@ -69,11 +71,11 @@ pub(crate) fn hung_xds_client(address: &str, node_id: &str) -> Runtime {
 
 #[test]
 fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
-    let registry = Registry::start_with(&["--xds", "127.0.0.1:0"]);
+    let registry = Harness::replicas(1).ports(&["xds"]).spawn(TRIMTAB);
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
     let _well = caller(&registry, "web-2");
-    let hung_xds = hung_xds_client(registry.ready("xds"), "edge-9");
+    let hung_xds = hung_xds_client(registry.port(1, "xds"), "edge-9");
     registry.until(&["status", "catalog"], |status| status["callers"] == 3);
 
     hung.signal(Signal::STOP);
@@ -105,12 +107,12 @@ fn hung_callers_are_waited_for_and_named_until_their_process_ends() {
 
 #[test]
 fn replaced_change_is_reported_while_a_caller_hangs() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _releases = releases(&registry);
     let hung = caller(&registry, "web-1");
     registry.until(&["status", "catalog"], |status| status["callers"] == 1);
     hung.signal(Signal::STOP);
-    let endpoint = registry.endpoint.clone();
+    let endpoint = registry.endpoints();
     let waits = thread::spawn(move || {
         let switch = ["switch", "catalog", "v42", "--wait", "--timeout", "60s"];
         run(&[&switch[..], &["--endpoints", &endpoint]].concat())

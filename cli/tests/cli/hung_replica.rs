@@ -15,7 +15,10 @@ use trimtab_proto::v1::{
     AdjustInstanceRequest, ChangeOptions, GetRevisionRequest, ServiceShift, ShiftRequest,
 };
 
-use crate::process::{Done, Trio, start};
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Done;
+
+use crate::process::{TRIMTAB, start};
 
 /// Sends a request to a replica, without waiting for the response.
 pub(crate) fn send<T, F>(
@@ -57,8 +60,8 @@ fn drain(id: &str, options: ChangeOptions) -> AdjustInstanceRequest {
 
 #[test]
 fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
-    let trio = Trio::start();
-    let all = trio.processes.endpoints();
+    let registry = Harness::replicas(3).spawn(TRIMTAB);
+    let all = registry.endpoints();
     let instances = [
         ("v41", "a1", "127.0.0.1:9001"),
         ("v42", "b1", "127.0.0.1:9002"),
@@ -69,13 +72,13 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
         assert!(held.line().contains(id));
         held
     });
-    let leader = trio.leader();
-    let hung = trio.others(leader)[0];
-    let others = trio.others(hung);
+    let leader = registry.leader();
+    let hung = registry.others(&[leader])[0];
+    let others = registry.others(&[hung]);
     // The hung follower is the first endpoint, so commands try it first.
     let all = [&[hung], &others[..]].concat();
     let ask = |arguments: &[&str], ids: &[u64]| -> Done {
-        let done = trio.run(ids, arguments);
+        let done = registry.run_at(ids, arguments);
         assert_eq!(done.code, Some(0), "{arguments:?}: {}", done.stderr);
         done
     };
@@ -84,7 +87,7 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     let runtime = Runtime::new().unwrap();
     let started = send(
         &runtime,
-        trio.processes.address(leader),
+        &registry.address(leader),
         |mut client| async move { client.get_revision(GetRevisionRequest {}).await },
     );
     let started = runtime.block_on(started).unwrap().unwrap().revision;
@@ -93,24 +96,20 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
         started_at_revision: Some(started),
         ..ChangeOptions::default()
     };
-    trio.freeze(hung);
+    registry.freeze(hung);
     let hangs = |asked: ShiftRequest| {
-        send(
-            &runtime,
-            trio.processes.address(hung),
-            |mut client| async move { client.shift(asked).await },
-        )
+        send(&runtime, &registry.address(hung), |mut client| async move {
+            client.shift(asked).await
+        })
     };
     // The first attempts of three commands. Two of the commands then succeed at other replicas,
     // with the same request id. The command `given-up` makes no second attempt.
     let answered = hangs(switch("v42", options("deploy-42")));
     let given_up = hangs(switch("v42", options("given-up")));
     let drained = drain("a1", options("drain-a1"));
-    let drained = send(
-        &runtime,
-        trio.processes.address(hung),
-        |mut client| async move { client.adjust_instance(drained).await },
-    );
+    let drained = send(&runtime, &registry.address(hung), |mut client| async move {
+        client.adjust_instance(drained).await
+    });
 
     let again = ["switch", "catalog", "v42", "--request-id", "deploy-42"];
     let again = ask(&again, &all);
@@ -131,7 +130,7 @@ fn changes_that_were_undone_are_not_done_again_when_a_hung_follower_wakes_up() {
     ask(&["instance", "undrain", "catalog", "a1"], &others);
     ask(&["switch", "catalog", "v41"], &others);
 
-    trio.thaw(hung);
+    registry.thaw(hung);
     let answered = runtime.block_on(answered).unwrap().unwrap();
     assert_eq!(answered.changes, []);
     assert!(

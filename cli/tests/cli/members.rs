@@ -1,15 +1,14 @@
 //! `trimtab cluster`: adds, promotes and removes replicas, and transfers leadership. Also replicas
 //! that lose their disk.
 
-use std::path::Path;
-
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Done, Process};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, Registry, run, start};
+use crate::process::{run, start, start_registry};
 
 /// Starts a replica that waits until `cluster add` adds it.
 fn joining(registry: &Registry, id: &str, address: &str) -> Process {
@@ -21,7 +20,7 @@ fn joining(registry: &Registry, id: &str, address: &str) -> Process {
         "--listen",
         address,
         "--join",
-        &registry.endpoint,
+        &registry.endpoints(),
         "--data-dir",
         &data,
     ])
@@ -33,7 +32,7 @@ fn code(done: &Done) -> Option<i32> {
 
 #[test]
 fn a_registry_of_one_becomes_one_of_two_and_goes_back() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let address = unused_address().to_string();
     let replica = joining(&registry, "2", &address);
     // Repeats the command, because the new replica may not listen yet.
@@ -91,7 +90,7 @@ struct Grown {
 
 impl Grown {
     fn start() -> Self {
-        let founder = Registry::start();
+        let founder = start_registry();
         let instance = founder.register("catalog", "v41", "a", "127.0.0.1:9001");
         let addresses = [unused_address().to_string(), unused_address().to_string()];
         let mut others = Vec::new();
@@ -117,8 +116,8 @@ impl Grown {
         self.others
             .iter()
             .for_each(|other| other.signal(Signal::STOP));
-        self.founder.lose_data();
-        self.founder.serve().line();
+        self.founder.lose_data(1);
+        self.founder.launch(1).line();
     }
 
     fn other_members_go_on(&self) {
@@ -141,7 +140,7 @@ impl Grown {
 
     /// Waits until the founder has written the file `rejoin`. It contains the members to rejoin.
     fn until_noted(&self) {
-        let noted = Path::new(&self.founder.data_dir()).join("rejoin");
+        let noted = self.founder.data_dir(1).join("rejoin");
         wait_until("the file `rejoin`", || noted.exists().then_some(()));
     }
 }
@@ -153,17 +152,15 @@ fn replica_that_lost_its_disk_founds_no_second_registry() {
 
     // The replica runs the command that founded the registry again. Then it does the same after
     // `cluster remove`, when the other members no longer contact it.
-    grown.founder.lose_data();
-    grown.founder.serve();
+    grown.founder.lose_data(1);
+    grown.founder.launch(1);
     grown.until_noted();
     grown.until_done(&["cluster", "remove", "1"]);
-    grown.founder.kill();
-    grown.founder.serve();
-    grown.until_done(&["cluster", "add", &grown.founder.endpoint]);
-    let ready = grown.founder.replica().line();
-    let ready: Value = serde_json::from_str(&ready).unwrap();
-    assert_eq!(ready["address"], grown.founder.endpoint.as_str());
-    assert_eq!(grown.history(&grown.founder.endpoint), history);
+    grown.founder.kill(1);
+    grown.founder.launch(1);
+    grown.until_done(&["cluster", "add", &grown.founder.endpoints()]);
+    grown.founder.until_ready(&[1]);
+    assert_eq!(grown.history(&grown.founder.endpoints()), history);
 }
 
 #[test]
@@ -173,16 +170,20 @@ fn second_registry_steps_back_when_members_of_the_first_return() {
     grown.found_second();
     let founder = &grown.founder;
     let _dark = founder.register("catalog", "v42", "b", "127.0.0.1:9002");
-    assert!(grown.history(&founder.endpoint).contains("\"v42\": 10000"));
+    assert!(
+        grown
+            .history(&founder.endpoints())
+            .contains("\"v42\": 10000")
+    );
 
     grown.other_members_go_on();
     grown.until_noted();
     // The process keeps running, and waits until the first registry adds it again.
     grown.until_done(&["cluster", "readmit", "1"]);
-    founder.replica().line();
-    assert_eq!(grown.history(&founder.endpoint), history);
+    founder.process(1).line();
+    assert_eq!(grown.history(&founder.endpoints()), history);
     // A subdirectory keeps the data of the second registry.
-    let mut data = std::fs::read_dir(founder.data_dir()).unwrap();
+    let mut data = std::fs::read_dir(founder.data_dir(1)).unwrap();
     let kept = data.find_map(|entry| std::fs::read_dir(entry.unwrap().path()).ok());
     let mut kept = kept.unwrap().map(|file| file.unwrap().path());
     assert!(kept.any(|file| file.extension().is_some_and(|extension| extension == "wal")));
@@ -210,18 +211,22 @@ fn second_registry_that_an_operator_has_changed_goes_on_with_an_alarm() {
     }
     // This is the command in the alarm.
     grown.until_done(&["cluster", "remove", "1"]);
-    assert!(grown.history(&founder.endpoint).contains("\"v43\": 10000"));
+    assert!(
+        grown
+            .history(&founder.endpoints())
+            .contains("\"v43\": 10000")
+    );
 }
 
 #[test]
 fn impossible_membership_change_is_refused_with_its_reason() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let nobody = unused_address().to_string();
     let refused = registry.run(&["cluster", "add", &nobody]);
     assert_eq!(code(&refused), Some(5), "{}", refused.stderr);
     assert!(refused.stderr.contains("--join"), "{}", refused.stderr);
-    let other = Registry::start();
-    let refused = registry.run(&["cluster", "add", &other.endpoint]);
+    let other = start_registry();
+    let refused = registry.run(&["cluster", "add", &other.endpoints()]);
     assert_eq!(code(&refused), Some(5), "{}", refused.stderr);
     assert!(
         refused.stderr.contains("another cluster"),

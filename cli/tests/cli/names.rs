@@ -4,14 +4,16 @@ use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::RecordType;
 use trimtab_client::Client;
 
+use trimtab_tests::harness::Harness;
+
 use crate::other_protocols::{ask, ports};
-use crate::process::{Registry, run};
+use crate::process::{TRIMTAB, run};
 
 const GROUP: &str = "1.4.0-SNAPSHOT";
 
 #[test]
 fn names_keep_their_case_and_callers_may_use_any() {
-    let registry = Registry::start_with(&["--dns", "127.0.0.1:0"]);
+    let registry = Harness::replicas(1).ports(&["dns"]).spawn(TRIMTAB);
     let id = format!("Pod-{}", "x".repeat(249));
     let register = ["register", "catalog", GROUP, "127.0.0.1:9041"];
     let flags = ["--id", &id, "--zone", "AZ1"];
@@ -26,7 +28,7 @@ fn names_keep_their_case_and_callers_may_use_any() {
         assert_eq!(found["group"], GROUP);
         assert_eq!(found["zone"], "AZ1");
     }
-    let dns = registry.ready("dns");
+    let dns = registry.port(1, "dns");
     let answer = ask(dns, &format!("{by_name}.trimtab."), RecordType::SRV);
     assert_eq!(ports(&answer), [9041]);
     let parent = ask(dns, "0-snapshot.catalog.trimtab.", RecordType::A);
@@ -34,7 +36,7 @@ fn names_keep_their_case_and_callers_may_use_any() {
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = Client::builder().caller_id(&id).zone("AZ1");
-        let client = client.build(&registry.endpoint).unwrap();
+        let client = client.build(&registry.endpoints()).unwrap();
         let _picker = client.service(by_name).build_picker().await.unwrap();
     });
 

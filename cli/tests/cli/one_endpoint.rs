@@ -1,15 +1,20 @@
 //! Clients with one endpoint, a TCP load balancer, leave a replica that is cut off from the others.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use tempfile::TempDir;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 use trimtab_tests::instance::Instance;
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Done, Process};
 use trimtab_tests::proxy::Proxy;
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, run, start, trimtab};
+use crate::process::{TRIMTAB, run, start, trimtab};
+
+/// A follower notices after this time that it is cut off. The leader must stay the same.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Three replicas behind a load balancer.
 struct Balanced {
@@ -20,24 +25,22 @@ struct Balanced {
     links: Vec<Proxy>,
     /// The position of the follower that gets the first connection of each command.
     follower: usize,
-    _processes: ReplicaProcesses,
-    _directory: TempDir,
+    _replicas: Registry,
 }
 
 impl Balanced {
     fn start() -> Self {
-        let directory = tempfile::tempdir().unwrap();
         let addresses: Vec<String> = (0..3).map(|_| unused_address().to_string()).collect();
         let link = |address: &String| Proxy::start(&[address]);
         let links: Vec<Proxy> = addresses.iter().map(link).collect();
-        let peers = links.iter().map(Proxy::address).collect();
-        let mut processes = ReplicaProcesses::new(peers, directory.path());
+        let peers = links.iter().map(|link| link.address().parse().unwrap());
+        let mut replicas = Harness::at(peers)
+            .election_timeout(ELECTION_TIMEOUT)
+            .prepare(TRIMTAB);
         for (id, address) in (1..).zip(&addresses) {
-            processes.start(id, trimtab(&[]), &["--listen", address]);
+            replicas.launch_with(id, trimtab(&[]), &["--listen", address]);
         }
-        for id in 1..=3 {
-            assert!(processes.process(id).line().contains("ready"));
-        }
+        replicas.until_ready(&[1, 2, 3]);
         let leader = wait_until("a leader", || {
             let status = run(&["cluster", "status", "--output=json", "-e", &addresses[0]]);
             serde_json::from_str::<Value>(&status.stdout).ok()?["leader_id"].as_u64()
@@ -48,8 +51,7 @@ impl Balanced {
             addresses,
             links,
             follower,
-            _processes: processes,
-            _directory: directory,
+            _replicas: replicas,
         }
     }
 

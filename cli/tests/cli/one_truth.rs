@@ -5,9 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::Process;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Done, Process};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, Registry, Trio, run, start, trimtab};
+use crate::process::{TRIMTAB, run, start, start_registry, trimtab};
 
 fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
@@ -22,19 +24,19 @@ fn until(what: &str, command: impl Fn() -> Done, wanted: impl Fn(&Done) -> bool)
     wait_until(what, || Some(command()).filter(&wanted))
 }
 
-fn succeeds(trio: &Trio, ids: &[u64], arguments: &[&str]) -> Done {
+fn succeeds(registry: &Registry, ids: &[u64], arguments: &[&str]) -> Done {
     let what = arguments.join(" ");
     until(
         &what,
-        || trio.run(ids, arguments),
+        || registry.run_at(ids, arguments),
         |done| done.code == Some(0),
     )
 }
 
 #[test]
 fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() {
-    let mut trio = Trio::start();
-    let endpoints = trio.processes.endpoints();
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
+    let endpoints = registry.endpoints();
     let _instances =
         [("v1", "127.0.0.1:9001"), ("v2", "127.0.0.1:9002")].map(|(group, address)| {
             let register = ["register", "catalog", group, address, "--ttl", "10m"];
@@ -44,35 +46,39 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
         });
     for id in 1..=3 {
         let has_both = |done: &Done| done.stdout.contains("v2");
-        until("v2", || trio.run(&[id], &["status", "catalog"]), has_both);
+        until(
+            "v2",
+            || registry.run_at(&[id], &["status", "catalog"]),
+            has_both,
+        );
     }
-    let (data, copy) = (trio.processes.data_dir(2), trio.processes.data_dir(20));
-    trio.processes.kill(3);
-    trio.processes.kill(2);
+    let (data, copy) = (registry.data_dir(2), registry.data_dir(20));
+    registry.kill(3);
+    registry.kill(2);
     copy_directory(&data, &copy);
-    trio.start_replica(2);
+    registry.launch(2);
     for [v1, v2] in [["v1=90", "v2=10"], ["v1=70", "v2=30"], ["v1=30", "v2=70"]] {
         let shift = ["shift", "catalog", v1, v2, "--force", "--no-wait"];
-        succeeds(&trio, &[1], &shift);
+        succeeds(&registry, &[1], &shift);
     }
-    trio.processes.kill(1);
-    trio.processes.kill(2);
+    registry.kill(1);
+    registry.kill(2);
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copy, &data).unwrap();
-    trio.start_replica(2);
-    trio.start_replica(3);
+    registry.launch(2);
+    registry.launch(3);
     for id in [2, 3] {
-        assert!(trio.processes.process(id).line().contains("ready"));
+        assert!(registry.process(id).line().contains("ready"));
     }
 
-    let (data, log) = (trio.processes.data_dir(1), trio.processes.data_dir(10));
-    let (data, address) = (data.to_str().unwrap(), trio.processes.address(1).to_owned());
+    let (data, log) = (registry.data_dir(1), registry.data_dir(10));
+    let (data, address) = (data.to_str().unwrap(), registry.address(1));
     let serve = ["serve", "--id", "1", "--listen", &address, "--data-dir"];
     let mut command = trimtab(&[&serve[..], &[data]].concat());
     command.stderr(fs::File::create(&log).unwrap());
     let mut old_leader = KillOnDrop(command.spawn().unwrap());
     let ended = wait_until("replica 1 to stop", || {
-        let answer = trio.run(&[1], &["resolve", "catalog", "--timeout", "200ms"]);
+        let answer = registry.run_at(&[1], &["resolve", "catalog", "--timeout", "200ms"]);
         assert_ne!(answer.code, Some(0), "it serves {}", answer.stdout);
         old_leader.0.try_wait().unwrap()
     });
@@ -81,7 +87,7 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let step = |text| message.find(text).unwrap_or_else(|| panic!("{message}"));
     assert!(step("trimtab snapshot save") < step("trimtab cluster readmit"));
 
-    let status = trio.run(&[2, 3], &["cluster", "status"]).stdout;
+    let status = registry.run_at(&[2, 3], &["cluster", "status"]).stdout;
     let status = Vec::from_iter(status.split_whitespace()).join(" ");
     assert!(status.contains("may have the only copy"), "{status}");
 
@@ -92,9 +98,9 @@ fn replica_with_changes_that_the_others_lost_stops_and_its_message_leads_back() 
     let saved = format!("{data}.snap");
     let save = run(&["snapshot", "save", &saved, "--data-dir", data]);
     assert_eq!(save.code, Some(0), "{}", save.stderr);
-    let (empty, others) = (format!("{data}.new"), trio.processes.endpoints_of(&[2, 3]));
+    let (empty, others) = (format!("{data}.new"), registry.endpoints_of(&[2, 3]));
     let _replaced = start(&[&serve[..], &[&empty, "--join", &others]].concat());
-    succeeds(&trio, &[2, 3], &["cluster", "readmit", "1"]);
+    succeeds(&registry, &[2, 3], &["cluster", "readmit", "1"]);
 }
 
 struct KillOnDrop(std::process::Child);
@@ -121,12 +127,12 @@ fn assert_refused(endpoints: &str, reason: &str) {
 
 #[test]
 fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let file = registry.beside("backup.snap");
     registry.json(&["snapshot", "save", &file]);
-    let mut trio = Trio::new();
+    let mut registry = Harness::replicas(3).prepare(TRIMTAB);
     for id in [1, 2] {
-        let (data, number) = (trio.processes.data_dir(id), id.to_string());
+        let (data, number) = (registry.data_dir(id), id.to_string());
         let restore = [
             "snapshot", "restore", &file, "--settle", "0s", "--id", &number,
         ];
@@ -134,31 +140,31 @@ fn restore_on_each_machine_raises_an_alarm_and_commands_refuse_the_endpoints() {
             "--data-dir",
             data.to_str().unwrap(),
             "--advertise",
-            trio.processes.address(id),
+            &registry.address(id),
         ];
         assert_eq!(run(&[&restore[..], &place].concat()).code, Some(0));
-        trio.start_replica(id);
+        registry.launch(id);
     }
-    let alarms = |id| trio.run(&[id], &["status", "--check", "--output", "json"]);
+    let alarms = |id| registry.run_at(&[id], &["status", "--check", "--output", "json"]);
     for id in [1, 2] {
         let has_alarm = |done: &Done| done.stdout.contains("belong to different clusters");
         assert_eq!(until("the alarm", || alarms(id), has_alarm).code, Some(11));
     }
-    assert_refused(&trio.processes.endpoints(), "belong to different clusters");
+    assert_refused(&registry.endpoints(), "belong to different clusters");
 
-    trio.processes.kill(2);
-    succeeds(&trio, &[1, 2, 3], &["status", "--check"]);
+    registry.kill(2);
+    succeeds(&registry, &[1, 2, 3], &["status", "--check"]);
 }
 
 #[test]
 fn commands_refuse_endpoints_that_run_copies_of_one_data_directory() {
-    let mut registry = Registry::start();
-    registry.kill();
+    let mut registry = start_registry();
+    registry.kill(1);
     let copy = registry.beside("copy");
-    copy_directory(Path::new(&registry.data_dir()), Path::new(&copy));
-    registry.serve().line();
+    copy_directory(&registry.data_dir(1), Path::new(&copy));
+    registry.launch(1).line();
     let address = trimtab_tests::address::unused_address().to_string();
     let _clone: Process = start(&["serve", "--listen", &address, "--data-dir", &copy]);
-    let endpoints = format!("{},{address}", registry.endpoint);
+    let endpoints = format!("{},{address}", registry.endpoints());
     assert_refused(&endpoints, "copies of one data directory");
 }

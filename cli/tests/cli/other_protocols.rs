@@ -3,8 +3,8 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{TcpStream, UdpSocket};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use hickory_server::proto::op::{Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_server::proto::rr::rdata::TXT;
@@ -15,19 +15,16 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use trimtab_proto::xds::discovery::v3::DiscoveryRequest;
 use trimtab_tests::eventually::PATIENCE;
-use trimtab_tests::process::log_file;
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Registry, trimtab};
+use crate::process::{TRIMTAB, start_registry, trimtab};
 
-const DOORS: &[&str] = &[
-    "--xds",
-    "127.0.0.1:0",
-    "--dns",
-    "127.0.0.1:0",
-    "--http",
-    "127.0.0.1:0",
-];
+/// Starts a replica that serves xDS, DNS and HTTP.
+fn start_with_all_ports() -> Registry {
+    let harness = Harness::replicas(1).ports(&["xds", "dns", "http"]);
+    harness.spawn(TRIMTAB)
+}
 
 /// The method that xDS clients call first.
 const STREAM: &str =
@@ -83,10 +80,10 @@ pub(crate) fn ports(message: &Message) -> Vec<u16> {
 
 #[test]
 fn dns_follows_a_switch_and_is_waited_for() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
     let _old = registry.register("catalog", "v41", "a", "127.0.0.1:9041");
     let _new = registry.register("catalog", "v42", "b", "127.0.0.1:9042");
-    let dns = registry.ready("dns");
+    let dns = registry.port(1, "dns");
     let replica = &registry.json(&["cluster", "status"])["replicas"][0];
     assert_eq!(replica["dns_address"], dns);
 
@@ -132,8 +129,8 @@ fn dns_follows_a_switch_and_is_waited_for() {
 
 #[test]
 fn connection_above_the_limit_replaces_the_oldest_one() {
-    let registry = Registry::start_with(DOORS);
-    let dns = registry.ready("dns");
+    let registry = start_with_all_ports();
+    let dns = registry.port(1, "dns");
     let ask = |stream: &mut TcpStream| ask_on(stream, "catalog.trimtab.", RecordType::A);
     let mut open: Vec<TcpStream> = (0..64).map(|_| connect(dns)).collect();
     for stream in &mut open {
@@ -143,15 +140,15 @@ fn connection_above_the_limit_replaces_the_oldest_one() {
     ask(&mut open[0]).unwrap_err();
     ask(&mut open[1]).unwrap();
 
-    let _silent: Vec<TcpStream> = (0..40).map(|_| connect(registry.ready("http"))).collect();
+    let _silent: Vec<TcpStream> = (0..40).map(|_| connect(registry.port(1, "http"))).collect();
     assert!(metrics(&registry).contains("trimtab_leads 1"));
 }
 
 #[test]
 fn dns_gives_an_a_record_for_an_ipv4_mapped_address() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
     let _instance = registry.register("catalog", "v1", "a", "[::ffff:127.0.0.1]:9041");
-    let dns = registry.ready("dns");
+    let dns = registry.port(1, "dns");
     let told = ask(dns, "catalog.trimtab.", RecordType::A);
     assert_eq!(told.answers[0].data.to_string(), "127.0.0.1");
     let told = ask(dns, "catalog.trimtab.", RecordType::AAAA);
@@ -163,11 +160,11 @@ fn dns_gives_an_a_record_for_an_ipv4_mapped_address() {
 
 #[test]
 fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
     let old = registry.register("catalog", "v1", "a", "127.0.0.1:9041");
     let _new = registry.register("catalog", "v2", "b", "127.0.0.1:9042");
     assert_eq!(old.terminate(), Some(0));
-    let told = ask(registry.ready("dns"), "catalog.trimtab.", RecordType::SRV);
+    let told = ask(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
     assert_eq!(ports(&told), [9042]);
 
     let status = registry.run(&["status", "catalog"]).stdout;
@@ -183,7 +180,7 @@ fn dns_answers_with_a_dark_group_when_no_other_is_ready() {
 const METRICS: &str = "GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
 
 pub(crate) fn metrics(registry: &Registry) -> String {
-    let mut stream = TcpStream::connect(registry.ready("http")).unwrap();
+    let mut stream = TcpStream::connect(registry.port(1, "http")).unwrap();
     stream.write_all(METRICS.as_bytes()).unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).unwrap();
@@ -232,7 +229,7 @@ fn subscription() -> Vec<u8> {
 
 /// Sends `opening` to the xDS port. Returns whether the response contains `catalog`.
 fn is_told(registry: &Registry, opening: &[u8]) -> bool {
-    let mut stream = TcpStream::connect(registry.ready("xds")).unwrap();
+    let mut stream = TcpStream::connect(registry.port(1, "xds")).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
     stream.write_all(opening).unwrap();
     let (mut told, mut buffer) = (Vec::new(), [0; 4_096]);
@@ -247,14 +244,14 @@ fn is_told(registry: &Registry, opening: &[u8]) -> bool {
 
 #[test]
 fn large_dns_query_is_not_decoded() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
     let mut query = Message::from_vec(&question("catalog.trimtab.", RecordType::A)).unwrap();
     let padding = RData::TXT(TXT::try_new(std::iter::repeat_n(vec![0_u8; 250], 6)).unwrap());
     query.add_additional(Record::from_rdata(Name::root(), 0, padding));
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(PATIENCE)).unwrap();
     let query = query.to_vec().unwrap();
-    socket.send_to(&query, registry.ready("dns")).unwrap();
+    socket.send_to(&query, registry.port(1, "dns")).unwrap();
     let mut buffer = [0; 1_500];
     let length = socket.recv(&mut buffer).unwrap();
     let response = Message::from_vec(&buffer[..length]).unwrap();
@@ -263,7 +260,7 @@ fn large_dns_query_is_not_decoded() {
 
 #[test]
 fn random_bytes_close_no_port() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
     let _instance = registry.register("catalog", "v41", "a", "127.0.0.1:9041");
     let query = question("catalog.trimtab.", RecordType::SRV);
     let length = u16::try_from(query.len()).unwrap().to_be_bytes();
@@ -283,21 +280,21 @@ fn random_bytes_close_no_port() {
             bytes.truncate(chance.random_range(1..=bytes.len()));
             bytes
         };
-        let dns = registry.ready("dns");
+        let dns = registry.port(1, "dns");
         socket.send_to(&damaged(&query), dns).unwrap();
         for (door, bytes) in [
             ("dns", damaged(&over_tcp)),
             ("xds", damaged(&subscription)),
             ("http", damaged(METRICS.as_bytes())),
         ] {
-            let mut stream = TcpStream::connect(registry.ready(door)).unwrap();
+            let mut stream = TcpStream::connect(registry.port(1, door)).unwrap();
             // The server may have closed the connection after the first bytes.
             let _ = stream.write_all(&bytes);
         }
     }
     assert!(is_told(&registry, &subscription));
     assert!(metrics(&registry).contains("trimtab_leads 1"));
-    let told = ask(registry.ready("dns"), "catalog.trimtab.", RecordType::SRV);
+    let told = ask(registry.port(1, "dns"), "catalog.trimtab.", RecordType::SRV);
     assert_eq!(ports(&told), [9041]);
 }
 
@@ -316,18 +313,19 @@ fn connect(address: &str) -> TcpStream {
 
 #[test]
 fn idle_connection_is_closed_on_every_port() {
-    let registry = Registry::start_with(DOORS);
+    let registry = start_with_all_ports();
+    let [xds, dns, http] = ["xds", "dns", "http"].map(|name| registry.port(1, name));
     let begun: [(&str, &[u8]); 5] = [
-        ("address", b"PRI * HTTP/2.0"),
-        ("xds", b"PRI * HTTP/2.0"),
-        ("dns", &[0, 30, 1]),
-        ("http", b"GET /metrics HTTP/1.1\r\n"),
-        ("http", b"GET /other HTTP/1.0\r\n\r\n"),
+        (&registry.address(1), b"PRI * HTTP/2.0"),
+        (xds, b"PRI * HTTP/2.0"),
+        (dns, &[0, 30, 1]),
+        (http, b"GET /metrics HTTP/1.1\r\n"),
+        (http, b"GET /other HTTP/1.0\r\n\r\n"),
     ];
     let mut hanging = Vec::new();
     for (port, beginning) in begun {
         for sent in [&[], beginning] {
-            let mut stream = connect(registry.ready(port));
+            let mut stream = connect(port);
             stream.write_all(sent).unwrap();
             hanging.push((port, sent, stream));
         }
@@ -345,13 +343,10 @@ fn idle_connection_is_closed_on_every_port() {
 
 #[test]
 fn client_that_resets_its_requests_does_not_fill_the_log() {
-    let directory = tempfile::tempdir().unwrap();
-    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
-    let mut command = trimtab(&[]);
-    command.stderr(log_file("replica", directory.path()));
-    replicas.start(1, command, &[]).line();
-    let log = || fs::read_to_string(directory.path().join("replica.log")).unwrap();
-    let before = log();
+    let mut registry = Harness::replicas(1).prepare(TRIMTAB);
+    // This command logs only warnings and errors.
+    registry.launch_with(1, trimtab(&[]), &[]).line();
+    let before = registry.log(1);
     // HEADERS with `POST`, `http` and `/`, then RST_STREAM.
     let reset = |id| {
         [
@@ -367,17 +362,17 @@ fn client_that_resets_its_requests_does_not_fill_the_log() {
         .chain(frame(4, 0, 0, &[]))
         .chain(requests)
         .collect();
-    let mut stream = connect(&replicas.endpoints());
+    let mut stream = connect(&registry.endpoints());
     stream.write_all(&sent).unwrap();
     // The replica closes the connection. This can fail if the connection is reset.
     let _ = stream.read_to_end(&mut Vec::new());
-    assert_eq!(log(), before);
+    assert_eq!(registry.log(1), before);
 }
 
 #[test]
 fn replica_serves_prometheus_metrics() {
-    let registry = Registry::start_with(DOORS);
-    ask(registry.ready("dns"), "cart.trimtab.", RecordType::A);
+    let registry = start_with_all_ports();
+    ask(registry.port(1, "dns"), "cart.trimtab.", RecordType::A);
     let answer = metrics(&registry);
     for line in [
         "trimtab_leads 1",
@@ -389,7 +384,7 @@ fn replica_serves_prometheus_metrics() {
 
 #[test]
 fn a_bootstrap_names_where_replicas_answer_xds() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let none = registry.run(&["xds", "bootstrap"]);
     assert_eq!(none.code, Some(5));
     assert!(none.stderr.contains("--xds"), "{}", none.stderr);

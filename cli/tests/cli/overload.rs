@@ -4,11 +4,9 @@ use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
-use serde_json::Value;
-use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
+use tokio::task::block_in_place;
 use tokio::time::sleep;
 use tokio_stream::StreamExt as _;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,52 +21,39 @@ use trimtab_proto::v1::{
     AcksRequest, Instance, KeepaliveRequest, LeaseRef, RegisterBatchRequest, RegisterRequest,
     WatchRequest,
 };
-use trimtab_tests::certificates::Certificates;
 use trimtab_tests::eventually::eventually;
-use trimtab_tests::process::Process;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Done;
+use trimtab_tests::registry::Registry;
 use trimtab_tests::watch_stream::Watch;
 use trimtab_tls::Expected;
 use trimtab_tls::connect::Connector;
 
-use crate::process::{Done, trimtab};
+use crate::process::TRIMTAB;
 
 /// A replica with TLS. It also accepts plain text, so that the metrics are easy to read.
 struct Replica {
-    process: Process,
-    ready: Value,
-    certificates: Certificates,
-    _data: TempDir,
+    registry: Registry,
 }
 
 impl Replica {
     fn start(memory_mib: usize) -> Replica {
-        let (data, certificates) = (tempfile::tempdir().unwrap(), Certificates::default());
-        let mut command = trimtab(&["serve", "--allow-plain-text", "--output", "json"]);
-        for port in ["--listen", "--xds", "--http"] {
-            command.args([port, "127.0.0.1:0"]);
-        }
-        command.arg("--memory-limit").arg(memory_mib.to_string());
-        command.arg("--data-dir").arg(data.path());
-        command.arg("--tls").arg(certificates.of("replica/1"));
-        let process = Process::start_with_lines("replica", command);
+        let flags = [
+            "--allow-plain-text",
+            &format!("--memory-limit={memory_mib}"),
+        ];
+        let harness = Harness::replicas(1).tls().ports(&["xds", "http"]);
         Replica {
-            ready: serde_json::from_str(&process.line()).unwrap(),
-            process,
-            certificates,
-            _data: data,
+            registry: harness.flags(&flags).spawn(TRIMTAB),
         }
-    }
-
-    fn address(&self, port: &str) -> &str {
-        self.ready[port].as_str().unwrap()
     }
 
     fn endpoint(&self) -> Endpoint {
-        Endpoint::from_shared(format!("http://{}", self.address("address"))).unwrap()
+        Endpoint::from_shared(format!("http://{}", self.registry.address(1))).unwrap()
     }
 
     fn connector(&self, role: &str) -> Connector {
-        let credentials = self.certificates.credentials(role);
+        let credentials = self.registry.certificates().credentials(role);
         Connector::new(credentials, Expected::HostName, false)
     }
 
@@ -86,26 +71,21 @@ impl Replica {
         watch
     }
 
-    async fn run_as_operator(&self, arguments: &[&str]) -> Done {
-        let mut command = trimtab(arguments);
-        command.args(["--endpoints", self.address("address")]);
-        command
-            .arg("--tls")
-            .arg(self.certificates.of("operator/ann"));
-        let output = spawn_blocking(move || command.output()).await;
-        Done::of(output.unwrap().unwrap())
+    fn run_as_operator(&self, arguments: &[&str]) -> Done {
+        block_in_place(|| self.registry.run(arguments))
     }
 
     /// A line of `/proc/PID/status`, in MiB.
     fn memory(&self, key: &str) -> usize {
         let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).unwrap();
+            std::fs::read_to_string(format!("/proc/{}/status", self.registry.process(1).id()))
+                .unwrap();
         let mut words = status.split_whitespace().skip_while(|word| *word != key);
         words.nth(1).unwrap().parse::<usize>().unwrap() >> 10
     }
 
     fn metrics(&self) -> String {
-        let mut stream = std::net::TcpStream::connect(self.address("http")).unwrap();
+        let mut stream = std::net::TcpStream::connect(self.registry.port(1, "http")).unwrap();
         let request = b"GET /metrics HTTP/1.1\r\nhost: replica\r\nconnection: close\r\n\r\n";
         stream.write_all(request).unwrap();
         let mut metrics = String::new();
@@ -203,14 +183,13 @@ async fn unfinished_handshakes_neither_exceed_the_memory_limit_nor_disconnect_a_
     // Half of the clients send too much. The others stay below the limit of one handshake.
     let (hello, mut flood) = (unfinished_client_hello(), Vec::new());
     let (all, half) = (&hello[..], &hello[..hello.len() / 2]);
-    let clients = [
-        ("address", all),
-        ("address", half),
-        ("xds", all),
-        ("xds", half),
-    ];
+    let (main, xds) = (
+        &*replica.registry.address(1),
+        replica.registry.port(1, "xds"),
+    );
+    let clients = [(main, all), (main, half), (xds, all), (xds, half)];
     for (port, hello) in clients.repeat(750) {
-        let connect = async || TcpStream::connect(replica.address(port)).await.ok();
+        let connect = async || TcpStream::connect(port).await.ok();
         let mut socket = eventually("the port", connect, Option::is_some)
             .await
             .unwrap();
@@ -243,7 +222,7 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
     try_to_watch(plain_text).await.unwrap_err();
     replica.assert_counted("overload");
     assert!(replica.metrics().contains("alarms{kind=\"overloaded\""));
-    let status = replica.run_as_operator(&["cluster", "status"]).await;
+    let status = replica.run_as_operator(&["cluster", "status"]);
     assert!(
         status.stdout.contains("is near its memory limit"),
         "{}",
@@ -274,15 +253,15 @@ async fn replica_near_its_memory_limit_refuses_only_new_callers() {
         }
     }));
     let switch = ["switch", "catalog", "v2"];
-    let switched = replica.run_as_operator(&switch).await;
+    let switched = replica.run_as_operator(&switch);
     assert_eq!(switched.code, Some(0), "{}", switched.stderr);
     let (update, _) = old_caller.next_view().await;
     old_caller.confirm("catalog", update.revision).await;
     let wait = |timeout| [&switch[..], &["--wait", "--timeout", timeout]].concat();
-    let waited = replica.run_as_operator(&wait("2s")).await;
+    let waited = replica.run_as_operator(&wait("2s"));
     assert_ne!(waited.code, Some(0), "{}", waited.stdout);
     drop(retries);
-    let waited = replica.run_as_operator(&wait("60s")).await;
+    let waited = replica.run_as_operator(&wait("60s"));
     assert_eq!(waited.code, Some(0), "{}", waited.stderr);
 }
 

@@ -3,12 +3,14 @@
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use trimtab_tests::registry::Registry;
+
 use crate::golden;
-use crate::process::Registry;
+use crate::process::start_registry;
 
 /// Registers two groups of `catalog`. v41 has all calls, v42 is dark.
 fn registry() -> (Registry, Vec<trimtab_tests::process::Process>) {
-    let registry = Registry::start();
+    let registry = start_registry();
     let held = vec![
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
         registry.register("catalog", "v41", "a2", "127.0.0.1:9002"),
@@ -120,7 +122,7 @@ fn a_watch_prints_each_change_as_a_line() {
 
 #[test]
 fn service_without_instances_is_gone_until_it_is_forgotten() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let held = registry.register("old", "v1", "a", "127.0.0.1:9001");
     let refused = registry.run(&["forget", "old"]);
     assert_eq!(refused.code, Some(5), "{}", refused.stderr);
@@ -161,7 +163,7 @@ fn a_watch_outlives_the_replica_it_asks() {
     let watch = registry.start_command(&["watch", "catalog", "--output", "json"]);
     let line = || -> Value { serde_json::from_str(&watch.line()).unwrap() };
     let mut revision = line()["revision"].as_u64();
-    registry.kill_and_restart();
+    registry.start(&[1]);
     registry.json(&["canary", "catalog", "v42", "--share", "5%", "--force"]);
     loop {
         let view = line();
@@ -175,7 +177,7 @@ fn a_watch_outlives_the_replica_it_asks() {
 
 #[test]
 fn register_command_deregisters_when_it_ends() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let held = registry.register("catalog", "v41", "a1", "127.0.0.1:9001");
     let instance = &registry.json(&["resolve", "catalog"])["instances"][0];
     assert_eq!(instance["status"], "ready");

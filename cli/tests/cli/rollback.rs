@@ -5,12 +5,13 @@ use std::path::Path;
 use std::process::Command;
 
 use serde_json::{Value, json};
-use trimtab_tests::process::Process;
+use trimtab_tests::process::{Process, user_command};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Registry, TRIMTAB, bare};
+use crate::process::{TRIMTAB, start_registry};
 
 fn registry() -> (Registry, Process, Process) {
-    let registry = Registry::start();
+    let registry = start_registry();
     let old = registry.register("catalog", "v1", "a", "127.0.0.1:9001");
     let new = registry.register("catalog", "v2", "b", "127.0.0.1:9002");
     (registry, old, new)
@@ -26,13 +27,13 @@ fn alarms(registry: &Registry) -> String {
 }
 
 /// The script of docs/guides/ship.md for `catalog`.
-pub(crate) fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
+fn ship_script(endpoints: &str, new: &str, instances: &str) -> Command {
     let page = include_str!("../../../docs/guides/ship.md");
     let script = page.split("```sh\n").nth(1).unwrap();
     let script = script.split("```").next().unwrap();
     let programs = Path::new(TRIMTAB).parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
-    let mut ship = bare("sh", &["-c", script, "ship", "catalog", new]);
+    let mut ship = user_command("sh", &["-c", script, "ship", "catalog", new]);
     ship.arg(instances)
         .env("PATH", path)
         .env("TRIMTAB_ENDPOINTS", endpoints);
@@ -43,7 +44,7 @@ pub(crate) fn ship_script(endpoints: &str, new: &str, instances: &str) -> Comman
 fn deploy_script_stops_at_the_rollback_of_a_person() {
     let (registry, _old, _new) = registry();
     let ship = |flags: &[&str]| {
-        let mut ship = ship_script(&registry.endpoint, "v2", "1");
+        let mut ship = ship_script(&registry.endpoints(), "v2", "1");
         ship.args(["--steps=50%", "--step-time=1s", "--bake=1s"])
             .arg("--if-no-data=continue");
         ship.args(flags).output().unwrap()

@@ -5,17 +5,18 @@ use std::fs;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::{Process, log_file};
+use trimtab_tests::process::{Done, Process, log_file};
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, Registry, trimtab};
+use crate::process::{start_registry, trimtab};
 
+#[cfg(feature = "full")]
+mod after_shipping;
 mod answers;
 mod caller;
 mod checks;
 #[cfg(feature = "full")]
 mod outages;
-#[cfg(feature = "full")]
-mod real_faults;
 mod steering;
 #[cfg(feature = "full")]
 mod webhook;
@@ -34,7 +35,7 @@ struct Releases {
 
 impl Releases {
     fn of(services: &[&str]) -> Self {
-        let registry = Registry::start();
+        let registry = start_registry();
         let mut instances = Vec::new();
         for service in services {
             for group in ["v1", "v2", "v3"] {
@@ -71,7 +72,7 @@ impl Releases {
     }
 
     fn job(&self, line: &str, check: Option<&str>) -> Job {
-        Job::start(&self.registry.endpoint, line, check)
+        Job::start(&self.registry.endpoints(), line, check)
     }
 }
 

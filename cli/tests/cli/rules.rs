@@ -2,11 +2,11 @@
 
 use serde_json::json;
 
-use crate::process::Registry;
+use crate::process::start_registry;
 
 #[test]
 fn rules_are_set_listed_and_removed() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _old = registry.register("catalog", "v1", "a", "127.0.0.1:9001");
     let _new = registry.register("catalog", "v2", "b", "127.0.0.1:9002");
     let run = |line: &str| registry.run(&line.split(' ').collect::<Vec<_>>());

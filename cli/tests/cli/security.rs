@@ -5,92 +5,54 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use serde_json::Value;
-use tempfile::TempDir;
 use trimtab_tests::certificates::Certificates;
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, run, trimtab};
+use crate::process::{TRIMTAB, run, trimtab};
 
 mod kubernetes_secrets;
 mod small_roles;
 
-/// Three replicas with certificates from `trimtab cert cluster`.
-struct SecureCluster {
-    replicas: ReplicaProcesses,
-    /// The JSON that each replica printed when it was ready.
-    ready: Vec<Value>,
-    directory: TempDir,
+/// Starts one replica with TLS, and with these additional flags of `trimtab serve`.
+fn start_secure(flags: &[&str]) -> Registry {
+    let harness = Harness::replicas(1).tls().ports(&["xds", "http"]);
+    harness.flags(flags).spawn(TRIMTAB)
 }
 
-impl SecureCluster {
-    fn start() -> Self {
-        Self::start_with(&[])
+#[test]
+fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
+    let mut registry = Harness::replicas(3).prepare(TRIMTAB);
+    let certs = registry.beside("certs");
+    let made = run(&[&["cert", "cluster", "--out", &certs][..], &["127.0.0.1"; 3]].concat());
+    assert_eq!(made.code, Some(0), "{}", made.stderr);
+    for id in registry.ids() {
+        registry.launch_with(id, trimtab(&[]), &[&format!("--tls={certs}/replica-{id}")]);
     }
+    registry.until_ready(&registry.ids());
+    let (ca, catalog) = (format!("{certs}/ca"), format!("{certs}/catalog"));
+    let issued = run(&[
+        "cert",
+        "issue",
+        "service/catalog",
+        "--ca",
+        &ca,
+        "--out",
+        &catalog,
+    ]);
+    assert_eq!(issued.code, Some(0), "{}", issued.stderr);
 
-    /// Starts the replicas with these additional flags of `trimtab serve`.
-    fn start_with(more: &[&str]) -> Self {
-        let directory = tempfile::tempdir().unwrap();
-        let hosts = ["127.0.0.1"; 3];
-        let certs = directory.path().join("certs");
-        let cluster = ["cert", "cluster", "--out", certs.to_str().unwrap()];
-        let made = run(&[&cluster[..], &hosts].concat());
-        assert_eq!(made.code, Some(0), "{}", made.stderr);
-        let mut replicas = ReplicaProcesses::on_loopback(3, directory.path());
-        for id in replicas.ids() {
-            let tls = certs.join(format!("replica-{id}"));
-            let flags = ["--tls", tls.to_str().unwrap()];
-            let others = ["--xds", "127.0.0.1:0", "--http", "127.0.0.1:0"];
-            let flags = [&flags[..], &others, more, &["--output", "json"]].concat();
-            replicas.start(id, trimtab(&[]), &flags);
-        }
-        let ids = replicas.ids();
-        let ready = ids.iter().map(|id| replicas.process(*id).line());
-        let ready = ready.map(|line| serde_json::from_str(&line).unwrap());
-        Self {
-            ready: ready.collect(),
-            replicas,
-            directory,
-        }
-    }
-
-    /// Runs a command with the certificate in this directory. A relative path starts at `certs`.
-    fn run_as(&self, certificate: &str, arguments: &[&str]) -> Done {
-        let tls = self.directory.path().join("certs").join(certificate);
-        let endpoints = self.replicas.endpoints();
-        let flags = ["--endpoints", &endpoints, "--tls", tls.to_str().unwrap()];
-        run(&[arguments, &flags].concat())
-    }
-
-    /// Issues a certificate for `role` with `trimtab cert issue`. `directory` is below `certs`.
-    fn issue(&self, role: &str, directory: &str) {
-        let certs = self.directory.path().join("certs");
-        let (ca, out) = (certs.join("ca"), certs.join(directory));
-        let issued = run(&[
-            "cert",
-            "issue",
-            role,
-            "--ca",
-            ca.to_str().unwrap(),
-            "--out",
-            out.to_str().unwrap(),
-        ]);
-        assert_eq!(issued.code, Some(0), "{}", issued.stderr);
-    }
+    registry.tls = Some(catalog.into());
+    let _instance = registry.register("catalog", "v1", "a", "127.0.0.1:1");
+    registry.tls = Some(format!("{certs}/operator-tester").into());
+    registry.json(&["instance", "drain", "catalog", "a"]);
 }
 
 #[test]
 fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
-    let cluster = SecureCluster::start();
-    let status = cluster.run_as(
-        "operator-tester",
-        &["cluster", "status", "--timeout", "20s"],
-    );
-    assert_eq!(status.code, Some(0), "{}", status.stderr);
-
-    cluster.issue("service/catalog", "catalog");
+    let mut registry = start_secure(&[]);
     let switch = ["switch", "catalog", "v1"];
-    let refused = cluster.run_as("catalog", &switch);
+    let refused = registry.run_as("service/catalog", &switch);
     assert_eq!(refused.code, Some(10), "{}", refused.stderr);
     for part in [
         "trimtab switch",
@@ -101,18 +63,18 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
         assert!(refused.stderr.contains(part), "{part}: {}", refused.stderr);
     }
     let other = ["register", "cart", "v1", "127.0.0.1:1", "--timeout", "5s"];
-    let refused = cluster.run_as("catalog", &other);
+    let refused = registry.run_as("service/catalog", &other);
     assert_eq!(refused.code, Some(10), "{}", refused.stderr);
     assert!(refused.stderr.contains("not of cart"), "{}", refused.stderr);
 
     let revoke = ["auth", "revoke", "service/catalgo"];
-    let misspelled = cluster.run_as("operator-tester", &revoke);
+    let misspelled = registry.run(&revoke);
     assert_eq!(misspelled.code, Some(0), "{}", misspelled.stderr);
     let warning = "no client with this identity was connected";
     assert!(misspelled.stderr.contains(warning), "{}", misspelled.stderr);
 
     // Replicas refuse a change without TLS. The message names the reason.
-    let endpoints = cluster.replicas.endpoints();
+    let endpoints = registry.endpoints();
     let plain = run(&[&switch[..], &["--endpoints", &endpoints, "--timeout", "3s"]].concat());
     assert_eq!(plain.code, Some(9), "{}", plain.stderr);
     assert!(plain.stderr.contains("needs TLS"), "{}", plain.stderr);
@@ -120,21 +82,22 @@ fn each_identity_may_do_what_its_role_allows_and_refusals_say_why() {
     // Replicas also refuse a certificate of another CA.
     let others = Certificates::default();
     let foreign = others.of("operator/mallory");
-    let refused = cluster.run_as(foreign.to_str().unwrap(), &switch);
+    registry.tls = Some(foreign);
+    let refused = registry.run(&switch);
     assert_eq!(refused.code, Some(9), "{}", refused.stderr);
 }
 
 #[test]
 fn author_without_tls_cannot_look_like_an_operator() {
-    let cluster = SecureCluster::start_with(&["--allow-plain-text"]);
-    let endpoints = cluster.replicas.endpoints();
+    let registry = start_secure(&["--allow-plain-text"]);
+    let endpoints = registry.endpoints();
     let forged = ["--actor", "operator/tester", "--endpoints", &endpoints];
     let revoked = run(&[&["auth", "revoke", "service/cart"], &forged[..]].concat());
     assert_eq!(revoked.code, Some(0), "{}", revoked.stderr);
     let warning = "without --allow-plain-text";
     assert!(revoked.stderr.contains(warning), "{}", revoked.stderr);
 
-    let list = cluster.run_as("operator-tester", &["auth", "revoked"]);
+    let list = registry.run(&["auth", "revoked"]);
     let words: Vec<&str> = list.stdout.split_whitespace().collect();
     let author = "by a client without TLS (says: operator/tester)";
     assert!(words.join(" ").ends_with(author), "{}", list.stdout);
@@ -199,16 +162,15 @@ pub(crate) fn openssl(address: &str, arguments: &[&str]) -> String {
 #[cfg(feature = "full")]
 #[test]
 fn every_port_refuses_clients_without_a_valid_certificate() {
-    let cluster = SecureCluster::start_with(&["--revoked", "service/cart"]);
-    cluster.issue("service/cart", "cart");
+    let registry = start_secure(&["--revoked", "service/cart"]);
     let others = Certificates::default();
     let foreign = others.of("operator/mallory");
     let file = |directory: &Path, name| directory.join(name).to_str().unwrap().to_owned();
     let foreign = (file(&foreign, "tls.crt"), file(&foreign, "tls.key"));
-    let cart = cluster.directory.path().join("certs/cart");
+    let cart = registry.certificates().of("service/cart");
     let revoked = (file(&cart, "tls.crt"), file(&cart, "tls.key"));
-    for port in ["address", "xds", "http"] {
-        let address = cluster.ready[0][port].as_str().unwrap();
+    let others = ["xds", "http"].map(|name| (name, registry.port(1, name)));
+    for (port, address) in [&[("main", &*registry.address(1))][..], &others].concat() {
         let old = openssl(address, &["-tls1_2"]);
         assert!(old.contains("alert protocol version"), "{port}: {old}");
         // Probes have no certificate. cli/tests/web checks that they can do nothing else.

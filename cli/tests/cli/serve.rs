@@ -1,11 +1,11 @@
 //! `trimtab serve`: start, stop, crash, and a lost data directory.
 
-use crate::process::{Registry, SHORT_TIMEOUT, run, start};
+use crate::process::{SHORT_TIMEOUT, run, start, start_registry};
 
 #[test]
 fn a_replica_stops_in_order_when_asked() {
-    let mut registry = Registry::start();
-    assert_eq!(registry.stop(), Some(0));
+    let mut registry = start_registry();
+    assert_eq!(registry.stop(1), Some(0));
     assert_eq!(
         registry.run(&["services", "--timeout", "200ms"]).code,
         Some(6)
@@ -14,10 +14,10 @@ fn a_replica_stops_in_order_when_asked() {
 
 #[test]
 fn a_killed_replica_comes_back_with_what_it_acknowledged() {
-    let mut registry = Registry::start();
+    let mut registry = start_registry();
     let _held = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
     let before = registry.json(&["history", "catalog"]);
-    registry.kill_and_restart();
+    registry.start(&[1]);
     assert_eq!(registry.json(&["history", "catalog"]), before);
 }
 
@@ -73,9 +73,12 @@ fn all_addresses_are_refused_as_the_address_of_a_replica() {
 
 #[test]
 fn replica_whose_data_directory_is_deleted_refuses_changes_until_it_is_back() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let _held = registry.register("catalog", "v41", "a", "127.0.0.1:9001");
-    let (data, moved) = (registry.data_dir(), registry.beside("moved"));
+    let (data, moved) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("moved"),
+    );
     std::fs::rename(&data, &moved).unwrap();
     registry.until(&["cluster", "status"], |status| {
         status["alarms"]

@@ -11,13 +11,14 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use trimtab_tests::process::Process;
+use trimtab_tests::registry::Registry;
 
 use crate::golden;
-use crate::process::{Registry, run, start};
+use crate::process::{run, start, start_registry};
 
 /// Registers v41 and v42 of `catalog`, and switches all calls from v41 to v42.
 fn registry() -> (Registry, Vec<Process>) {
-    let registry = Registry::start();
+    let registry = start_registry();
     let held = vec![
         registry.register("catalog", "v41", "a1", "127.0.0.1:9001"),
         registry.register("catalog", "v42", "b1", "127.0.0.1:9003"),
@@ -101,7 +102,7 @@ fn a_snapshot_of_a_running_registry_becomes_another_registry() {
 
 #[test]
 fn services_released_since_the_backup_are_listed_and_rerouted() {
-    let mut registry = Registry::start();
+    let mut registry = start_registry();
     let register = |service: &str, group: &str, port: u16| {
         let (id, address) = (format!("{service}-{group}"), format!("127.0.0.1:{port}"));
         let arguments = [
@@ -129,12 +130,18 @@ fn services_released_since_the_backup_are_listed_and_rerouted() {
     for held in old {
         assert_eq!(held.terminate(), Some(0));
     }
-    assert_eq!(registry.stop(), Some(0));
+    assert_eq!(registry.stop(1), Some(0));
     let data = registry.beside("restored");
     let restore = ["snapshot", "restore", &file, "--data-dir", &data];
     let restored = run(&[&restore[..], &["--settle", "6s"]].concat());
     assert_eq!(restored.code, Some(0), "{}", restored.stderr);
-    let serve = ["serve", "--listen", &registry.endpoint, "--data-dir", &data];
+    let serve = [
+        "serve",
+        "--listen",
+        &registry.endpoints(),
+        "--data-dir",
+        &data,
+    ];
     let _replica = start(&serve);
 
     registry.until(&["status", "cart"], Value::is_object);
@@ -200,7 +207,10 @@ fn snapshot_commands_print_the_contents_and_the_next_step() {
 #[test]
 fn data_directory_is_read_only_while_its_replica_is_stopped() {
     let (mut registry, held) = registry();
-    let (data, file) = (registry.data_dir(), registry.beside("survivor.snap"));
+    let (data, file) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("survivor.snap"),
+    );
     let save = ["snapshot", "save", &file, "--data-dir", &data];
     for arguments in [&save[..], &["snapshot", "inspect", "--data-dir", &data]] {
         let refused = run(arguments);
@@ -210,7 +220,7 @@ fn data_directory_is_read_only_while_its_replica_is_stopped() {
     }
     assert!(!Path::new(&file).exists());
     drop(held);
-    assert_eq!(registry.stop(), Some(0));
+    assert_eq!(registry.stop(1), Some(0));
     let inspected = json(&["snapshot", "inspect", "--data-dir", &data]);
     golden::check_json("snapshot-inspect-directory.json", &inspected);
     let saved = json(&save);
@@ -244,7 +254,10 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
     use std::os::unix::fs::PermissionsExt;
     let mode = |path: &str| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let (mut registry, _held) = registry();
-    let (data, file) = (registry.data_dir(), registry.beside("registry.snap"));
+    let (data, file) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("registry.snap"),
+    );
     let files_in = |data: &str| -> Vec<String> {
         let names = names(data).into_iter();
         names.map(|name| format!("{data}/{name}")).collect()
@@ -273,7 +286,7 @@ fn data_and_snapshots_are_not_readable_by_other_users() {
         fs::set_permissions(file, PermissionsExt::from_mode(0o644)).unwrap();
     }
     fs::set_permissions(&data, PermissionsExt::from_mode(0o755)).unwrap();
-    registry.kill_and_restart();
+    registry.start(&[1]);
     assert_eq!(mode(&data), 0o755);
     assert!(is_closed(&data));
 }
@@ -289,7 +302,7 @@ fn existing_files_are_overwritten_only_by_force() {
     assert_eq!(fs::read(&file).unwrap(), b"precious");
     registry.json(&["snapshot", "save", &file, "--force"]);
 
-    let data = registry.data_dir();
+    let data = registry.data_dir(1).display().to_string();
     let before = names(&data);
     let refused = run(&["snapshot", "restore", &file, "--data-dir", &data]);
     assert_eq!(refused.code, Some(5));

@@ -4,12 +4,12 @@ use tonic::transport::Endpoint;
 use trimtab_proto::v1::SourceInstance;
 use trimtab_tests::source::{SourceStream, pod};
 
-use crate::process::Registry;
+use crate::process::start_registry;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_allows_a_namespace_tears_down_its_group_and_removes_the_source() {
-    let registry = Registry::start();
-    let endpoint = Endpoint::from_shared(format!("http://{}", registry.endpoint)).unwrap();
+    let registry = start_registry();
+    let endpoint = Endpoint::from_shared(format!("http://{}", registry.endpoints())).unwrap();
     let stream = SourceStream::open(endpoint.connect_lazy(), "prod", "sync-1").await;
     let mut stream = stream.unwrap();
     assert!(stream.heartbeat().await.unwrap());

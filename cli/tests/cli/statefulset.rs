@@ -1,16 +1,18 @@
 //! Replicas whose settings never change, as in a StatefulSet: lost volumes, probes, and host names
 //! with old addresses.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, SocketAddrV4, TcpStream};
 
 use serde_json::{Value, json};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::Done;
 use trimtab_tests::proxy::Proxy;
+use trimtab_tests::registry::Registry;
 
-use crate::process::{Done, Trio, run, start, trimtab};
+use crate::process::{TRIMTAB, run, start, trimtab};
 
 /// The status code of a probe. `None`: no answer.
 pub(crate) fn probe(http: SocketAddr, path: &str) -> Option<u16> {
@@ -23,100 +25,97 @@ pub(crate) fn probe(http: SocketAddr, path: &str) -> Option<u16> {
 }
 
 /// Starts a replica with an empty directory. Returns its HTTP address when it waits for `readmit`.
-fn lose_volume(trio: &mut Trio, id: u64) -> SocketAddr {
-    trio.processes.kill(id);
-    fs::remove_dir_all(trio.processes.data_dir(id)).unwrap();
+fn lose_volume(registry: &mut Registry, id: u64) -> SocketAddr {
+    registry.lose_data(id);
     let http = unused_address();
-    trio.processes
-        .start(id, trimtab(&[]), &["--http", &http.to_string()]);
+    registry.launch_with(id, trimtab(&[]), &["--http", &http.to_string()]);
     let command = format!("trimtab cluster readmit {id}");
     wait_until("the replica to name the command", || {
-        let status = trio.run(&[id], &["cluster", "status", "--timeout", "1s"]);
+        let status = registry.run_at(&[id], &["cluster", "status", "--timeout", "1s"]);
         status.stderr.contains(&command).then_some(())
     });
     http
 }
 
 /// Runs `trimtab cluster` until its exit code is `code`. An election may delay that.
-fn cluster(trio: &Trio, code: i32, arguments: &[&str]) -> Done {
+fn cluster(registry: &Registry, code: i32, arguments: &[&str]) -> Done {
     let arguments = [&["cluster"], arguments, &["--output", "json"]].concat();
     wait_until(&arguments.join(" "), || {
-        Some(trio.run(&[1, 2], &arguments)).filter(|done| done.code == Some(code))
+        Some(registry.run_at(&[1, 2], &arguments)).filter(|done| done.code == Some(code))
     })
 }
 
-fn changes(trio: &Trio) -> usize {
-    let history = cluster(trio, 0, &["history"]).json();
+fn changes(registry: &Registry) -> usize {
+    let history = cluster(registry, 0, &["history"]).json();
     history.as_array().unwrap().len()
 }
 
 #[test]
 fn replica_that_lost_its_volume_waits_and_is_readmitted_from_any_step() {
-    let mut trio = Trio::start();
-    let address = trio.processes.address(3).to_owned();
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
+    let address = registry.address(3);
     let (remove, add) = (["remove", "3"], ["add", &address]);
     // An interrupted `readmit` leaves the same members as these commands.
     for earlier in [&[][..], &[remove], &[remove, add]] {
-        let http = lose_volume(&mut trio, 3);
+        let http = lose_volume(&mut registry, 3);
         assert_eq!(probe(http, "/livez"), Some(200));
         assert_eq!(probe(http, "/readyz"), Some(503));
         for step in earlier {
-            cluster(&trio, 0, step);
+            cluster(&registry, 0, step);
         }
-        let members = cluster(&trio, 0, &["readmit", "3"]).json();
+        let members = cluster(&registry, 0, &["readmit", "3"]).json();
         assert_eq!(members["voters"], json!([1, 2, 3]), "after {earlier:?}");
         assert_eq!(probe(http, "/readyz"), Some(200));
     }
 
     // A removed replica stops. It returns only without its data.
-    cluster(&trio, 0, &remove);
-    assert_eq!(trio.processes.wait(3).code(), Some(1));
-    let refused = cluster(&trio, 5, &["readmit", "3"]).stderr;
+    cluster(&registry, 0, &remove);
+    assert_eq!(registry.wait(3).code(), Some(1));
+    let refused = cluster(&registry, 5, &["readmit", "3"]).stderr;
     assert!(refused.contains("empty data directory"), "{refused}");
-    lose_volume(&mut trio, 3);
-    cluster(&trio, 0, &["readmit", "3"]);
+    lose_volume(&mut registry, 3);
+    cluster(&registry, 0, &["readmit", "3"]);
 
     // Without replica 1, a change needs the vote of replica 3.
-    trio.processes.kill(1);
-    cluster(&trio, 0, &["remove", "1"]);
+    registry.kill(1);
+    cluster(&registry, 0, &["remove", "1"]);
 }
 
 #[test]
 fn readmit_changes_nothing_unless_the_replica_waits_and_the_others_have_a_quorum() {
-    let mut trio = Trio::start();
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
     for id in ["1", "2", "3"] {
-        let refused = cluster(&trio, 5, &["readmit", id]).stderr;
+        let refused = cluster(&registry, 5, &["readmit", id]).stderr;
         assert!(refused.contains("runs with its data"), "{refused}");
     }
-    cluster(&trio, 4, &["readmit", "9"]);
-    trio.processes.kill(3);
-    let refused = cluster(&trio, 5, &["readmit", "3"]).stderr;
+    cluster(&registry, 4, &["readmit", "9"]);
+    registry.kill(3);
+    let refused = cluster(&registry, 5, &["readmit", "3"]).stderr;
     assert!(refused.contains("no replica answers"), "{refused}");
-    let other = trio.processes.address(2).to_owned();
-    let refused = cluster(&trio, 5, &["readmit", "3", "--address", &other]).stderr;
+    let other = registry.address(2);
+    let refused = cluster(&registry, 5, &["readmit", "3", "--address", &other]).stderr;
     assert!(refused.contains("not replica 3"), "{refused}");
 
-    lose_volume(&mut trio, 3);
-    trio.processes.kill(2);
+    lose_volume(&mut registry, 3);
+    registry.kill(2);
     // Exit code 6: replica 1 has noticed that it has no quorum.
-    cluster(&trio, 6, &["status"]);
-    let refused = trio.run(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
+    cluster(&registry, 6, &["status"]);
+    let refused = registry.run_at(&[1], &["cluster", "readmit", "3", "--timeout", "1s"]);
     assert_ne!(refused.code, Some(0), "{}", refused.stdout);
-    trio.start_replica(2);
-    trio.processes.process(2).line();
-    assert_eq!(changes(&trio), 0);
+    registry.launch(2);
+    registry.process(2).line();
+    assert_eq!(changes(&registry), 0);
 }
 
 #[test]
 fn replicas_that_lose_their_volumes_one_after_another_create_a_new_cluster() {
-    let mut trio = Trio::start();
-    lose_volume(&mut trio, 3);
-    lose_volume(&mut trio, 2);
-    trio.processes.kill(1);
-    fs::remove_dir_all(trio.processes.data_dir(1)).unwrap();
-    trio.start_replica(1);
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
+    lose_volume(&mut registry, 3);
+    lose_volume(&mut registry, 2);
+    registry.lose_data(1);
+    registry.launch(1);
     for id in 1..=3 {
-        assert!(trio.processes.process(id).line().contains("ready"));
+        assert!(registry.process(id).line().contains("ready"));
     }
 }
 

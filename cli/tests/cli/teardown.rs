@@ -2,11 +2,11 @@
 
 use trimtab_tests::instance::Instance;
 
-use crate::process::Registry;
+use crate::process::start_registry;
 
 #[test]
 fn teardown_with_wait_waits_for_the_quiet_time() {
-    let registry = Registry::start();
+    let registry = start_registry();
     let instances = ["v1", "v2"].map(|group| Instance::start(group, group));
     let _registered = instances.each_ref().map(|instance| {
         let group = &instance.group;

@@ -1,14 +1,16 @@
 //! The replicas: `trimtab serve` processes, each on its own host. Also runs `trimtab` commands
 //! against them.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::Signal;
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
-use trimtab_tests::process::{clear_settings, log_file};
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::clear_settings;
+use trimtab_tests::registry::Registry;
 
 use crate::network::Network;
 use crate::parts::SERVICE;
@@ -33,7 +35,7 @@ const ON_A_SMALL_DISK: &str =
 /// The replicas of one registry, each on its own host.
 #[derive(Debug)]
 pub(crate) struct Replicas {
-    processes: ReplicaProcesses,
+    registry: Registry,
     /// The size of the tmpfs for the data of each replica. `None`: the data is on the disk of this
     /// machine.
     disk: Option<&'static str>,
@@ -50,12 +52,8 @@ pub(crate) fn host(id: u64) -> String {
     format!("r{id}")
 }
 
-fn log_name(id: u64) -> String {
-    format!("replica-{id}")
-}
-
-fn address(network: &Network, id: u64) -> String {
-    format!("{}:{PORT}", network.address(&host(id)))
+fn address(network: &Network, id: u64) -> SocketAddr {
+    SocketAddr::from((network.address(&host(id)), PORT))
 }
 
 fn http_address(network: &Network, id: u64) -> String {
@@ -66,8 +64,9 @@ impl Replicas {
     /// Creates replicas 1 to `count`, and does not start them.
     pub(crate) fn new(network: &Network, count: u64, console: &str, directory: &Path) -> Self {
         let addresses = (1..=count).map(|id| address(network, id));
+        let harness = Harness::at(addresses).default_election_timeout();
         Self {
-            processes: ReplicaProcesses::new(addresses.collect(), directory),
+            registry: harness.directory(directory).prepare(TRIMTAB),
             disk: None,
             mass_expiry_hold: Duration::from_secs(60),
             console: console.to_owned(),
@@ -76,16 +75,16 @@ impl Replicas {
     }
 
     pub(crate) fn ids(&self) -> Vec<u64> {
-        self.processes.ids()
+        self.registry.ids()
     }
 
     /// The ids of all replicas except these.
     pub(crate) fn others(&self, than: &[u64]) -> Vec<u64> {
-        self.processes.others(than)
+        self.registry.others(than)
     }
 
     pub(crate) fn address(&self, id: u64) -> String {
-        self.processes.address(id).to_owned()
+        self.registry.address(id)
     }
 
     pub(crate) fn addresses(&self) -> Vec<(u64, String)> {
@@ -95,7 +94,7 @@ impl Replicas {
 
     /// The addresses of all replicas, as `--endpoints` takes them.
     pub(crate) fn endpoints(&self) -> String {
-        self.processes.endpoints()
+        self.registry.endpoints()
     }
 
     /// Gives a tmpfs of this size to each replica that starts later. The data is lost when the
@@ -111,35 +110,34 @@ impl Replicas {
             Some(size) => {
                 let mut command = network.command(&host(id), "sh");
                 command.args(["-c", ON_A_SMALL_DISK, "sh", size]);
-                command.arg(self.processes.data_dir(id)).arg(TRIMTAB);
+                command.arg(self.registry.data_dir(id)).arg(TRIMTAB);
                 command
             }
         };
         clear_settings(&mut command);
-        command.stderr(log_file(&log_name(id), &self.directory));
         let hold = format!("{}ms", self.mass_expiry_hold.as_millis());
         let flags = ["--snapshot-every", SNAPSHOT_EVERY, "--mass-expiry-hold"];
         let http = http_address(network, id);
         let flags = [&flags[..], &[&hold, "--http", &http]].concat();
-        self.processes.start(id, command, &flags);
+        self.registry.launch_with(id, command, &flags);
     }
 
     /// Starts a new replica. It is not a member until `trimtab cluster add` adds it.
     pub(crate) fn join(&mut self, network: &Network, id: u64) {
-        self.processes.add(id, address(network, id));
+        self.registry.add(id, address(network, id));
         self.start(network, id);
     }
 
     /// Waits until a replica that was removed from the cluster ends, then drops it from this list.
     pub(crate) fn await_end(&mut self, id: u64) {
-        self.processes.wait(id);
-        self.processes.forget(id);
+        self.registry.wait(id);
+        self.registry.forget(id);
     }
 
     /// The path at which the test process sees the data directory of a running replica.
     pub(crate) fn data_dir(&self, id: u64) -> PathBuf {
-        let inside = self.processes.data_dir(id);
-        let root = format!("/proc/{}/root", self.processes.process(id).id());
+        let inside = self.registry.data_dir(id);
+        let root = format!("/proc/{}/root", self.registry.process(id).id());
         Path::new(&root).join(inside.strip_prefix("/").expect("an absolute path"))
     }
 
@@ -166,23 +164,22 @@ impl Replicas {
 
     /// The number of lines with `words` in the log of a replica.
     pub(crate) fn said(&self, id: u64, words: &str) -> usize {
-        let log = self.directory.join(format!("{}.log", log_name(id)));
-        let log = std::fs::read_to_string(log).expect("the log can be read");
+        let log = self.registry.log(id);
         log.lines().filter(|line| line.contains(words)).count()
     }
 
     pub(crate) fn kill(&mut self, id: u64) {
-        self.processes.kill(id);
+        self.registry.kill(id);
     }
 
     pub(crate) fn signal(&self, id: u64, signal: Signal) {
-        self.processes.signal(id, signal);
+        self.registry.process(id).signal(signal);
     }
 
     /// # Panics
     /// When a replica has ended, unless [`Replicas::kill`] ended it.
     pub(crate) fn assert_running(&mut self) {
-        for (id, process) in self.processes.processes() {
+        for (id, process) in self.registry.processes() {
             let ended = process.status();
             let logs = self.directory.display();
             assert_eq!(ended, None, "replica {id} ended, see {logs}");
@@ -191,7 +188,7 @@ impl Replicas {
 
     /// Stops all replicas gracefully.
     pub(crate) fn finish(mut self) {
-        for (id, process) in self.processes.processes() {
+        for (id, process) in self.registry.processes() {
             process.close_stdin();
             let status = process.wait();
             assert!(status.success(), "replica {id} ended with {status}");

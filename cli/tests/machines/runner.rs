@@ -4,7 +4,6 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use libtest_mimic::{Arguments, Failed, Trial};
-use trimtab_tests::time_limit;
 
 use crate::scenarios::{ALL, Scenario};
 use crate::{checker_self_test, network, stalls};
@@ -32,7 +31,6 @@ fn play(scenario: &Scenario) -> Result<(), Failed> {
     let name = scenario.name;
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("machines");
     let directory = directory.join(name);
-    time_limit::restart(name);
     println!("{name}: logs and histories are in {}", directory.display());
     println!("{name}: {}", (scenario.play)(&directory));
     Ok(())

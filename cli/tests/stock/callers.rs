@@ -7,15 +7,17 @@ mod ours;
 pub(crate) mod plain;
 pub(crate) mod probe;
 pub(crate) mod program;
+pub(crate) mod reported;
 mod steady;
 
 use std::fmt;
 use std::path::Path;
 
 pub(crate) use crate::callers::edge::Edge;
+use trimtab_tests::registry::Registry;
+
 use crate::calls::Calls;
 use crate::installs::Installs;
-use crate::registry::Registry;
 use crate::table::Column;
 
 /// Calls per second of each kind of caller. All kinds together must leave time on 2 cores.

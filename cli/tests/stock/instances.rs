@@ -8,9 +8,10 @@ use trimtab_proto::v1::{InstanceDetail, InstanceStatus};
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
+use trimtab_tests::registry::Registry;
 
+use crate::TRIMTAB;
 use crate::console::Console;
-use crate::registry::{Registry, TRIMTAB};
 
 /// The name of the service.
 pub(crate) const SERVICE: &str = "catalog";

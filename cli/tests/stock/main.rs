@@ -24,7 +24,6 @@ mod console;
 mod installs;
 mod instances;
 mod page;
-mod registry;
 mod runner;
 mod scenarios;
 mod scripted;
@@ -32,6 +31,9 @@ mod stage;
 mod table;
 
 use std::process::ExitCode;
+
+/// The program under test.
+const TRIMTAB: &str = env!("CARGO_BIN_EXE_trimtab");
 
 fn main() -> ExitCode {
     runner::run()

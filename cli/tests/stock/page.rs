@@ -39,7 +39,7 @@ pub(crate) fn check(rows: &[Row], is_whole: bool) -> Vec<String> {
         return problems;
     }
     for row in rows {
-        let agrees = find(&printed, row).map_or(!is_whole, |old| old.marks() == row.marks());
+        let agrees = find(&printed, row).is_some_and(|old| old.marks() == row.marks());
         if !agrees {
             problems.push(format!(
                 "not in docs/reference/client-tests.md (set TRIMTAB_BLESS=1): {row}"

@@ -4,12 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::LazyLock;
-use std::thread;
-use std::time::Instant;
 
 use libtest_mimic::{Arguments, Failed, Trial};
 use parking_lot::RwLock;
-use trimtab_tests::time_limit;
 
 use crate::installs::Installs;
 use crate::scenarios::{ALONE, Scenario, TOGETHER};
@@ -20,7 +17,8 @@ const AT_ONCE: usize = 4;
 
 static INSTALLS: LazyLock<Result<Installs, String>> = LazyLock::new(Installs::find);
 
-/// A scenario of [`ALONE`] takes the write lock, and the others take the read lock.
+/// A scenario of [`ALONE`] takes the write lock, and the others take the read lock. Under
+/// nextest each scenario has its own process, and `.config/nextest.toml` has the same rule.
 static CORES: RwLock<()> = RwLock::new(());
 
 pub(crate) fn run() -> ExitCode {
@@ -33,7 +31,7 @@ pub(crate) fn run() -> ExitCode {
         })
     });
     let alone = ALONE.iter().map(|scenario| {
-        Trial::test(scenario.name, || {
+        Trial::test(format!("alone::{}", scenario.name), || {
             let _exclusive = CORES.write();
             play(scenario)
         })
@@ -58,16 +56,6 @@ fn play(scenario: &Scenario) -> Result<(), Failed> {
     let _absent = fs::remove_dir_all(&directory);
     fs::create_dir_all(&directory)?;
     println!("{name}: logs are in {}", directory.display());
-    let begun = Instant::now();
-    // The time limit ends with this thread. So it does not include the wait for the next scenario.
-    let played = thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            time_limit::restart(name);
-            (scenario.play)(installs, &directory);
-        });
-        thread.join()
-    });
-    played.map_err(|_| "the scenario panicked")?;
-    println!("{name}: took {:.1?}", begun.elapsed());
+    (scenario.play)(installs, &directory);
     Ok(())
 }

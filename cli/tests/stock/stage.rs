@@ -3,17 +3,26 @@
 use std::path::{Path, PathBuf};
 
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::proxy::Slowness;
+use trimtab_tests::registry::Registry;
 
+use crate::TRIMTAB;
 use crate::callers::{Caller, Ground, Kind};
 use crate::calls::{Call, now};
 use crate::console::Console;
 use crate::installs::Installs;
 use crate::instances::Instances;
-use crate::registry::Registry;
 
 /// A caller has applied a change when its newest calls are all as expected. This is the number of
 /// these calls.
 const TURNED: usize = 50;
+
+/// Replicas that serve xDS, DNS and HTTP, with their logs in the directory of the scenario.
+pub(crate) fn harness(replicas: u64, directory: &Path) -> Harness {
+    let harness = Harness::replicas(replicas).directory(directory);
+    harness.ports(&["xds", "dns", "http"])
+}
 
 /// A running registry, with its instances and callers.
 pub(crate) struct Stage {
@@ -26,14 +35,16 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    /// Starts three replicas, without instances and callers.
-    pub(crate) fn new(directory: &Path) -> Self {
-        Stage::with(Registry::start(3, directory), directory)
+    /// Starts three replicas behind a load balancer, without instances and callers.
+    pub(crate) fn replicated(directory: &Path) -> Self {
+        let mut registry = harness(3, directory).spawn(TRIMTAB);
+        registry.balance_xds(Slowness::default());
+        Stage::with(registry, directory)
     }
 
     /// Starts one replica, without instances and callers.
     pub(crate) fn single(directory: &Path) -> Self {
-        Stage::with(Registry::start(1, directory), directory)
+        Stage::with(harness(1, directory).spawn(TRIMTAB), directory)
     }
 
     fn with(registry: Registry, directory: &Path) -> Self {

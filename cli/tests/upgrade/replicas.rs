@@ -4,7 +4,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tempfile::TempDir;
 use tokio::task::block_in_place;
 use trimtab_admin::AdminClient;
 use trimtab_client::Error;
@@ -13,8 +12,9 @@ use trimtab_proto::v1::StatusResponse;
 use trimtab_server::backup::format;
 use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::eventually;
-use trimtab_tests::process::{command, log_file};
-use trimtab_tests::replica_processes::ReplicaProcesses;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::command;
+use trimtab_tests::registry::Registry;
 
 pub(crate) const IDS: [u64; 3] = [1, 2, 3];
 
@@ -26,26 +26,15 @@ const ENTRIES_PER_SNAPSHOT: &str = "100";
 const DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) struct Replicas {
-    processes: ReplicaProcesses,
-    directory: TempDir,
+    registry: Registry,
 }
 
 impl Replicas {
     /// Starts all replicas with the same program.
     pub(crate) async fn start(program: &Path) -> Self {
-        let directory = TempDir::new().expect("a temporary directory");
-        let mut replicas = Self {
-            processes: ReplicaProcesses::on_loopback(IDS.len(), directory.path()),
-            directory,
-        };
-        // A replica is ready only when a quorum runs. So start all replicas first.
-        for id in IDS {
-            replicas.serve(id, program);
-        }
-        for id in IDS {
-            replicas.until_ready(id);
-        }
-        replicas
+        let harness = Harness::replicas(3).flags(&["--snapshot-every", ENTRIES_PER_SNAPSHOT]);
+        let registry = block_in_place(|| harness.spawn(program));
+        Self { registry }
     }
 
     /// Stops a replica, and starts it with `program`, which can be another release.
@@ -57,12 +46,12 @@ impl Replicas {
     /// Starts a stopped replica.
     pub(crate) async fn start_again(&mut self, id: u64, program: &Path) {
         self.serve(id, program);
-        self.until_ready(id);
+        block_in_place(|| self.registry.until_ready(&[id]));
     }
 
     /// Stops a replica gracefully.
     pub(crate) fn stop(&mut self, id: u64) {
-        let code = block_in_place(|| self.processes.stop(id));
+        let code = block_in_place(|| self.registry.stop(id));
         assert_eq!(code, Some(0), "replica {id}");
     }
 
@@ -70,17 +59,16 @@ impl Replicas {
     /// replica.
     pub(crate) fn refused(&mut self, id: u64, program: &Path) -> String {
         self.serve(id, program);
-        let status = block_in_place(|| self.processes.wait(id));
-        let log = self.directory.path().join(format!("{}.log", log_name(id)));
-        let said = std::fs::read_to_string(log).expect("a log");
+        let status = block_in_place(|| self.registry.wait(id));
+        let said = self.registry.log(id);
         assert!(!status.success(), "replica {id} accepts the data: {said}");
         said
     }
 
     /// Starts a new replica that the cluster must refuse as a member. Returns the error.
     pub(crate) async fn refused_member(&mut self, id: u64, program: &Path) -> String {
-        let own = unused_address().to_string();
-        self.processes.add(id, own.clone());
+        self.registry.add(id, unused_address());
+        let own = self.registry.address(id);
         self.serve(id, program);
         let operator = self.operator();
         let add = async || {
@@ -95,25 +83,17 @@ impl Replicas {
             Err(error) => !error.contains("no replica answers at"),
         };
         let refused = eventually("the answer to a new replica", add, is_answered).await;
-        self.processes.forget(id);
+        self.registry.forget(id);
         refused.expect_err("it must not become a member")
     }
 
     fn serve(&mut self, id: u64, program: &Path) {
-        let mut trimtab = command(program);
-        trimtab.stderr(log_file(&log_name(id), self.directory.path()));
-        let flags = ["--snapshot-every", ENTRIES_PER_SNAPSHOT];
-        self.processes.start(id, trimtab, &flags);
-    }
-
-    fn until_ready(&self, id: u64) {
-        let line = block_in_place(|| self.processes.process(id).line());
-        assert!(line.contains("ready"), "{line}");
+        self.registry.launch_with(id, command(program), &[]);
     }
 
     /// The addresses of the three replicas, in the format of `--endpoints`.
     pub(crate) fn endpoints(&self) -> String {
-        self.processes.endpoints_of(&IDS)
+        self.registry.endpoints_of(&IDS)
     }
 
     /// Creates an admin client for the cluster.
@@ -123,7 +103,7 @@ impl Replicas {
 
     /// Creates an admin client that connects only to this replica.
     pub(crate) fn operator_of(&self, id: u64) -> AdminClient {
-        let address = Addresses::parse(self.processes.address(id));
+        let address = Addresses::parse(&self.registry.address(id));
         AdminClient::new(address.expect("a valid address")).with_deadline(DEADLINE)
     }
 
@@ -171,10 +151,6 @@ impl Replicas {
         let equal = eventually("equal states of all replicas", checksums, are_equal).await;
         assert!(are_equal(&equal), "{equal:?}");
     }
-}
-
-fn log_name(id: u64) -> String {
-    format!("replica-{id}")
 }
 
 /// Downloads the encoded state of a replica. It contains the index of the last applied log entry.

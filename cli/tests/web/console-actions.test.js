@@ -58,7 +58,7 @@ test('a failing release is rolled back from the overview, by keyboard alone', as
   await dialog.getByText('In effect on 1 of 1 caller.').waitFor();
   const [change] = await registry.cli('history', 'pay');
   assert.deepEqual([change.kind, change.reason, change.after.weights], ['rollback', reason, { v1: 10_000 }]);
-  assert.match(change.identity, /operator\/admin$/);
+  assert.match(change.identity, /operator\/ann$/);
   await page.keyboard.press('Escape');
   await dialog.waitFor({ state: 'hidden' });
 });

@@ -53,9 +53,9 @@ test('the page says that its data is old, and recovers', async (t) => {
   await live(page);
 
   await t.test('when the replica hangs', async () => {
-    replica.program.child.kill('SIGSTOP');
+    await replica.freeze();
     await warning(page, 'This data is old.').waitFor();
-    replica.program.child.kill('SIGCONT');
+    await replica.thaw();
     await live(page);
   });
 

@@ -78,7 +78,7 @@ before(async () => {
   const readerProxy = await strict.proxy('--tls', reader);
   proxy = await strict.proxy();
   clients = {
-    'operator': direct(strict, join(strict.directory, 'certs/operator-admin')),
+    'operator': direct(strict, join(strict.directory, 'certs/operator-ann')),
     'deployer': direct(strict, await strict.certificate('deployer/pay')),
     'deployer of another service': direct(strict, await strict.certificate('deployer/mail')),
     'backup': direct(strict, await strict.certificate('backup/cron')),

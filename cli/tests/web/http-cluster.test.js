@@ -14,13 +14,13 @@ test('probes and the proxy follow the life of a cluster', async (t) => {
   let survivor, api;
 
   await t.test('a replica that waits for the others is live, and not ready', async () => {
-    replicas[0].spawn();
+    await replicas[0].launch();
     await passes(replicas[0], '/livez');
     assert.equal(await probe(replicas[0], '/readyz'), 503);
   });
 
   await t.test('all become ready', async () => {
-    replicas.slice(1).forEach((replica) => replica.spawn());
+    for (const replica of replicas.slice(1)) await replica.launch();
     for (const replica of replicas) await passes(replica, '/readyz');
     await registry.servers('pay', 'v1', 1);
   });
@@ -46,13 +46,13 @@ test('probes and the proxy follow the life of a cluster', async (t) => {
 
   await t.test('after a restart, it is not ready until it has caught up', async () => {
     await survivor.kill();
-    survivor.spawn();
+    await survivor.launch();
     await passes(survivor, '/livez');
     const reader = tlsOptions(registry, await registry.certificate('reader/ann'));
     const metrics = async () => (await request(`${survivor.url}/metrics`, reader)).body;
     await until('a member', async () => (await metrics()).includes('\ntrimtab_caught_up 0\n'));
     assert.equal(await probe(survivor, '/readyz'), 503);
-    replicas.find((replica) => replica !== survivor).spawn();
+    await replicas.find((replica) => replica !== survivor).launch();
     await passes(survivor, '/readyz');
   });
 });

@@ -11,7 +11,7 @@ import { PATIENCE_MS } from './processes.js';
 
 /** The TLS options of a client of `registry`. `directory` has its certificate. Without one, it is anonymous. */
 export function tlsOptions(registry, directory, { keepAlive = false } = {}) {
-  const ca = readFileSync(join(registry.directory, 'certs/operator-admin/ca.crt'));
+  const ca = readFileSync(join(registry.directory, 'certs/operator-ann/ca.crt'));
   const read = (name) => directory && readFileSync(join(directory, name));
   // Without `servername`, Node would verify the name in the header Host.
   return { agent: new https.Agent({ ca, cert: read('tls.crt'), key: read('tls.key'), servername: '', keepAlive }) };

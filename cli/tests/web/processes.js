@@ -3,14 +3,17 @@
 import { execFile, spawn } from 'node:child_process';
 import { randomInt } from 'node:crypto';
 import { once } from 'node:events';
-import { mkdtempSync, rmSync } from 'node:fs';
+import { mkdtempSync, rmSync, symlinkSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
-import { join } from 'node:path';
+import { dirname, join } from 'node:path';
+import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { promisify } from 'node:util';
 
 export const BINARY = process.env.TRIMTAB_BINARY ?? 'trimtab';
+/** The program that starts the replicas. Its source is tests/src/bin/test-registry.rs. */
+const HARNESS = join(dirname(BINARY), 'test-registry');
 /** The bound of each wait. It is far above what a busy machine needs. */
 export const PATIENCE_MS = 60_000;
 const OUTPUT_KEPT = 20_000;
@@ -78,29 +81,30 @@ class Program {
 
 /** One replica. `address` is that of gRPC, and `url` that of the HTTP port. Both stay after a restart. */
 class Replica {
-  constructor(registry, id, address, http) {
+  constructor(registry, { id, address, http }) {
     Object.assign(this, { registry, id, address, http, url: `${registry.tls ? 'https' : 'http'}://${http}` });
   }
 
-  /** Starts the process with its data directory, and does not wait. */
-  spawn() {
-    const { replicas, tls, flags } = this.registry;
-    this.program = this.registry.spawn(BINARY, [
-      'serve', '--id', `${this.id}`, '--listen', this.address, '--http', this.http, '--output', 'json',
-      ...(replicas.length > 1 ? ['--peers', replicas.map(({ id, address }) => `${id}=${address}`).join(',')] : []),
-      ...(tls ? ['--tls', `certs/replica-${this.id}`] : []),
-      ...flags,
-    ]);
+  /** Starts the process with its data directory, and does not wait until it is ready. */
+  launch() {
+    return this.registry.tell('launch', this.id);
   }
 
   /** Starts the process, and waits until it is ready. */
-  async start() {
-    this.spawn();
-    await this.program.firstJson();
+  start() {
+    return this.registry.tell('start', this.id);
   }
 
   kill() {
-    return this.program.kill();
+    return this.registry.tell('kill', this.id);
+  }
+
+  freeze() {
+    return this.registry.tell('freeze', this.id);
+  }
+
+  thaw() {
+    return this.registry.tell('thaw', this.id);
   }
 }
 
@@ -109,24 +113,41 @@ export class Registry {
   directory = mkdtempSync(join(tmpdir(), 'trimtab-web-'));
   replicas = [];
   #programs = [];
+  #harness;
+  #answers;
 
   /**
-   * With `tls`, the directory has `certs/`, and commands use the certificate `operator-admin`.
+   * With `tls`, the directory has `certs/`, and commands use the certificate `operator-ann`.
    * `flags` are further arguments of `trimtab serve`. With `start: false`, the caller starts the replicas.
    */
   static async start({ replicas = 1, tls = false, flags = [], start = true } = {}) {
-    const registry = Object.assign(new Registry(), { tls, flags });
+    const registry = Object.assign(new Registry(), { tls });
+    const settings = [`--replicas=${replicas}`, '--ports=http', ...(tls ? ['--tls'] : []), '--', ...flags];
+    registry.#harness = new Program(HARNESS, [BINARY, registry.directory, ...settings], registry.directory);
+    registry.#answers = createInterface(registry.#harness.child.stdout)[Symbol.asyncIterator]();
     try {
-      for (let id = 1; id <= replicas; id++) {
-        registry.replicas.push(new Replica(registry, id, ...(await unusedAddresses(2))));
-      }
-      if (tls) await registry.#run(['cert', 'cluster', ...registry.replicas.map(({ http }) => http.split(':')[0])]);
-      if (start) await Promise.all(registry.replicas.map((replica) => replica.start()));
+      const described = await registry.#answer();
+      registry.replicas = described.replicas.map((replica) => new Replica(registry, replica));
+      if (tls) symlinkSync(described.certificates, join(registry.directory, 'certs'));
+      if (start) await registry.tell('start', ...registry.replicas.map(({ id }) => id));
       return registry;
     } catch (error) {
       await registry.stop();
       throw error;
     }
+  }
+
+  /** Sends a command to the harness, and waits until it is done. */
+  tell(...words) {
+    this.#harness.child.stdin.write(`${words.join(' ')}\n`);
+    return this.#answer();
+  }
+
+  async #answer() {
+    const { value, done } = await this.#answers.next();
+    if (!done) return JSON.parse(value);
+    await this.#harness.ended;
+    throw new Error(`${HARNESS} ended:\n${this.#harness.stderr}`);
   }
 
   /** Starts any program in the directory. */
@@ -179,6 +200,8 @@ export class Registry {
 
   async stop() {
     await Promise.all(this.#programs.map((program) => program.kill()));
+    this.#harness.child.stdin.end();
+    await this.#harness.ended;
     rmSync(this.directory, { recursive: true, force: true, maxRetries: 10 });
   }
 
@@ -186,7 +209,7 @@ export class Registry {
   #connection(args) {
     return [
       ...(args.includes('--endpoints') ? [] : ['--endpoints', this.replicas.map(({ address }) => address).join(',')]),
-      ...(this.tls && !args.includes('--tls') ? ['--tls', 'certs/operator-admin'] : []),
+      ...(this.tls && !args.includes('--tls') ? ['--tls', 'certs/operator-ann'] : []),
     ];
   }
 

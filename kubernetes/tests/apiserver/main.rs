@@ -26,9 +26,8 @@ use std::process::ExitCode;
 use std::sync::{Arc, LazyLock};
 
 use futures_util::future::LocalBoxFuture;
-use libtest_mimic::{Arguments, Trial};
+use libtest_mimic::{Arguments, Conclusion, Trial};
 use tokio::runtime::Runtime;
-use trimtab_tests::time_limit;
 
 use crate::control_plane::ControlPlane;
 
@@ -59,7 +58,22 @@ const SCENARIOS: &[(&str, Scenario)] = scenarios![
 ];
 
 fn main() -> ExitCode {
-    let mut arguments = Arguments::from_args();
+    let arguments = Arguments::from_args();
+    if std::env::var_os("NEXTEST").is_none() {
+        return run(arguments).exit_code();
+    }
+    // nextest starts a process for each test. The scenarios share one apiserver, because its start
+    // takes longer than most of them. So for nextest they are one test.
+    let all = Trial::test("all_scenarios", || {
+        match run(Arguments::default()).num_failed {
+            0 => Ok(()),
+            failed => Err(format!("{failed} scenarios failed").into()),
+        }
+    });
+    libtest_mimic::run(&arguments, vec![all]).exit_code()
+}
+
+fn run(mut arguments: Arguments) -> Conclusion {
     arguments.test_threads.get_or_insert(SCENARIOS.len());
     // The first scenario starts it, so `--list` needs no programs.
     let plane = Arc::new(LazyLock::new(|| {
@@ -70,10 +84,9 @@ fn main() -> ExitCode {
     let trials = SCENARIOS.iter().map(|&(name, scenario)| {
         let plane = Arc::clone(&plane);
         Trial::test(name, move || {
-            time_limit::restart(name);
             Runtime::new()?.block_on(scenario(&plane));
             Ok(())
         })
     });
-    libtest_mimic::run(&arguments, trials.collect()).exit_code()
+    libtest_mimic::run(&arguments, trials.collect())
 }

@@ -1,7 +1,5 @@
-//! Tests of running replicas: a single one, and three that are connected over loopback.
+//! Tests of a single replica with its Raft thread. `tests/scenarios` has those of several replicas.
 
 mod alone;
-mod cluster;
 mod crowd;
-mod lost_leases;
 mod recorder;

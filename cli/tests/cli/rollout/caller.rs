@@ -43,7 +43,7 @@ impl Caller {
     pub(super) fn start(releases: &Releases, services: &'static [&str], faults: Faults) -> Self {
         let mut runtime = Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
-        runtime.spawn(report(releases.registry.endpoint.clone(), services, faults));
+        runtime.spawn(report(releases.registry.endpoints(), services, faults));
         for service in services {
             let status = ["status", service];
             let registry = &releases.registry;

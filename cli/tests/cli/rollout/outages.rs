@@ -2,9 +2,10 @@
 
 use serde_json::Value;
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
 
 use super::{Job, assert_says, words};
-use crate::process::{Trio, start};
+use crate::process::{TRIMTAB, start};
 
 /// Passes when a file has the name of the share. Fails after two minutes without it.
 const GATE: &str = "for _ in $(seq 1200); do \
@@ -12,8 +13,8 @@ const GATE: &str = "for _ in $(seq 1200); do \
 
 #[test]
 fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_killed() {
-    let mut trio = Trio::start();
-    let endpoints = trio.processes.endpoints();
+    let mut registry = Harness::replicas(3).spawn(TRIMTAB);
+    let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001", "v2 127.0.0.1:9002"].map(|instance| {
         let register = format!("register catalog {instance} --endpoints {endpoints}");
         let instance = start(&words(&register));
@@ -25,28 +26,28 @@ fn rollout_makes_each_step_once_while_the_leader_and_then_all_replicas_are_kille
     let job = Job::start(&endpoints, &rollout, Some(GATE));
 
     job.until_said("v2 at 5%");
-    trio.kill_and_restart(trio.leader());
+    registry.launch(registry.leader());
     job.touch("5%");
 
     // The result of this check must wait for the registry.
     job.until_said("the check at 10% begins");
     let said_before = job.stderr().matches("Still waiting").count();
     for id in 1..=3 {
-        trio.processes.kill(id);
+        registry.kill(id);
     }
     job.touch("10%");
     job.touch("50%");
-    trio.start_replica(1);
+    registry.launch(1);
     wait_until("a warning about the quorum", || {
         (job.stderr().matches("Still waiting").count() > said_before).then_some(())
     });
-    trio.start_replica(2);
-    trio.start_replica(3);
+    registry.launch(2);
+    registry.launch(3);
 
     let shipped = job.expect(0);
     let checks = ["at 5% passed", "at 10% passed", "at 50% passed"];
     assert_says(&shipped.stderr, &checks);
-    let history = trio.run(&[1, 2, 3], &words("history catalog --output json"));
+    let history = registry.run(&words("history catalog --output json"));
     let history = history.json();
     let changes = history.as_array().unwrap().iter().rev();
     let moves = changes.filter(|change| !change["before"].is_null());

@@ -3,10 +3,11 @@
 use std::fs;
 
 use serde_json::Value;
-use trimtab_tests::process::Process;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::process::{Process, user_command};
 
 use super::{BY_TIME, Job, ROLLED_BACK, assert_says, words};
-use crate::process::{Trio, bare, run, start, trimtab};
+use crate::process::{TRIMTAB, run, start, trimtab};
 
 const PYTHON: &str = concat!(
     env!("CARGO_TARGET_TMPDIR"),
@@ -27,7 +28,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         directory.to_str().unwrap(),
     ]);
     assert_eq!(made.code, Some(0), "{}", made.stderr);
-    let mut receiver = bare(PYTHON, &[RECEIVER, KEY]);
+    let mut receiver = user_command(PYTHON, &[RECEIVER, KEY]);
     receiver.current_dir(&directory);
     let receiver = Process::start_with_lines("the receiver (run .ci/install)", receiver);
     fs::write(
@@ -51,20 +52,20 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         event
     };
 
-    let mut trio = Trio::new();
+    let mut registry = Harness::replicas(3).prepare(TRIMTAB);
     for id in 1..=3 {
         let mut replica = trimtab(&[]);
         replica
             .current_dir(&directory)
             .env("SSL_CERT_FILE", "replica-1/ca.crt");
-        trio.processes.start(
+        registry.launch_with(
             id,
             replica,
             &words("--webhook-url-file url --webhook-key-file key"),
         );
     }
-    trio.leader();
-    let endpoints = trio.processes.endpoints();
+    registry.leader();
+    let endpoints = registry.endpoints();
     let _instances = ["v1 127.0.0.1:9001 --id a", "v2 127.0.0.1:9002"].map(|instance| {
         let instance = start(&words(&format!(
             "register catalog {instance} -e {endpoints}"
@@ -81,7 +82,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
     job.expect(ROLLED_BACK);
     assert_eq!(next("rollout.started", "500")["id"], first["id"]);
     assert_eq!(next("rollout.started", "hang")["id"], first["id"]);
-    trio.processes.kill(trio.leader());
+    registry.kill(registry.leader());
     assert_eq!(next("rollout.started", "204")["id"], first["id"]);
     let last = next("rollout.rolled_back", "204");
     assert_says(
@@ -95,7 +96,7 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         ("drain catalog a --force", "alarm.began"),
         ("undrain catalog a", "alarm.ended"),
     ] {
-        let done = trio.run(&[1, 2, 3], &words(&format!("instance {command}")));
+        let done = registry.run(&words(&format!("instance {command}")));
         assert_eq!(done.code, Some(0), "{}", done.stderr);
         assert_eq!(next(kind, "204")["data"]["alarm"]["kind"], "service_down");
     }

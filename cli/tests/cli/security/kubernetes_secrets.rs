@@ -4,9 +4,10 @@ use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
-use trimtab_tests::replica_processes::ReplicaProcesses;
 
-use crate::process::{run, trimtab};
+use trimtab_tests::harness::Harness;
+
+use crate::process::{TRIMTAB, run, trimtab};
 
 /// Writes the files of a Secret, as the kubelet does.
 fn mount(secret: &Value, directory: &Path) -> String {
@@ -40,9 +41,11 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
     assert_eq!(sync["metadata"]["namespace"], "infra");
     assert_ne!(replica, &renewed["items"][0]);
 
-    let mut replicas = ReplicaProcesses::on_loopback(1, directory.path());
+    let mut registry = Harness::replicas(1).prepare(TRIMTAB);
     let tls = mount(replica, &path("replica"));
-    replicas.start(1, trimtab(&[]), &["--tls", &tls]).line();
+    registry
+        .launch_with(1, trimtab(&[]), &["--tls", &tls])
+        .line();
     let sync = mount(sync, &path("sync"));
     let shown = run(&["cert", "show", &sync, "--output", "json"]).json();
     assert_eq!(shown["role"], "source/kubernetes");
@@ -50,7 +53,7 @@ fn secrets_have_no_key_of_the_ca_and_renewed_ones_work_with_the_old() {
         let status = run(&[
             "status",
             "--endpoints",
-            &replicas.endpoints(),
+            &registry.endpoints(),
             "--tls",
             &tls,
         ]);

@@ -3,9 +3,11 @@
 use std::fs;
 
 use trimtab_tests::eventually::wait_until;
+use trimtab_tests::harness::Harness;
+use trimtab_tests::registry::Registry;
 
 use super::{json, names};
-use crate::process::{Registry, run, start};
+use crate::process::{TRIMTAB, run, start, start_registry};
 
 const SECTOR_BYTES: usize = 512;
 
@@ -40,10 +42,13 @@ fn find(data: &str, text: &str) -> (String, Vec<u8>, usize) {
 
 #[test]
 fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
-    let mut registry = Registry::start();
+    let mut registry = start_registry();
     register(&registry, 9001..9005);
-    registry.kill();
-    let (data, file) = (registry.data_dir(), registry.beside("rest.snap"));
+    registry.kill(1);
+    let (data, file) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("rest.snap"),
+    );
     let (path, mut bytes, at) = find(&data, "instance-9003");
     bytes[at - at % SECTOR_BYTES..].fill(0);
     fs::write(path, bytes).unwrap();
@@ -68,13 +73,18 @@ fn zeros_at_the_end_of_the_log_are_reported_and_the_rest_can_be_restored() {
 
 #[test]
 fn wrong_bit_in_an_entry_that_the_snapshot_covers_does_not_prevent_a_save() {
-    let mut registry = Registry::start_with(&["--snapshot-every", "5"]);
+    let mut registry = Harness::replicas(1)
+        .flags(&["--snapshot-every", "5"])
+        .spawn(TRIMTAB);
     register(&registry, 9001..9008);
-    let (data, file) = (registry.data_dir(), registry.beside("all.snap"));
+    let (data, file) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("all.snap"),
+    );
     wait_until("a snapshot", || {
         (!names(&data).contains(&"1.snapshot".to_owned())).then_some(())
     });
-    registry.kill();
+    registry.kill(1);
     let (path, mut bytes, at) = find(&data, "instance-9001");
     bytes[at] ^= 1;
     fs::write(&path, bytes).unwrap();

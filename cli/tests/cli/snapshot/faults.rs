@@ -28,8 +28,11 @@ use crate::process::{run, trimtab};
 fn incomplete_data_directory_is_refused_by_every_command_and_not_changed() {
     let (mut registry, held) = registry();
     drop(held);
-    assert_eq!(registry.stop(), Some(0));
-    let (data, copy) = (registry.data_dir(), registry.beside("copy.snap"));
+    assert_eq!(registry.stop(1), Some(0));
+    let (data, copy) = (
+        registry.data_dir(1).display().to_string(),
+        registry.beside("copy.snap"),
+    );
     let path = |name: &String| format!("{data}/{name}");
     let files = || -> Vec<(String, Vec<u8>)> {
         let read = |name: String| (name.clone(), fs::read(path(&name)).unwrap());
@@ -126,7 +129,13 @@ fn full_disk_leaves_no_partial_file() {
     let directory = registry.beside("disk");
     fs::create_dir(&directory).unwrap();
     let file = format!("{directory}/registry.snap");
-    let save = ["snapshot", "save", &file, "--endpoints", &registry.endpoint];
+    let save = [
+        "snapshot",
+        "save",
+        &file,
+        "--endpoints",
+        &registry.endpoints(),
+    ];
     let (code, stderr) = run_on_a_full_disk(0, &save);
     assert_eq!(code, Some(1), "{stderr}");
     assert!(

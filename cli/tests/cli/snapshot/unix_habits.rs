@@ -18,7 +18,7 @@ fn snapshot_goes_to_stdout_and_comes_from_stdin() {
         .into_iter()
         .enumerate()
     {
-        let save = ["snapshot", "save", "--endpoints", &registry.endpoint];
+        let save = ["snapshot", "save", "--endpoints", &registry.endpoints()];
         let mut save = trimtab(&[&save[..], target].concat());
         let saved = save.current_dir(&directory).output().unwrap();
         let stderr = String::from_utf8(saved.stderr).unwrap();
@@ -57,7 +57,7 @@ fn force_writes_through_a_link() {
         &pipe,
         "--force",
         "--endpoints",
-        &registry.endpoint,
+        &registry.endpoints(),
     ];
     assert!(
         trimtab(&save)

@@ -51,7 +51,7 @@ pub(crate) fn start(ground: &Ground<'_>, calls: &Calls) -> ByName {
     let mut resolver = Resolver {
         dig: ground.installs.dig.clone(),
         questions,
-        servers: ground.registry.dns(),
+        servers: ground.registry.ports("dns"),
         last: Vec::new(),
     };
     let over = Arc::new(AtomicBool::new(false));

@@ -16,12 +16,12 @@ use trimtab_client::{Balancer, Client};
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
 use trimtab_proto::demo::v1::{GetItemRequest, GetItemResponse};
 use trimtab_tests::eventually::PATIENCE;
+use trimtab_tests::registry::Registry;
 
 use crate::callers::RATE;
 use crate::callers::probe::{Request, Setup};
 use crate::calls::{Call, Calls, now};
 use crate::instances::SERVICE;
-use crate::registry::Registry;
 
 /// A probe uses the value of this header as the [`StickyKey`] of the call.
 const STICKY_KEY_HEADER: &str = "test-sticky-key";
@@ -91,8 +91,8 @@ impl OnDemand {
         if let Some((service, group)) = setup.part_of.and_then(|release| release.split_once('/')) {
             builder = builder.part_of(service, group);
         }
-        if registry.tls.is_dir() {
-            builder = builder.tls_dir(&registry.tls);
+        if let Some(certificate) = &registry.tls {
+            builder = builder.tls_dir(certificate);
         }
         let balancer = runtime.block_on(async {
             let client = builder.build(&registry.endpoints()).expect("a client");

@@ -55,7 +55,7 @@ pub(super) fn compiled_probe(
             .args(["-cp", "classes:lib/*", "Probe"]);
         java
     };
-    let servers = ground.registry.xds_front();
+    let servers = ground.registry.xds();
     let mut flags = setup.bootstrap_flags();
     flags.extend(["--servers", &servers]);
     probe.arg(format!("xds:///{}", setup.target));
@@ -77,23 +77,11 @@ pub(crate) fn python(
     start(ground, name, python, calls)
 }
 
-/// Starts a Python caller that gives up each call after a second. `given_up` gets these calls.
-pub(crate) fn impatient(ground: &Ground<'_>, target: &str, given_up: &Calls) -> Process {
+/// Starts a Python caller that gives up each call after a second.
+pub(crate) fn impatient(ground: &Ground<'_>, target: &str) -> Process {
     let mut python = command(&ground.installs.python);
     python.args([IMPATIENT, target]);
-    start(ground, "impatient", python, given_up)
-}
-
-/// Starts a Python caller of the services of `shop.go`.
-pub(crate) fn shopper(ground: &Ground<'_>, services: &[&str]) -> Process {
-    let mut python = command(&ground.installs.python);
-    python
-        .arg(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/tests/stock/callers/shopper.py"
-        ))
-        .args(services);
-    start(ground, "shopper", python, &Calls::default())
+    start(ground, "impatient", python, &Calls::default())
 }
 
 fn start(ground: &Ground<'_>, name: &str, mut program: Command, calls: &Calls) -> Process {

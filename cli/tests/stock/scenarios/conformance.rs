@@ -23,7 +23,7 @@ const TIMES: usize = 20;
 const WITHOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::new(directory);
+    let mut stage = Stage::replicated(directory);
     for (group, id) in [
         ("v1", "v1-1"),
         ("v1", "v1-2"),
@@ -192,7 +192,7 @@ fn replicas_die(stage: &mut Stage) {
         stage.registry.kill(*id);
     }
     sleep(WITHOUT);
-    stage.registry.start_those(&all);
+    stage.registry.start(&all);
     stage.console.switch("v1");
     follow(stage, "v1");
     failures(

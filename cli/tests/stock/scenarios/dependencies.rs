@@ -22,7 +22,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
         };
         Probe::start(kind, &stage.ground(installs), &setup)
     });
-    let http = stage.registry.http(1);
+    let http = stage.registry.port(1, "http");
     table::row("names its own service and release", &probes, |probe| {
         let expected = json!({
             "caller_service": "shop",

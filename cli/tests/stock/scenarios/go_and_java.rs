@@ -8,13 +8,13 @@ use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command, log_file};
 use trimtab_tests::proxy::Slowness;
 
+use crate::TRIMTAB;
 use crate::callers::{Caller, Ground, Kind};
 use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::registry::{Registry, TRIMTAB};
 use crate::scenarios::conformance::failures;
-use crate::stage::Stage;
+use crate::stage::{Stage, harness};
 
 const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
 
@@ -22,7 +22,7 @@ const KINDS: [Kind; 2] = [Kind::GrpcGo, Kind::GrpcJava];
 const CALLS: usize = 75;
 
 pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
-    let registry = Registry::start(1, directory);
+    let registry = harness(1, directory).spawn(TRIMTAB);
     let ground = Ground {
         installs,
         registry: &registry,
@@ -33,21 +33,26 @@ pub(crate) fn without_tls(installs: &Installs, directory: &Path) {
 }
 
 pub(crate) fn with_tls(installs: &Installs, directory: &Path) {
-    let registry = Registry::start_secure(directory);
+    let registry = harness(1, directory).tls().spawn(TRIMTAB);
     let ground = Ground {
         installs,
         registry: &registry,
         directory,
     };
     let what = "TLS: failed in 5 rules, canaries, switches, drains and rollbacks";
-    try_releases(what, &ground, 5, &registry.certificate("service/catalog"));
+    try_releases(
+        what,
+        &ground,
+        5,
+        &registry.certificates().of("service/catalog"),
+    );
 }
 
 /// The first bytes of a caller arrive long after it has connected, as from a JVM without CPU time.
 pub(crate) fn slow_start(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
     stage.add("v1", "v1-1");
-    stage.registry.set_xds_front(Slowness {
+    stage.registry.balance_xds(Slowness {
         handshake: Duration::from_secs(8),
         bytes_per_second: None,
     });

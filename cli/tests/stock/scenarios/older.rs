@@ -14,7 +14,7 @@ use crate::stage::Stage;
 const CALLS: usize = 1_000;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::new(directory);
+    let mut stage = Stage::single(directory);
     stage.add("v1", "v1-1");
     stage.add("v2", "v2-1");
     stage.console.weights(&[("v1", 50), ("v2", 50)]);

@@ -2,19 +2,20 @@
 //! configuration.
 
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use std::{fs, thread};
 
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command, log_file};
 use trimtab_tls::credentials::{CERTIFICATE_FILE, KEY_FILE};
 
+use crate::TRIMTAB;
 use crate::callers::probe::{Probe, Request, Setup};
 use crate::callers::{Ground, Kind};
 use crate::calls::{Call, now};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::registry::{Registry, TRIMTAB};
+use crate::stage::harness;
 use crate::table::{self, Cell};
 
 const SERVER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stock/server.py");
@@ -26,13 +27,13 @@ const WITH_TLS: &str = "with-tls";
 const VALID_FOR: Duration = Duration::from_secs(40);
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let registry = Registry::start_secure(directory);
+    let registry = harness(1, directory).tls().spawn(TRIMTAB);
     let ground = Ground {
         installs,
         registry: &registry,
         directory,
     };
-    let catalog = registry.certificate("service/catalog");
+    let catalog = registry.certificates().of("service/catalog");
     let _without_tls = start_server(&ground, "v1", &catalog, None);
     let probes = Probe::start_each(&Kind::CLIENTS, &ground, &Setup::default());
     table::row("TLS to the registry", &probes, |probe| {
@@ -61,7 +62,7 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
     // The certificate of this server has another identity than the certificate that registered it.
     // So clients send it no calls.
-    let cart = registry.certificate("service/cart");
+    let cart = registry.certificates().of("service/cart");
     let _impostor = start_server(&ground, "v2", &catalog, Some(&cart));
     let setup = Setup {
         target: "v2.catalog",
@@ -85,16 +86,16 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
 
 /// A certificate expires. All calls are made in its grace period.
 pub(crate) fn expiry(installs: &Installs, directory: &Path) {
-    let mut registry = Registry::start_secure(directory);
+    let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
     let ground = Ground {
         installs,
         registry: &registry,
         directory,
     };
-    let catalog = registry.certificate("service/catalog");
+    let catalog = registry.certificates().of("service/catalog");
     let _valid = start_instance(&ground, SERVICE, &catalog);
     // The callers start first, because that can take longer than the certificate is valid.
-    let first = start_instance(&ground, "cart", &registry.certificate("service/cart"));
+    let first = start_instance(&ground, "cart", &registry.certificates().of("service/cart"));
     let setup = Setup {
         target: "cart",
         ..Setup::default()
@@ -104,7 +105,13 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
         assert_eq!(probe.call(&Request::default()).error, None);
     }
     drop(first);
-    let cart = registry.old_certificate("service/cart", VALID_FOR);
+    let cart = registry.certificates().of("service/cart");
+    // It began a day ago, so it has a grace period of a day.
+    let day = Duration::from_secs(86_400);
+    let (from, lifetime) = (SystemTime::now() - day, day + VALID_FOR);
+    registry
+        .certificates()
+        .issue("service/cart", from, lifetime, &cart);
     let expired = now() + VALID_FOR.as_secs_f64() + 2.0;
     let _expiring = start_instance(&ground, "cart", &cart);
     for probe in &connected {
@@ -133,7 +140,7 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
     });
     drop(probes);
 
-    registry.tls = cart;
+    registry.tls = Some(cart);
     let ground = Ground {
         installs,
         registry: &registry,
@@ -150,10 +157,10 @@ pub(crate) fn expiry(installs: &Installs, directory: &Path) {
 /// The certificate of the callers is replaced. The new one has another identity, so the status
 /// shows which one a caller uses.
 pub(crate) fn renewal(installs: &Installs, directory: &Path) {
-    let mut registry = Registry::start_secure(directory);
+    let mut registry = harness(1, directory).tls().spawn(TRIMTAB);
     let [catalog, first, renewed] = ["service/catalog", "service/first", "service/renewed"]
-        .map(|role| registry.certificate(role));
-    let of_replica = std::mem::replace(&mut registry.tls, first.clone());
+        .map(|role| registry.certificates().of(role));
+    let of_operator = registry.tls.replace(first.clone());
     let ground = Ground {
         installs,
         registry: &registry,
@@ -169,10 +176,9 @@ pub(crate) fn renewal(installs: &Installs, directory: &Path) {
     }
     // The clients read the files each minute. Only a new connection shows the result.
     thread::sleep(Duration::from_secs(60));
-    registry.tls = of_replica;
+    registry.tls = of_operator;
     wait_until("both callers to use the new certificate", || {
-        registry.kill(1);
-        registry.start_those(&[1]);
+        registry.start(&[1]);
         let callers = wait_until("both callers", || {
             let status = registry.print(&["status", SERVICE, "--output", "json"]);
             let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");

@@ -8,11 +8,11 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::{Process, command};
 
+use crate::TRIMTAB;
 use crate::callers::plain::{self, Response};
 use crate::callers::{Edge, Kind};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::registry::TRIMTAB;
 use crate::stage::Stage;
 use crate::table::{self, Cell};
 

@@ -7,14 +7,14 @@ use std::path::Path;
 use trimtab_tests::eventually::{PATIENCE, wait_until};
 use trimtab_tests::process::{Process, command};
 
+use crate::TRIMTAB;
 use crate::callers::{Edge, Ground};
 use crate::installs::Installs;
 use crate::instances::SERVICE;
-use crate::registry::TRIMTAB;
 use crate::stage::Stage;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let stage = Stage::new(directory);
+    let stage = Stage::single(directory);
     let ground = Ground {
         installs,
         registry: &stage.registry,

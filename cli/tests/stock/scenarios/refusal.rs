@@ -12,7 +12,7 @@ use crate::instances::SERVICE;
 use crate::stage::Stage;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::new(directory);
+    let mut stage = Stage::single(directory);
     stage.add("v1", "v1-1");
     let taken = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = taken.local_addr().expect("bound").to_string();

@@ -23,9 +23,9 @@ use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_at_most;
 use trimtab_tests::process::{command, log_file};
 
+use crate::TRIMTAB;
 use crate::callers::program::JVM_OPTIONS;
 use crate::installs::Installs;
-use crate::registry::TRIMTAB;
 
 const DOCS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs");
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(240);

@@ -23,7 +23,7 @@ const STOCK: [Kind; 5] = [
 const CALLS: usize = 15 * 300;
 
 pub(crate) fn play(installs: &Installs, directory: &Path) {
-    let mut stage = Stage::new(directory);
+    let mut stage = Stage::replicated(directory);
     for (group, id) in [
         ("v1", "v1-1"),
         ("v1", "v1-2"),

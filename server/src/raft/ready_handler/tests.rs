@@ -304,6 +304,23 @@ fn proposal_that_a_frozen_leader_did_not_take_is_refused_when_another_one_leads(
 }
 
 #[test]
+fn stopping_leader_transfers_leadership_first() {
+    let mut trio = Trio::new();
+    let leader = trio.leader();
+    let term = trio.at(leader).status().term;
+    trio.at(leader).round([Input::Stop], 0).expect("works");
+    assert!(!trio.at(leader).is_done());
+    // No time passes, so only a transfer can elect another leader.
+    trio.settle();
+    assert!(trio.at(leader).is_done());
+    for other in trio.others(leader) {
+        let status = trio.at(other).status();
+        assert!(status.has_leader() && status.leader_id != leader);
+        assert_eq!(status.term, term + 1);
+    }
+}
+
+#[test]
 fn stalled_leader_counts_as_leaderless_until_a_quorum_answers() {
     let mut trio = Trio::new();
     let leader = trio.leader();

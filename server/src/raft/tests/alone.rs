@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use tokio::runtime::Handle as RuntimeHandle;
+use trimtab_proto::internal::v1::RaftRequest;
 use trimtab_registry::command::{Command, RegisterBatch};
 use trimtab_registry::outcome::Outcome;
 use trimtab_registry::revision::Revision;
@@ -267,4 +268,47 @@ async fn replica_with_failed_disk_leaves_consensus_until_the_disk_works() {
         .await
         .expect("is applied");
     handle.shutdown().await;
+}
+
+#[tokio::test]
+async fn message_for_another_replica_cluster_or_disk_is_refused() {
+    let directory = tempfile::tempdir().expect("tempdir");
+    let (handle, _) = start_in(directory.path());
+    let request = || RaftRequest {
+        to_replica: 1,
+        to_disk: 11,
+        cluster_id: handle.cluster_id(),
+        from_replica: 2,
+        from_disk: 12,
+        from_address: "127.0.0.1:2".to_owned(),
+        messages: Vec::new(),
+    };
+    assert_eq!(handle.step(request()), Ok(()));
+    let refusals = [
+        (
+            RaftRequest {
+                cluster_id: 9,
+                ..request()
+            },
+            "0000000000000009",
+        ),
+        (
+            RaftRequest {
+                to_replica: 2,
+                ..request()
+            },
+            "for replica 2",
+        ),
+        (
+            RaftRequest {
+                to_disk: 99,
+                ..request()
+            },
+            "trimtab cluster readmit 1",
+        ),
+    ];
+    for (wrong, word) in refusals {
+        let error = handle.step(wrong).expect_err("must be refused").to_string();
+        assert!(error.contains(word), "{error}");
+    }
 }

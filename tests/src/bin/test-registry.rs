@@ -1,0 +1,90 @@
+//! Gives a registry to a test in JavaScript or Python.
+//!
+//! It prints one line of JSON with the addresses of the replicas, and the directory of the
+//! certificates. Then it reads commands from stdin, such as `start 1 2 3`, and prints the line
+//! `true` when a command is done. All replicas end when stdin closes.
+//!
+//! | command | effect |
+//! |---|---|
+//! | `start` | starts the replicas, and waits until they serve |
+//! | `launch` | starts them, and does not wait |
+//! | `kill`, `freeze`, `thaw` | sends SIGKILL, SIGSTOP or SIGCONT |
+//! | `destroy` | kills them, and deletes their data |
+
+#![allow(clippy::print_stdout, reason = "stdout is the interface")]
+
+use std::error::Error;
+use std::path::PathBuf;
+
+use clap::Parser;
+use serde_json::{Value, json};
+use trimtab_tests::harness::Harness;
+use trimtab_tests::registry::Registry;
+
+/// Gives a registry to a test. tests/src/bin/test-registry.rs describes its input and output.
+#[derive(Parser)]
+struct Args {
+    /// The program `trimtab`
+    program: PathBuf,
+    /// An existing directory for data and logs
+    directory: PathBuf,
+    /// The number of replicas
+    #[arg(long, default_value_t = 1)]
+    replicas: u64,
+    /// Use TLS
+    #[arg(long)]
+    tls: bool,
+    /// The other protocols to serve
+    #[arg(long, value_delimiter = ',', value_parser = port)]
+    ports: Vec<&'static str>,
+    /// More flags of `trimtab serve`
+    #[arg(last = true)]
+    flags: Vec<String>,
+}
+
+fn port(name: &str) -> Result<&'static str, &'static str> {
+    let mut known = ["xds", "dns", "eureka", "http"].into_iter();
+    let port = known.find(|known| *known == name);
+    port.ok_or("must be xds, dns, eureka or http")
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let args = Args::parse();
+    let harness = Harness::replicas(args.replicas).directory(&args.directory);
+    let harness = harness.ports(&args.ports).flags(&args.flags);
+    let harness = if args.tls { harness.tls() } else { harness };
+    let mut registry = harness.prepare(&args.program);
+    println!("{}", describe(&registry, &args));
+    for line in std::io::stdin().lines() {
+        let line = line?;
+        let (command, ids) = line.split_once(' ').ok_or("a command needs replica ids")?;
+        let ids: Vec<u64> = ids.split(' ').map(str::parse).collect::<Result<_, _>>()?;
+        for &id in &ids {
+            match command {
+                "start" | "launch" => _ = registry.launch(id),
+                "kill" => registry.kill(id),
+                "freeze" => registry.freeze(id),
+                "thaw" => registry.thaw(id),
+                "destroy" => registry.lose_data(id),
+                _ => return Err(format!("unknown command {command:?}").into()),
+            }
+        }
+        if command == "start" {
+            registry.until_ready(&ids);
+        }
+        println!("true");
+    }
+    Ok(())
+}
+
+fn describe(registry: &Registry, args: &Args) -> Value {
+    let replicas = registry.ids().into_iter().map(|id| {
+        let mut replica = json!({ "id": id, "address": registry.address(id) });
+        for name in &args.ports {
+            replica[name] = registry.port(id, name).into();
+        }
+        replica
+    });
+    let certificates = args.tls.then(|| registry.certificates().directory());
+    json!({ "replicas": Value::from_iter(replicas), "certificates": certificates })
+}

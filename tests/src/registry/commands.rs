@@ -1,0 +1,87 @@
+//! Runs commands of `trimtab` against a registry.
+
+use std::process::Command;
+
+use serde_json::Value;
+
+use super::Registry;
+use crate::eventually::{PATIENCE, wait_at_most, wait_until};
+use crate::process::{Done, Process, user_command};
+
+impl Registry {
+    /// A command of `trimtab` with these replicas as `--endpoints`, and with [`Registry::tls`].
+    fn command(&self, ids: &[u64], arguments: &[&str]) -> Command {
+        let mut command = user_command(&self.program, arguments);
+        command.arg("--endpoints").arg(self.endpoints_of(ids));
+        if let Some(certificate) = &self.tls {
+            command.arg("--tls").arg(certificate);
+        }
+        command
+    }
+
+    /// Runs a command until it ends.
+    pub fn run(&self, arguments: &[&str]) -> Done {
+        self.run_at(&self.ids(), arguments)
+    }
+
+    /// Runs a command with only these replicas as `--endpoints`, in this order.
+    pub fn run_at(&self, ids: &[u64], arguments: &[&str]) -> Done {
+        Done::of(self.command(ids, arguments).output().expect("it starts"))
+    }
+
+    /// Runs a command with the certificate of a role, such as `service/catalog`.
+    pub fn run_as(&self, role: &str, arguments: &[&str]) -> Done {
+        let mut command = user_command(&self.program, arguments);
+        command.arg("--endpoints").arg(self.endpoints());
+        command.arg("--tls").arg(self.certificates().of(role));
+        Done::of(command.output().expect("it starts"))
+    }
+
+    /// Runs a command that must succeed, and returns its stdout.
+    pub fn print(&self, arguments: &[&str]) -> String {
+        let done = self.run(arguments);
+        assert_eq!(done.code, Some(0), "{arguments:?}: {}", done.stderr);
+        done.stdout
+    }
+
+    /// Runs a command that must succeed, and returns its result as JSON.
+    pub fn json(&self, arguments: &[&str]) -> Value {
+        let arguments = [arguments, &["--output", "json"]].concat();
+        self.run(&arguments).json()
+    }
+
+    /// Repeats a command until `wanted` accepts its JSON, and returns that JSON.
+    pub fn until(&self, arguments: &[&str], wanted: impl Fn(&Value) -> bool) -> Value {
+        let arguments = [arguments, &["--output", "json"]].concat();
+        let mut last = String::new();
+        let found = wait_at_most(PATIENCE, || {
+            let done = self.run(&arguments);
+            let answer = serde_json::from_str(&done.stdout).unwrap_or(Value::Null);
+            last = done.stdout + &done.stderr;
+            wanted(&answer).then_some(answer)
+        });
+        found.unwrap_or_else(|| panic!("{arguments:?}: {last}"))
+    }
+
+    /// Starts a command, and does not wait until it ends.
+    pub fn start_command(&self, arguments: &[&str]) -> Process {
+        Process::start_with_lines(&arguments.join(" "), self.command(&self.ids(), arguments))
+    }
+
+    /// Registers an instance with `trimtab register`. The returned process renews the lease until
+    /// it ends.
+    pub fn register(&self, service: &str, group: &str, id: &str, address: &str) -> Process {
+        let held = self.start_command(&["register", service, group, address, "--id", id]);
+        let line = held.line();
+        assert!(line.contains(id), "{line}");
+        held
+    }
+
+    /// Waits until a replica knows the leader, and returns the id of the leader.
+    pub fn leader(&self) -> u64 {
+        wait_until("a leader", || {
+            let status = self.run(&["cluster", "status", "--output", "json"]);
+            serde_json::from_str::<Value>(&status.stdout).ok()?["leader_id"].as_u64()
+        })
+    }
+}
