@@ -101,19 +101,23 @@ def killed_syncs(run):
                 # The kubelet would wait longer before each restart.
                 kubectl(f"--namespace trimtab delete pod {pod} --wait=false")
 
+    kinds = ["good", "bad"] * run.release_pairs
     done, kills, names = threading.Event(), [], []
     killer = threading.Thread(target=kill)
     killer.start()
     for undo in [stage.await_syncs, killer.join, done.set]:
         run.cleanup.callback(undo)
-    for kind in random.sample(["good", "bad"] * 5, 10):
+    for kind in random.sample(kinds, len(kinds)):
         version = cart.new_version(kind)
+        earlier_kills = len(kills)
         names.append(cart.commit(version))
         until("its rollout starts", lambda: starts(names[-1]), 240, 2)
         cart.await_end(run, *(("Healthy", version) if kind == "good" else ("Degraded", run.stable)))
+        until("a kill since the commit", lambda: len(kills) > earlier_kills)
     counts = list(map(starts, names))
-    require(counts == [1] * 10 and len(kills) >= 10, f"starts of each release: {counts}; {len(kills)} kills")
-    return f"5 good and 5 bad releases ended right, with one rollout each; {len(kills)} kills"
+    require(counts == [1] * len(kinds), f"starts of each release: {counts}; {len(kills)} kills")
+    pairs = run.release_pairs
+    return f"{pairs} good and {pairs} bad releases ended right, with one rollout each; {len(kills)} kills"
 
 
 def starts(name):

@@ -2,12 +2,12 @@
 
 import itertools
 import json
-import time
 
 from commands import kubectl, kubectl_json, require, trimtab_json, until
 
 # These checks are about what follows a verdict. So a release needs no proof, and a busy machine holds none.
 PLAN = "--steps 50% --step-time 2s --bake 10s --if-no-data continue --ignore latency,service"
+GATEWAYS = 2
 NUMBERS = itertools.count(1)
 
 
@@ -71,9 +71,12 @@ def at_all_calls(run):
 
 
 def require_only(run, version):
-    # The gateways get a route a moment after it is committed.
-    time.sleep(2)
-    run.cart_traffic.from_now().require_only(version, 30)
+    def is_confirmed():
+        service = trimtab_json("status cart")
+        return service["callers_confirmed"] == service["callers"] >= GATEWAYS
+
+    until("the gateways confirm the route", is_confirmed)
+    run.cart_traffic.after_ack().require_only(version, 30)
 
 
 def await_end(run, phase, version):

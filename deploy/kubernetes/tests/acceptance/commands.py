@@ -10,6 +10,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[4]
 COMMAND_SECONDS_MAX = 600
+# A reader types the next command after `port-forward` has opened its port. A script must wait for that.
+PORT_FORWARD = re.compile(r"port-forward \S+ (?P<port>\d+).*&\n")
+AWAIT_PORT = r'until [ -n "$(ss --no-header --listening --tcp sport = :\g<port>)" ]; do kill -0 $!; sleep 0.1; done\n'
 
 
 class Failed(Exception):
@@ -83,4 +86,5 @@ def follow_guide(*headings):
     sections = dict(section.split("\n", 1) for section in re.split(r"^#+ ", page, flags=re.MULTILINE)[1:])
     blocks = [block for heading in headings for block in re.findall(r"```sh\n(.*?)```", sections[heading], re.DOTALL)]
     require(len(blocks) >= len(headings), f"docs/start/kubernetes.md has too few commands below {headings}")
-    execute(["bash", "-euo", "pipefail", "-c", "".join(blocks)])
+    script = PORT_FORWARD.sub(rf"\g<0>{AWAIT_PORT}", "".join(blocks))
+    execute(["bash", "-euo", "pipefail", "-c", script])

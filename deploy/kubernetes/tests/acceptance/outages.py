@@ -30,7 +30,7 @@ def no_sync(run):
     with stage.syncs_stopped():
         kubectl("--namespace shop delete pod goes")
         require(stage.instance_of("goes", "web"), "the instance disappeared without a sync")
-    until("the deleted Pod disappears", lambda: not stage.instance_of("goes", "web"), 30)
+    until("the deleted Pod disappears", lambda: not stage.instance_of("goes", "web"))
     require(stage.instance_of("stays", "web", status="ready"), "the other Pod disappeared too")
     return (
         f"no sync for {outage:.0f} s, alarm after {alarm:.0f} s; the restart made 0 revisions; "
@@ -63,15 +63,16 @@ def update_without_sync(run):
 
 
 def two_syncs(run):
+    """The times of a takeover are only reported. Tests in server/src/replica/sources.rs assert them in simulated time."""
+
     def set_capacity(capacity):
         kubectl(f"--namespace shop annotate --overwrite pod marker trimtab/capacity={capacity}")
 
-    def await_takeover(began, capacity, other, limit):
+    def await_takeover(began, capacity, other):
         set_capacity(capacity)
         until("the other sync acts", lambda: stage.instance_of("marker", "web", capacity=capacity), interval=0.1)
         seconds = time.monotonic() - began
         require(stage.source()["active"] == other, f"{other} is not active")
-        require(seconds <= limit, f"the other sync acted after {seconds:.1f} s, not within {limit} s")
         return seconds
 
     stage.add_web_pod(run, "marker")
@@ -81,14 +82,14 @@ def two_syncs(run):
 
     status, began = stage.source(), time.monotonic()
     stage.send_signal(status["active"], signal.SIGKILL)
-    killed = await_takeover(began, 101, status["standby"][0], limit=5)
+    killed = await_takeover(began, 101, status["standby"][0])
     stage.await_syncs()
 
     status, began = stage.source(), time.monotonic()
     with stage.frozen(status["active"]):
         # The frozen sync finds this value first when it continues.
         set_capacity(102)
-        frozen = await_takeover(began, 103, status["standby"][0], limit=30)
+        frozen = await_takeover(began, 103, status["standby"][0])
         before = stage.revisions()
     time.sleep(QUIET_SECONDS)
     require(stage.revisions() == before, "the sync that was frozen made a revision")

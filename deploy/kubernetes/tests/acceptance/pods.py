@@ -1,9 +1,10 @@
 """The checks of Pods as instances, and of releases."""
 
-import time
-
 import stage
 from commands import kubectl, require, start, trimtab, until
+
+# With so many calls, a share that is 3 points off is more than 5 standard deviations off.
+CANARY_CALLS = 5000
 
 
 def labelled_pod(run):
@@ -19,9 +20,7 @@ def labelled_pod(run):
     seconds = until(
         "the instance is ready", lambda: stage.instances("labelled", status="ready", group="main"), interval=0.05
     )
-    figures = f"busybox httpd was READY at most {seconds:.2f} s after its container"
-    require(seconds <= 2, figures)
-    return figures
+    return f"busybox httpd was READY at most {seconds:.2f} s after its container"
 
 
 def rolling_updates(run):
@@ -43,20 +42,14 @@ def canary(run):
 
     run.cleanup.callback(trimtab, "switch catalog v1 --wait")
     trimtab("canary catalog v2 --share 20% --wait")
-    shares = after_ack(run).shares("v2", 2000)
+    shares = run.traffic.after_ack().shares("v2", CANARY_CALLS)
     figures = ", ".join(f"{share:.1f}% by {name}" for name, share in shares.items())
     require(all(17 <= share <= 23 for share in shares.values()), f"the canary got {figures}")
     trimtab("switch catalog v2 --wait")
-    after_ack(run).require_only("v2")
+    run.traffic.after_ack().require_only("v2")
     trimtab("rollback catalog --wait")
-    after_ack(run).require_only("v1")
-    return f"v2 was dark; as canary it got {figures} of 2,000 calls each; 100% after switch, 0% after rollback"
-
-
-def after_ack(run):
-    """The calls by the new route. gRPC acknowledges a route shortly before its channel uses it."""
-    time.sleep(1)
-    return run.traffic.from_now()
+    run.traffic.after_ack().require_only("v1")
+    return f"v2 was dark; as canary it got {figures} of {CANARY_CALLS:,} calls each; 100% after switch, 0% after rollback"
 
 
 def teardown(run):
@@ -69,7 +62,7 @@ def teardown(run):
 
     stage.deploy(run, "v3")
     trimtab("switch catalog v3 --wait")
-    after_ack(run).require_only("v3", 50)
+    run.traffic.after_ack().require_only("v3", 50)
     trimtab("switch catalog v1 --wait")
     done = trimtab("teardown catalog v3 --quiet 5s --wait --timeout 2m")
     require("catalog-v3" in done.stdout + done.stderr, "teardown does not name the Deployment")

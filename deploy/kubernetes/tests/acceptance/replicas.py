@@ -5,6 +5,7 @@ import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 
 import stage
 from commands import execute, follow_guide, kubectl, kubectl_json, require, trimtab, trimtab_json, until
@@ -12,6 +13,8 @@ from commands import execute, follow_guide, kubectl, kubectl_json, require, trim
 CHANGES = itertools.cycle(range(100, 1000))
 # Longer than the liveness probe needs to restart a container.
 WAIT_SECONDS = 75
+# How long DNS keeps the old address of a Pod, as in ../node/Corefile.
+DNS_SECONDS = 30
 
 
 def change(flags="", **options):
@@ -26,7 +29,10 @@ def installation(run):
     # At once, and without a second try: `helm install --wait` must not return before there is a quorum.
     variables = kubectl_json("--namespace shop get configmap trimtab-caller")["data"]
     operator = {"TRIMTAB_ENDPOINTS": variables["TRIMTAB_ENDPOINTS"], "TRIMTAB_TLS": os.path.abspath("certs/operator")}
-    trimtab(f"auth revoke reader/unused --endpoints {operator['TRIMTAB_ENDPOINTS']} --tls certs/operator --timeout 5s")
+    flags = f"--endpoints {operator['TRIMTAB_ENDPOINTS']} --tls certs/operator"
+    caught_up = [replica["caught_up"] for replica in trimtab_json(f"cluster status {flags}")["replicas"]]
+    require(caught_up == [True] * 3, f"helm has returned, but not all replicas have caught up: {caught_up}")
+    trimtab(f"auth revoke reader/unused {flags}")
     level = kubectl_json("get namespace trimtab")["metadata"]["labels"].get("pod-security.kubernetes.io/enforce")
     require(level == "restricted", f"the Pod Security level is {level}")
     first, second = (execute("helm template trimtab deploy/kubernetes/chart".split()).stdout for _ in range(2))
@@ -59,30 +65,49 @@ def wrong_values(run):
 
 
 def rolling_restart(run):
-    def uids():
-        return {pod["metadata"]["uid"] for pod in kubectl_json(f"get pods {stage.REPLICA_PODS}")["items"]}
+    """The registry keeps its quorum. The time between two changes is only reported, because it depends on the machine."""
+
+    def pods():
+        return {pod["metadata"]["name"]: pod for pod in kubectl_json(f"get pods {stage.REPLICA_PODS}")["items"]}
+
+    def serves(pod):
+        return stage.is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
 
     def restart():
         kubectl("--namespace trimtab rollout restart statefulset/trimtab")
         kubectl("--namespace trimtab rollout status statefulset/trimtab --timeout 8m")
         # Until DNS has forgotten the last old address.
-        time.sleep(35)
+        time.sleep(DNS_SECONDS + 5)
 
-    before, successes, failures = uids(), [time.monotonic()], 0
+    kubectl(f"wait pods {stage.REPLICA_PODS} --for condition=Ready --timeout 2m")
+    before, ends, changed_without = pods(), [time.monotonic()], set()
     with ThreadPoolExecutor() as pool:
         restarting = pool.submit(restart)
         while not restarting.done():
-            if change(may_fail=True).returncode == 0:
-                successes.append(time.monotonic())
-            else:
-                failures += 1
+            away = set(before) - {name for name, pod in pods().items() if serves(pod)}
+            require(len(away) <= 1, f"{sorted(away)} are away at the same time")
+            change()
+            changed_without |= away
+            ends.append(time.monotonic())
             time.sleep(0.2)
         restarting.result()
-    require(not before & uids(), "a replica did not restart")
-    gap = max(later - earlier for earlier, later in itertools.pairwise([*successes, time.monotonic()]))
-    figures = f"{len(successes) - 1} changes, {failures} failed, at most {gap:.1f} s between two"
-    require(gap < 5, figures)
-    return figures
+    require(changed_without == set(before), f"changes were made only during the restart of {sorted(changed_without)}")
+    for name, pod in pods().items():
+        require(pod["metadata"]["uid"] != before[name]["metadata"]["uid"], f"{name} did not restart")
+        # The next replica stops when this one is Ready. If DNS still has the old address, the quorum ends until it
+        # expires. A change would wait that long and succeed, so the changes alone do not show this fault.
+        seconds = seconds_until_ready(pod)
+        require(seconds > DNS_SECONDS, f"{name} was Ready after {seconds:.0f} s, while DNS may have had its old address")
+    gap = max(later - earlier for earlier, later in itertools.pairwise(ends))
+    return f"one replica at a time; {len(ends) - 1} changes, 0 failed, at most {gap:.1f} s between two"
+
+
+def seconds_until_ready(pod):
+    """Counts from the start of the container, by the times that the kubelet recorded."""
+    started = pod["status"]["containerStatuses"][0]["state"]["running"]["startedAt"]
+    ready = next(each["lastTransitionTime"] for each in pod["status"]["conditions"] if each["type"] == "Ready")
+    started, ready = (datetime.strptime(text, "%Y-%m-%dT%H:%M:%SZ") for text in [started, ready])
+    return (ready - started).total_seconds()
 
 
 def lost_volume(run):

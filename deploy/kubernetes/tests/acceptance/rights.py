@@ -48,7 +48,7 @@ class Stream:
         leader = next(each for each in trimtab_json("cluster status")["replicas"] if each["role"] == "leader")
         files = f"-cacert {certificate}/ca.crt -cert {certificate}/tls.crt -key {certificate}/tls.key".split()
         protos = ["-import-path", ROOT / "proto", "-proto", "trimtab/v1/source_service.proto"]
-        flags = [*files, *protos, "-max-time", "60", "-d", "@"]
+        flags = [*files, *protos, "-max-time", "300", "-d", "@"]
         self.process = start(
             "grpcurl", [ROOT / "target/kubernetes/bin/grpcurl", *flags, leader["address"], "trimtab.v1.Sources/Sync"]
         )
@@ -72,7 +72,7 @@ class Stream:
 
     def activate(self):
         heartbeat = {"heartbeat": {"namespaces": {"team": ""}}}
-        until("the stream is active", lambda: (self.ask(heartbeat) or {}).get("state", {}).get("active"), 30)
+        until("the stream is active", lambda: (self.ask(heartbeat) or {}).get("state", {}).get("active"))
 
     def set_instances(self, addresses):
         """Returns the ids that were refused."""

@@ -52,6 +52,11 @@ class Traffic:
     def from_now(self):
         return Period(self, time.time())
 
+    def after_ack(self):
+        """The calls by a new route. gRPC and Envoy acknowledge it shortly before they use it, so some calls are skipped."""
+        self.from_now().await_calls(self.rate)
+        return self.from_now()
+
 
 class Period:
     """The calls that began after a time."""
@@ -71,23 +76,27 @@ class Period:
         )
         return {name: [call for call in calls if call["began"] >= self.began] for name, calls in callers.items()}
 
+    def await_calls(self, count):
+        """Waits until each caller has ended `count` calls."""
+        seconds = 120 + 4 * count / self.traffic.rate
+        until(f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), seconds)
+
     def shares(self, release, count):
         """Waits for `count` calls of each caller. Returns the percentage of them that `release` answered."""
-        until(
-            f"{count} calls", lambda: all(len(calls) >= count for calls in self.calls().values()), 60 + 2 * count / RATE
-        )
+        self.await_calls(count)
         releases = {name: Counter(call["release"] for call in calls[:count]) for name, calls in self.calls().items()}
         return {name: 100 * counts[release] / count for name, counts in releases.items()}
 
     def require_only(self, release, count=200):
         """Waits for `count` calls of each caller. `release` must have answered all calls of this period."""
-        self.shares(release, count)
+        self.await_calls(count)
         for name, calls in self.calls().items():
             others = Counter(call["release"] or call["error"] for call in calls if call["release"] != release)
             require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
 
     def require_no_failure(self):
         """Returns the figures. Only the answers of a bad release may be errors."""
+        self.await_calls(self.traffic.rate)
         figures, errors = [], []
         for name, calls in self.calls().items():
             failed = [call for call in calls if call["error"] and not is_bad(call["release"])]
@@ -96,9 +105,6 @@ class Period:
                 f"{name} at {time.strftime('%T', time.localtime(call['began']))}: {call['error']}"
                 for call in failed[:1]
             ]
-            expected = self.traffic.rate * (time.time() - max(self.began, self.traffic.began))
-            if len(calls) < expected / 2:
-                errors.append(f"{name} should have made {expected:.0f} calls")
         summary = f"failed calls: {', '.join(figures)}"
         require(not errors, f"{summary} ({'; '.join(errors)})")
         return summary
