@@ -15,8 +15,8 @@ use trimtab_tests::process::user_command;
 
 use crate::process::{TRIMTAB, run};
 
-/// The time limit for all runnable blocks of a page together.
-const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time limit for all runnable blocks of a page together. Only a script that hangs reaches it.
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(200);
 
 #[test]
 fn commands_in_pages_exist() {

@@ -45,7 +45,7 @@ fn files_of_the_cert_commands_connect_replicas_operator_and_instance() {
     registry.tls = Some(catalog.into());
     let _instance = registry.register("catalog", "v1", "a", "127.0.0.1:1");
     registry.tls = Some(format!("{certs}/operator-tester").into());
-    registry.json(&["instance", "drain", "catalog", "a"]);
+    registry.json(&["instance", "capacity", "catalog", "a", "7"]);
 }
 
 #[test]

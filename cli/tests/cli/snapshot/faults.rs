@@ -1,24 +1,8 @@
 //! Damaged snapshots, full disks and interrupted commands.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
-
-use bytes::Bytes;
-use trimtab_proto::internal::v1::SnapshotFileHeader;
-use trimtab_registry::command::{Command as Ask, Register};
-use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata, Ttl};
-use trimtab_registry::name::{Address, GroupName, InstanceId, ServiceName, Zone};
-use trimtab_registry::revision::Position;
-use trimtab_registry::state::Registry as State;
-use trimtab_registry::text::Identity;
-use trimtab_server::backup::format;
-use trimtab_server::raft::entry::encode_state;
-use trimtab_server::raft::membership::Membership;
-use trimtab_tests::eventually::PATIENCE;
 
 use super::{has_registry_data, json, names, registry};
 use crate::process::{run, trimtab};
@@ -110,8 +94,13 @@ fn damaged_snapshot_is_refused_with_the_damage() {
 /// Runs a command that cannot write files longer than this many blocks, as on a full disk. Returns
 /// its exit code and its stderr.
 fn run_on_a_full_disk(blocks: u32, arguments: &[&str]) -> (Option<i32>, String) {
+    run_limited(&format!("trap '' XFSZ; ulimit -f {blocks}"), arguments)
+}
+
+/// Runs `trimtab` after shell commands that set its limits. Returns its exit code and its stderr.
+fn run_limited(limits: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let command = trimtab(arguments);
-    let limit = format!("trap '' XFSZ; ulimit -f {blocks}; exec \"$0\" \"$@\"");
+    let limit = format!("{limits}; exec \"$0\" \"$@\"");
     let output = Command::new("sh")
         .args(["-c", &limit])
         .arg(command.get_program())
@@ -187,99 +176,29 @@ fn interrupted_restore_is_not_taken_for_a_replica() {
 /// A part of the error message for a directory with an unfinished restore.
 const INTERRUPTED: &str = "If `trimtab snapshot restore` was interrupted, remove the directory";
 
-/// The number of instances in the large snapshot. It has a few megabytes.
-const MANY: u64 = 20_000;
-
-/// Writes a snapshot file with [`MANY`] instances of one service.
-fn large_snapshot(path: &str) {
-    let mut state = State::new();
-    for number in 1..=MANY {
-        let spec = InstanceSpec {
-            id: InstanceId::parse(&format!("instance-{number}")).unwrap(),
-            group: GroupName::parse("v1").unwrap(),
-            address: Address::parse(&format!("127.1.{}.{}:80", number / 256, number % 256))
-                .unwrap(),
-            zone: Zone::parse("eu-west-1a").unwrap(),
-            capacity: Capacity::default(),
-            metadata: Metadata::new(BTreeMap::from([("build".into(), "x".repeat(100))])).unwrap(),
-            status: DeclaredStatus::Ready,
-            process_id: None,
-            first_lease: None,
-            tls_identity: None,
-            may_take_address: true,
-            registered_by: Identity::default(),
-        };
-        let register = Ask::Register(Register {
-            service: ServiceName::parse("catalog").unwrap(),
-            instance: spec,
-            ttl: Ttl::default(),
-            at_ms: 0,
-            known_route: None,
-        });
-        let at = Position {
-            index: number,
-            term: 1,
-        };
-        state.apply(at, &register).outcome.unwrap();
-    }
-    let header = SnapshotFileHeader::default();
-    let parts: Vec<Bytes> = format::encode(&header, encode_state(&Membership::default(), &state));
-    fs::write(path, parts.concat()).unwrap();
-}
-
-/// The minimum and maximum number of restores to kill, each after another time. After the minimum,
-/// the test ends when one restore was killed while it wrote.
-const KILLS_MIN: u32 = 16;
-const KILLS_MAX: u32 = 160;
-/// Much shorter than the time that a restore needs to write its files.
-const POLL_INTERVAL: Duration = Duration::from_micros(100);
-
-/// After SIGKILL at any time, the data directory is complete or missing, or commands report the
-/// interrupted restore.
+/// The kernel kills a process that writes beyond its limit for the size of a file. So each limit
+/// ends the restore at another write, whatever the speed of the machine is.
 #[test]
 fn killed_restore_is_complete_or_reported_as_interrupted() {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("large.snap");
-    let file = file.to_str().unwrap();
-    large_snapshot(file);
-    let mut unfinished = 0;
-    for attempt in 0..KILLS_MAX {
-        let data = directory.path().join(format!("restored-{attempt}"));
-        let data = data.to_str().unwrap();
-        let mut restore = trimtab(&["snapshot", "restore", file, "--data-dir", data])
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .unwrap();
-        // A restore writes only in a short time at its end, so the delay begins with that time.
-        let deadline = Instant::now() + PATIENCE;
-        while !Path::new(data).exists() {
-            assert!(Instant::now() < deadline, "the restore made no directory");
-            thread::sleep(POLL_INTERVAL);
-        }
-        thread::sleep(POLL_INTERVAL * (attempt % KILLS_MIN).pow(2));
-        restore.kill().unwrap();
-        let ended = restore.wait().unwrap();
-        let looked = run(&[
-            "snapshot",
-            "inspect",
-            "--data-dir",
-            data,
-            "--output",
-            "json",
-        ]);
+    let (registry, _held) = registry();
+    let file = registry.beside("registry.snap");
+    let saved = registry.json(&["snapshot", "save", &file]);
+    let mut interrupted = 0;
+    for blocks in [0, 1, 8, 1 << 10, 1 << 30] {
+        let data = registry.beside(&format!("restored-{blocks}"));
+        let restore = ["snapshot", "restore", &file, "--data-dir", &data];
+        let (code, stderr) = run_limited(&format!("ulimit -c 0; ulimit -f {blocks}"), &restore);
+        let looked = run(&["snapshot", "inspect", "--data-dir", &data, "--output=json"]);
         if looked.code == Some(0) {
-            assert_eq!(looked.json()["instances"], MANY);
-        } else if looked.stderr.contains(INTERRUPTED) {
-            unfinished += 1;
+            assert_eq!(looked.json()["instances"], saved["instances"]);
+            continue;
+        }
+        assert_eq!(code, None, "a signal must end it: {stderr}");
+        if looked.stderr.contains(INTERRUPTED) {
+            interrupted += 1;
         } else {
             assert!(looked.stderr.contains("there is no "), "{}", looked.stderr);
         }
-        assert!(!ended.success() || looked.code == Some(0));
-        fs::remove_dir_all(data).ok();
-        if attempt >= KILLS_MIN && unfinished > 0 {
-            return;
-        }
     }
-    panic!("none of {KILLS_MAX} restores was killed while it wrote");
+    assert!(interrupted > 0, "no restore was killed while it wrote");
 }
