@@ -33,7 +33,10 @@ async function startProvider(address, callback) {
 before(async () => {
   const flags = [...block('flags').trim().split('\n'), '--audit=audit.json', '--cluster-name=production-eu',
     '--console-link=Dashboard=https://charts.example/{service}', '--console-link=Logs=https://logs.example/{instance}'];
-  [registry, browser] = await Promise.all([Registry.start({ tls: true, flags }), launchBrowser()]);
+  [registry, browser] = await Promise.all([Registry.start({ tls: true, flags, start: false }), launchBrowser()]);
+  // nginx verifies the name `trimtab`, which the command adds to the certificate of each replica.
+  await registry.certificate('replica/1', '--host', registry.replicas[0].http.split(':')[0]);
+  await registry.replicas[0].start();
   const [front, oauth2, issuer] = await unusedAddresses(3);
   await startProvider(issuer, `https://${front}/oauth2/callback`);
   certificate = await registry.certificate('proxy/nginx');

@@ -168,10 +168,10 @@ export class Registry {
     return JSON.parse(await this.#run([...args, ...this.#connection(args), ...timeout, '--output', 'json']));
   }
 
-  /** Issues a certificate for a role such as `reader/ann`, and returns its directory. */
-  async certificate(role) {
+  /** Issues a certificate for a role such as `reader/ann`, and returns its directory. `flags` are for `cert issue`. */
+  async certificate(role, ...flags) {
     const directory = join(this.directory, 'certs', role.replace('/', '-'));
-    await this.#run(['cert', 'issue', role, '--out', directory]);
+    await this.#run(['cert', 'issue', role, '--out', directory, ...flags]);
     return directory;
   }
 
