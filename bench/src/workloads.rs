@@ -62,7 +62,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["trimtab", "etcd"],
         runs_once: false,
         run: |trial| Box::pin(register::run(trial, 3)),
-        ..DEFAULT
     },
     Workload {
         name: "lookup",
@@ -70,7 +69,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["null", "trimtab", "trimtab-tls", "etcd"],
         runs_once: false,
         run: |trial| Box::pin(lookup::run(trial)),
-        ..DEFAULT
     },
     Workload {
         name: "keepalive",
@@ -85,7 +83,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["trimtab", "etcd"],
         runs_once: false,
         run: |trial| Box::pin(keepalive::run(trial, 3)),
-        ..DEFAULT
     },
     Workload {
         name: "watch",
@@ -100,7 +97,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(watch::instance(trial, 1)),
         runs_once: false,
-        ..DEFAULT
     },
     Workload {
         name: "instance-x10",
@@ -150,7 +146,6 @@ pub(crate) const WORKLOADS: &[Workload] = &[
         backends: &["trimtab", "etcd"],
         run: |trial| Box::pin(expiry::run(trial)),
         runs_once: false,
-        ..DEFAULT
     },
     Workload {
         name: "failover",

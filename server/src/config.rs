@@ -38,8 +38,8 @@ pub const REPLICAS_MAX: usize = VOTERS_MAX;
 const DEFAULT_SNAPSHOT_EVERY: u64 = 10_000;
 /// Valid values of `--memory-limit`. A larger number is probably in bytes.
 const MEMORY_MIB: RangeInclusive<usize> = 64..=1 << 20;
-/// Maximum value of `--election-timeout`. It is below the default TTL of a lease, because a leader
-/// that is cut off can confirm keepalives for this time after its successor was elected.
+/// Maximum value of `--election-timeout`. A leader that is cut off can confirm keepalives for this
+/// time after its successor was elected. So a timeout near the TTL of a lease lets it expire.
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Maximum delay of removals. A network failure is repaired well within it, and dead instances
 /// should not stay longer.

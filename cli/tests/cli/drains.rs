@@ -15,7 +15,7 @@ const UNDRAINED: &str = "no longer drained";
 /// Starts a command with its stderr in the file `log`.
 fn start(registry: &Registry, arguments: &[&str], log: &str) -> Process {
     let mut command = trimtab(arguments);
-    command.env("TRIMTAB_ENDPOINTS", &registry.endpoints());
+    command.env("TRIMTAB_ENDPOINTS", registry.endpoints());
     command.env_remove("TRIMTAB_LOG");
     command.stderr(File::create(log).unwrap());
     Process::start_with_lines(arguments[0], command)

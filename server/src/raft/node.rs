@@ -88,6 +88,8 @@ pub struct Replica {
     unconfirmed_change: Option<UnconfirmedChange>,
     /// Set from the end of the leader's process until another leader is known.
     fast_election: Option<FastElection>,
+    /// The last term in which this replica knew a leader, or the term in which it started.
+    last_led_term: u64,
     round: Option<Round>,
     /// The decoded content of the last snapshot message, until Raft installs or ignores it.
     received: Option<State>,
@@ -136,7 +138,7 @@ impl Replica {
             members: Arc::default(),
             log_hashes,
             divergence: Divergence::new(config.election_ticks),
-            follower_progress: FollowerProgress::new(config.election_ticks),
+            follower_progress: FollowerProgress::new(ticks_in(DEFAULT_ELECTION_TIMEOUT)),
             peer_activity: PeerActivity::new(config.election_ticks),
             snapshot_every: config.snapshot_every.max(1),
             trailing_entries: config.trailing_entries,
@@ -147,6 +149,7 @@ impl Replica {
             owes_commit: false,
             unconfirmed_change: None,
             fast_election: None,
+            last_led_term: hard_state.term,
             round: None,
             received: None,
             role_state,
@@ -170,9 +173,15 @@ impl Replica {
 
     /// A long election timeout gives a silent leader more time. A replica that knows no leader,
     /// such as after its start, has no reason to wait that long. So it gets additional ticks, and
-    /// starts an election about as soon as it does with the default timeout.
+    /// starts an election about as soon as it does with the default timeout. Votes on slow disks
+    /// need more time, so each term without a leader halves the speed.
     fn hurry_without_leader(&mut self) {
+        if self.node.raft.leader_id != INVALID_ID {
+            self.last_led_term = self.term();
+        }
+        let elections = self.term().saturating_sub(self.last_led_term);
         let speed = self.node.raft.election_timeout() / ticks_in(DEFAULT_ELECTION_TIMEOUT);
+        let speed = speed >> elections.min(u64::from(usize::BITS - 1));
         for _ in 1..speed {
             if self.node.raft.leader_id == INVALID_ID {
                 self.node.tick();

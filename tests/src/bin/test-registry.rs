@@ -1,8 +1,13 @@
 //! Gives a registry to a test in JavaScript or Python.
 //!
-//! It prints one line of JSON with the addresses of the replicas, and the directory of the
-//! certificates. Then it reads commands from stdin, such as `start 1 2 3`, and prints the line
-//! `true` when a command is done. All replicas end when stdin closes.
+//! First it prints one line of JSON, such as
+//! `{"replicas": [{"id": 1, "address": "127.64.0.1:17070"}], "certificates": null}`. A replica also
+//! has a field for each of `--ports`. With `--tls`, `certificates` is a directory with the CA in
+//! `ca`, and the certificate of an operator in `operator-ann`.
+//!
+//! No replica runs yet at that time. The program reads commands from stdin, such as `start 1 2 3`,
+//! and prints the line `true` when a command is done. It ends with all replicas when stdin closes,
+//! and after a wrong command.
 //!
 //! | command | effect |
 //! |---|---|
@@ -34,7 +39,7 @@ struct Args {
     /// Use TLS
     #[arg(long)]
     tls: bool,
-    /// The other protocols to serve
+    /// The other protocols to serve: xds, dns, eureka, http
     #[arg(long, value_delimiter = ',', value_parser = port)]
     ports: Vec<&'static str>,
     /// More flags of `trimtab serve`

@@ -55,6 +55,30 @@ fn long_election_timeout_keeps_a_silent_leader_and_does_not_delay_the_first_elec
 }
 
 #[test]
+fn long_election_timeout_elects_a_leader_although_each_message_is_slow() {
+    // Twice as long as an election may take with the default timeout.
+    const DELAY_TICKS: usize = 40;
+    let mut cluster = Cluster::new(3, 1_000, 100);
+    for id in 1..=3 {
+        let config = cluster.configs.get_mut(&id).expect("a replica");
+        config.election_ticks = 200;
+        cluster.restart(id);
+    }
+    let is_elected = (0..200).any(|_| {
+        let arriving = std::mem::take(&mut cluster.on_the_way);
+        for _ in 0..DELAY_TICKS {
+            (1..=3).for_each(|id| cluster.at(id).tick());
+        }
+        for message in arriving {
+            cluster.deliver(message);
+        }
+        (1..=3).for_each(|id| cluster.work(id));
+        (1..=3).any(|id| cluster.at(id).leads_up_to_date())
+    });
+    assert!(is_elected);
+}
+
+#[test]
 fn single_replica_leads_and_commits_at_once() {
     let mut cluster = Cluster::new(1, 1_000, 100);
     cluster.elect(1);
