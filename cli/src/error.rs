@@ -62,14 +62,14 @@ run exits with the code of its program, or with 128 + the signal that ended the 
   127  the program does not exist";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
-const FLAGS: [(&str, &str); 25] = [
+const FLAGS: [(&str, &str); 26] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
+    ("ignore", "--ignore"),
     ("instance.capacity", "--capacity"),
     ("instance.id", "--id"),
     ("instance.metadata", "--metadata"),
     ("instance.zone", "--zone"),
-    ("max_slowdown", "--max-slowdown"),
     ("options.actor", "--actor"),
     ("options.reason", "--reason"),
     ("options.request_id", "--request-id"),
@@ -87,6 +87,7 @@ const FLAGS: [(&str, &str); 25] = [
     ("step_time", "--step-time"),
     ("steps", "--steps"),
     ("teardown_after", "--teardown-after"),
+    ("threshold", "--threshold"),
     ("ttl", "--ttl"),
 ];
 

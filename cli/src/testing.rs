@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use trimtab_proto::v1::{
-    Alarm, CanaryAnalysis, CheckAnswer, CheckFigure, CheckResult, DescribeResponse, FigureUnit,
-    GroupState, GroupStatus, GroupWeight, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route,
+    Alarm, CanaryAnalysis, DescribeResponse, GroupState, GroupStatus, GroupWeight, Metric,
+    MetricUnit, Rollout, RolloutPlan, RolloutState, RolloutTarget, Route, SignalAnswer,
+    SignalResult,
 };
 
 pub(crate) fn group(
@@ -71,36 +72,38 @@ pub(crate) fn catalog() -> DescribeResponse {
 /// A rollout of v42 of `catalog`, at 25%.
 pub(crate) fn rollout() -> Rollout {
     let millis = |millis| Duration::from_millis(millis).try_into().ok();
-    let figure = |name: &str, unit: FigureUnit, values: [f64; 3]| {
-        let [canary, control, limit] = values.map(Some);
-        CheckFigure {
+    let metric = |name: &str, unit: MetricUnit, values: [f64; 3]| {
+        let [canary, control, threshold] = values.map(Some);
+        Metric {
             name: name.into(),
             unit: unit.into(),
             canary,
             control,
-            limit,
+            threshold,
+            is_beyond: canary > threshold,
         }
     };
-    let check = |name: &str, answer: CheckAnswer, message: &str, figures| CheckResult {
+    let signal = |name: &str, answer: SignalAnswer, message: &str, metrics| SignalResult {
         name: name.into(),
         answer: answer.into(),
         message: message.into(),
-        figures,
+        metrics,
     };
-    let failed = figure("failed calls", FigureUnit::Ratio, [0.0012, 0.0009, 0.002]);
-    let mean = figure("mean", FigureUnit::Milliseconds, [21.0, 20.0, 40.0]);
-    let p95 = figure("p95", FigureUnit::Milliseconds, [58.0, 54.0, 81.0]);
+    let failed = metric("failed calls", MetricUnit::Ratio, [0.0012, 0.0009, 0.002]);
+    let mean = metric("mean", MetricUnit::Milliseconds, [21.0, 20.0, 40.0]);
+    let p95 = metric("p95", MetricUnit::Milliseconds, [58.0, 54.0, 81.0]);
     let analysis = CanaryAnalysis {
         basis_points: 2_500,
         canary_calls: 3_441,
         control_calls: 10_323,
-        checks: vec![
-            check("failures", CheckAnswer::Passed, "", vec![failed]),
-            check("latency", CheckAnswer::Passed, "", vec![mean, p95]),
-            check(
+        control_problem: String::new(),
+        signals: vec![
+            signal("failures", SignalAnswer::Passes, "", vec![failed]),
+            signal("latency", SignalAnswer::Passes, "", vec![mean, p95]),
+            signal(
                 "service",
-                CheckAnswer::NotJudged,
-                "the usual figures are not known",
+                SignalAnswer::NotJudged,
+                "there is no baseline",
                 Vec::new(),
             ),
         ],

@@ -24,6 +24,7 @@ const fn bounds() -> [u64; BUCKETS - 1] {
 }
 
 /// The index of the bucket for a latency, below [`BUCKETS`].
+#[inline]
 pub fn bucket(latency: Duration) -> usize {
     let micros = latency.as_micros();
     BOUNDS_US.partition_point(|bound| u128::from(*bound) <= micros)
@@ -67,6 +68,7 @@ impl Latencies {
     }
 
     /// Adds a call.
+    #[inline]
     pub fn count(&mut self, latency: Duration) {
         let count = &mut self.0[bucket(latency)];
         *count = count.saturating_add(1);
@@ -81,6 +83,7 @@ impl Latencies {
     }
 
     /// Number of calls.
+    #[inline]
     pub fn calls(&self) -> u64 {
         self.0.iter().map(|count| u64::from(*count)).sum()
     }

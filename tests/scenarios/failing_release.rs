@@ -140,10 +140,7 @@ async fn switch_after(change: impl Fn(&mut LoadReports)) -> Result<Vec<String>, 
 async fn client_errors_and_unreachable_calls_refuse_a_switch() {
     let refused = switch_after(|reports| reports.loads[1].client_errors = 600).await;
     let words = refused.expect_err("client errors").to_string();
-    assert!(
-        words.contains("returns client errors for 100.0%"),
-        "{words}"
-    );
+    assert!(words.contains("has no success in 100.0%"), "{words}");
     let refused = switch_after(|reports| reports.loads[1].unreachable = 200).await;
     let words = refused.expect_err("unreachable calls").to_string();
     assert!(words.contains("fails 25.0% of its 800 calls"), "{words}");
@@ -161,6 +158,7 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
             by_rule: false,
             calls: 0,
             redirects: 0,
+            latency_micros: 0,
         });
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");

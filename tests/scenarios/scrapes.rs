@@ -300,12 +300,12 @@ async fn instance_with_tls_is_scraped_only_for_its_deployer() {
         Code::PermissionDenied
     );
     let found = ask("deployer/catalog").await.expect("scraped").into_inner();
-    let figures = found
-        .figures
+    let metrics = found
+        .metrics
         .iter()
-        .filter(|figure| figure.advice.is_empty());
+        .filter(|metric| metric.advice.is_empty());
     assert_eq!(
-        Vec::from_iter(figures.map(|figure| (&*figure.name, &*figure.found))),
+        Vec::from_iter(metrics.map(|metric| (&*metric.name, &*metric.found))),
         [("open files", "17")]
     );
     assert!(found.endpoint.starts_with("https://"));

@@ -6,7 +6,10 @@ mod requests;
 
 use std::time::Duration;
 
+use trimtab_load::history::History;
 use trimtab_load::load::Load;
+use trimtab_load::poll::Poll;
+use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_proto::latency::Latencies;
 use trimtab_registry::command::MoveRollout;
 use trimtab_registry::name::{GroupName, ServiceName};
@@ -25,7 +28,9 @@ const CALLS_PER_REPORT: u64 = 500;
 /// The calls of each release that fail in an outage of a shared dependency.
 const OUTAGE_PERCENT: u64 = 4;
 /// How long the rollouts may take to reach an answer after the last failure, in milliseconds.
-const ANSWER_WITHIN: u64 = 180_000;
+const ANSWER_WITHIN: u64 = 300_000;
+/// The time of the healthy calls that [`baseline`] has, in milliseconds.
+pub(crate) const BASELINE_MS: u64 = 36_000;
 
 /// A service and one of its groups.
 type Release = (ServiceName, GroupName);
@@ -47,13 +52,17 @@ impl World {
         }
         self.ledger.rollouts.has_incidents = self.chance.per_mille(300);
         self.at(self.now, Event::ReportCalls);
-        self.at(self.now, Event::RequestRollout);
+        // A step back needs a baseline.
+        let has_incidents = self.ledger.rollouts.has_incidents;
+        let first = self.now.max(u64::from(has_incidents) * BASELINE_MS);
+        self.at(first, Event::RequestRollout);
     }
 
     /// Reports calls to one replica. They follow the weights that this replica knows.
     pub(crate) fn report_calls(&mut self) {
         self.at(self.now + REPORT_EVERY, Event::ReportCalls);
-        if self.ledger.rollouts.has_incidents && !self.healed && self.chance.per_mille(10) {
+        let may_begin = self.ledger.rollouts.has_incidents && self.now > BASELINE_MS;
+        if may_begin && !self.healed && self.chance.per_mille(10) {
             self.begin_incident();
         }
         if self.ledger.rollouts.silence.contains(&self.now) {
@@ -146,6 +155,36 @@ impl World {
         self.are_rollouts_over = true;
         Ok(())
     }
+}
+
+/// The calls to the first group of each service at the start of a run, as each replica knows them.
+pub(crate) fn baseline() -> History {
+    let mut history = History::default();
+    for at_ms in [0, BASELINE_MS] {
+        let totals = LoadTotals {
+            group: GROUPS[0].to_owned(),
+            totals: Some(CallTotals {
+                calls: at_ms / REPORT_EVERY * CALLS_PER_REPORT,
+                ..CallTotals::default()
+            }),
+            ..LoadTotals::default()
+        };
+        let services = SERVICES.map(|service| ServiceLoadTotals {
+            service: service.to_owned(),
+            by_weight: vec![totals.clone()],
+            by_name: Vec::new(),
+        });
+        let (mut poll, services) = (Poll::default(), services.into());
+        poll.add(
+            1,
+            Some(LoadResponse {
+                process_id: 1,
+                services,
+            }),
+        );
+        history.add(at_ms, &poll);
+    }
+    history
 }
 
 fn load(calls: u64, errors: u64) -> Load {

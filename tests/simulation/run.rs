@@ -41,9 +41,9 @@ pub(crate) fn run(
     world.healed = false;
     world.at(world.now, Event::Fault);
     world.begin_rolling();
-    // A step back needs a service that is worse for 12 seconds.
+    // A step back needs a baseline, and then a service that is worse for 12 seconds.
     let more = if world.ledger.rollouts.has_incidents {
-        40_000
+        crate::rollouts::BASELINE_MS + 30_000
     } else {
         0
     };

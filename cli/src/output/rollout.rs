@@ -23,6 +23,7 @@ pub(crate) fn style(rollout: &Rollout) -> Style {
         RolloutState::Done => GOOD,
         RolloutState::Held | RolloutState::RolledBack => BAD,
         RolloutState::Paused | RolloutState::TakenOver | RolloutState::Unspecified => NOTICE,
+        _ if rollout.stepped_back_from_basis_points.is_some() => NOTICE,
         RolloutState::Starting | RolloutState::Progressing => PLAIN,
     }
 }
@@ -46,7 +47,15 @@ pub(crate) fn state(rollout: &Rollout) -> String {
     let took = format_seconds(took.unwrap_or_default());
     match rollout.state() {
         RolloutState::Starting => "waits for its first step".to_owned(),
-        RolloutState::Progressing => format!("{at}, {}", next_step(rollout)),
+        RolloutState::Progressing => {
+            match share(rollout).zip(rollout.stepped_back_from_basis_points) {
+                Some((share, from)) => format!(
+                    "STEPPED BACK to {share} from {}",
+                    Percent::from_basis_points(from)
+                ),
+                None => format!("{at}, {}", next_step(rollout)),
+            }
+        }
         RolloutState::Paused => format!("PAUSED {at}"),
         RolloutState::Held => format!("HELD {at}"),
         RolloutState::Done => format!("SHIPPED after {took}"),

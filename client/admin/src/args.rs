@@ -28,11 +28,17 @@ pub struct PlanArgs {
     #[arg(long, value_name = "SHARE,...", value_delimiter = ',')]
     pause_at: Vec<Percent>,
 
-    /// How much slower than the control the canary may be in the bake [default: 20%]
-    #[arg(long, value_name = "PERCENT", value_parser = slowdown)]
-    max_slowdown: Option<u32>,
+    /// Change the threshold of a signal: its ratio to the control, such as latency=1.5x, or its
+    /// margin, such as latency=+20ms or failures=+1%. `--dry-run` lists the signals
+    #[arg(
+        long = "threshold",
+        value_name = "SIGNAL=VALUE,...",
+        value_delimiter = ','
+    )]
+    thresholds: Vec<String>,
 
-    /// What happens if a step does not pass in time, for example because the canary is too slow
+    /// What happens if a step does not pass in time. A rollout never goes back to a control that
+    /// is worse than its canary
     #[arg(long, value_enum, value_name = "ACTION", default_value_t = IfHeld::Hold)]
     if_held: IfHeld,
 
@@ -44,8 +50,9 @@ pub struct PlanArgs {
     #[arg(long)]
     report_only: bool,
 
-    /// Checks that do not count, such as latency or statuses. `trimtab rollout status` lists them
-    #[arg(long, value_name = "CHECK,...", value_delimiter = ',')]
+    /// Signals that do not count, such as latency, or single methods of them, such as
+    /// 'successes:GET /items'
+    #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
     ignore: Vec<String>,
 
     /// A counter in the instances' metrics that must not rise, such as
@@ -86,7 +93,7 @@ impl PlanArgs {
             bake: self.bake,
             pause_at_basis_points: self.pause_at.iter().map(basis_points).collect(),
             pause_for_checks: false,
-            max_slowdown_percent: self.max_slowdown,
+            thresholds: self.thresholds.clone(),
             if_held: match self.if_held {
                 IfHeld::Hold => wire::IfHeld::Hold,
                 IfHeld::Rollback => wire::IfHeld::Rollback,
@@ -103,14 +110,6 @@ impl PlanArgs {
             teardown_after: self.teardown_after,
         }
     }
-}
-
-/// The percent sign is required, because "2" can also mean twice as slow.
-fn slowdown(text: &str) -> Result<u32, String> {
-    let percent = text
-        .strip_suffix('%')
-        .and_then(|number| number.parse().ok());
-    percent.ok_or_else(|| "write whole percent, for example 20%, or 100% for twice as slow".into())
 }
 
 /// Reads a duration such as "500ms", "30s" or "2m".

@@ -39,8 +39,8 @@ pub struct Plan {
     pub pause_at_basis_points: Vec<u32>,
     /// Pause when any step has passed, with the cause [`Check`](wire::RolloutCause::Check).
     pub pause_for_checks: bool,
-    /// How much slower than the control a canary may be in the bake, 1 to 10,000. Default: 20.
-    pub max_slowdown_percent: Option<u32>,
+    /// Changes of the thresholds of signals, such as `latency=1.5x` or `failures=+1%`.
+    pub thresholds: Vec<String>,
     /// What happens if a step has not passed in time. Default: the rollout is held.
     pub if_held: wire::IfHeld,
     /// What happens if too few calls are reported. Default: the rollout is held.
@@ -51,7 +51,8 @@ pub struct Plan {
     pub counters: Vec<String>,
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
-    /// The names of the checks that do not count, such as `latency`.
+    /// The signals that do not count, such as `latency`, or single methods of them, such as
+    /// `successes:GET /items`.
     pub ignore: Vec<String>,
     /// The time limit of a deploy job's check, 1 s to 24 h. Default: 5 minutes.
     pub check_timeout: Option<Duration>,
@@ -185,7 +186,7 @@ impl Plan {
             bake: duration_to_wire("bake", self.bake)?,
             pause_at_basis_points: self.pause_at_basis_points.clone(),
             pause_for_checks: self.pause_for_checks,
-            max_slowdown_percent: self.max_slowdown_percent,
+            thresholds: self.thresholds.clone(),
             if_held: self.if_held.into(),
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,

@@ -11,14 +11,28 @@ pub struct RolloutCheckpoint {
     pub evidence_percent: u32,
     #[prost(message, optional, tag = "5")]
     pub waits_for: ::core::option::Option<RolloutFinding>,
-    #[prost(message, optional, tag = "6")]
-    pub rejection: ::core::option::Option<RolloutFinding>,
     #[prost(uint32, tag = "7")]
     pub highest_step: u32,
     #[prost(message, repeated, tag = "8")]
     pub services: ::prost::alloc::vec::Vec<ServiceCheckpoint>,
     #[prost(uint32, tag = "9")]
     pub waited_intervals: u32,
+    #[prost(uint32, tag = "10")]
+    pub worse_intervals: u32,
+    #[prost(uint32, tag = "11")]
+    pub suspected_intervals: u32,
+    #[prost(uint32, tag = "12")]
+    pub calm_intervals: u32,
+    #[prost(uint32, tag = "13")]
+    pub steps_back: u32,
+    #[prost(string, tag = "14")]
+    pub step_back_reason: ::prost::alloc::string::String,
+    #[prost(bool, tag = "15")]
+    pub is_stepped_back: bool,
+    #[prost(bool, tag = "16")]
+    pub is_way_back_broken: bool,
+    #[prost(bool, tag = "6")]
+    pub has_warned: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {
@@ -30,12 +44,12 @@ pub struct RolloutFinding {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ServiceCheckpoint {
     #[prost(btree_map = "string, bytes", tag = "1")]
-    pub checks: ::prost::alloc::collections::BTreeMap<
+    pub signals: ::prost::alloc::collections::BTreeMap<
         ::prost::alloc::string::String,
         ::prost::bytes::Bytes,
     >,
     #[prost(bytes = "bytes", tag = "2")]
-    pub clock: ::prost::bytes::Bytes,
+    pub shared: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "3")]
     pub analysis: ::core::option::Option<super::super::v1::CanaryAnalysis>,
     #[prost(message, optional, tag = "4")]
@@ -260,8 +274,6 @@ pub struct CallTotals {
     pub in_flight_millis: u64,
     #[prost(uint64, tag = "8")]
     pub ambiguous_errors: u64,
-    #[prost(uint64, tag = "9")]
-    pub calls_without_status: u64,
     #[prost(uint64, tag = "10")]
     pub redirects: u64,
     #[prost(uint64, tag = "11")]

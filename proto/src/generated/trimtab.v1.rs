@@ -543,6 +543,8 @@ pub struct InstanceErrors {
     pub calls: u64,
     #[prost(uint64, tag = "7")]
     pub redirects: u64,
+    #[prost(uint64, tag = "8")]
+    pub latency_micros: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -601,6 +603,8 @@ pub struct CallCount {
     pub latency_micros: u64,
     #[prost(uint64, tag = "5")]
     pub response_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub body_micros: u64,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2298,6 +2302,8 @@ pub struct Rollout {
     pub can_step_back: bool,
     #[prost(string, tag = "21")]
     pub check_output: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "22")]
+    pub stepped_back_from_basis_points: ::core::option::Option<u32>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2314,8 +2320,8 @@ pub struct RolloutPlan {
     pub pause_at_basis_points: ::prost::alloc::vec::Vec<u32>,
     #[prost(bool, tag = "5")]
     pub pause_for_checks: bool,
-    #[prost(uint32, optional, tag = "6")]
-    pub max_slowdown_percent: ::core::option::Option<u32>,
+    #[prost(string, repeated, tag = "6")]
+    pub thresholds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(enumeration = "IfHeld", tag = "7")]
     #[serde(serialize_with = "crate::json::name::<crate::v1::IfHeld, _, _>")]
     pub if_held: i32,
@@ -2363,35 +2369,49 @@ pub struct CanaryAnalysis {
     #[prost(uint64, tag = "3")]
     pub control_calls: u64,
     #[prost(message, repeated, tag = "4")]
-    pub checks: ::prost::alloc::vec::Vec<CheckResult>,
+    pub signals: ::prost::alloc::vec::Vec<SignalResult>,
+    #[prost(string, tag = "5")]
+    pub control_problem: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CheckResult {
+pub struct SignalResult {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    #[prost(enumeration = "CheckAnswer", tag = "2")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::CheckAnswer, _, _>")]
+    #[prost(enumeration = "SignalAnswer", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::SignalAnswer, _, _>")]
     pub answer: i32,
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
-    pub figures: ::prost::alloc::vec::Vec<CheckFigure>,
+    pub metrics: ::prost::alloc::vec::Vec<Metric>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CheckFigure {
+pub struct Metric {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    #[prost(enumeration = "FigureUnit", tag = "2")]
-    #[serde(serialize_with = "crate::json::name::<crate::v1::FigureUnit, _, _>")]
+    #[prost(enumeration = "MetricUnit", tag = "2")]
+    #[serde(serialize_with = "crate::json::name::<crate::v1::MetricUnit, _, _>")]
     pub unit: i32,
     #[prost(double, optional, tag = "3")]
     pub canary: ::core::option::Option<f64>,
     #[prost(double, optional, tag = "4")]
     pub control: ::core::option::Option<f64>,
     #[prost(double, optional, tag = "5")]
-    pub limit: ::core::option::Option<f64>,
+    pub threshold: ::core::option::Option<f64>,
+    #[prost(bool, tag = "6")]
+    pub is_beyond: bool,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SignalRule {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub compares: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub threshold: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -2456,6 +2476,9 @@ pub enum RolloutCause {
     ControlTooSmall = 7,
     CanaryGone = 8,
     Restored = 9,
+    ControlWorse = 10,
+    ServiceWorse = 11,
+    CanarySuspected = 12,
 }
 impl RolloutCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2474,6 +2497,9 @@ impl RolloutCause {
             Self::ControlTooSmall => "ROLLOUT_CAUSE_CONTROL_TOO_SMALL",
             Self::CanaryGone => "ROLLOUT_CAUSE_CANARY_GONE",
             Self::Restored => "ROLLOUT_CAUSE_RESTORED",
+            Self::ControlWorse => "ROLLOUT_CAUSE_CONTROL_WORSE",
+            Self::ServiceWorse => "ROLLOUT_CAUSE_SERVICE_WORSE",
+            Self::CanarySuspected => "ROLLOUT_CAUSE_CANARY_SUSPECTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2489,6 +2515,9 @@ impl RolloutCause {
             "ROLLOUT_CAUSE_CONTROL_TOO_SMALL" => Some(Self::ControlTooSmall),
             "ROLLOUT_CAUSE_CANARY_GONE" => Some(Self::CanaryGone),
             "ROLLOUT_CAUSE_RESTORED" => Some(Self::Restored),
+            "ROLLOUT_CAUSE_CONTROL_WORSE" => Some(Self::ControlWorse),
+            "ROLLOUT_CAUSE_SERVICE_WORSE" => Some(Self::ServiceWorse),
+            "ROLLOUT_CAUSE_CANARY_SUSPECTED" => Some(Self::CanarySuspected),
             _ => None,
         }
     }
@@ -2561,36 +2590,36 @@ impl IfNoData {
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum CheckAnswer {
+pub enum SignalAnswer {
     #[serde(rename = "unknown")]
     Unspecified = 0,
-    Passed = 1,
-    Waits = 2,
-    Rejects = 3,
+    Passes = 1,
+    Inconclusive = 2,
+    Worse = 3,
     NotJudged = 4,
 }
-impl CheckAnswer {
+impl SignalAnswer {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "CHECK_ANSWER_UNSPECIFIED",
-            Self::Passed => "CHECK_ANSWER_PASSED",
-            Self::Waits => "CHECK_ANSWER_WAITS",
-            Self::Rejects => "CHECK_ANSWER_REJECTS",
-            Self::NotJudged => "CHECK_ANSWER_NOT_JUDGED",
+            Self::Unspecified => "SIGNAL_ANSWER_UNSPECIFIED",
+            Self::Passes => "SIGNAL_ANSWER_PASSES",
+            Self::Inconclusive => "SIGNAL_ANSWER_INCONCLUSIVE",
+            Self::Worse => "SIGNAL_ANSWER_WORSE",
+            Self::NotJudged => "SIGNAL_ANSWER_NOT_JUDGED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "CHECK_ANSWER_UNSPECIFIED" => Some(Self::Unspecified),
-            "CHECK_ANSWER_PASSED" => Some(Self::Passed),
-            "CHECK_ANSWER_WAITS" => Some(Self::Waits),
-            "CHECK_ANSWER_REJECTS" => Some(Self::Rejects),
-            "CHECK_ANSWER_NOT_JUDGED" => Some(Self::NotJudged),
+            "SIGNAL_ANSWER_UNSPECIFIED" => Some(Self::Unspecified),
+            "SIGNAL_ANSWER_PASSES" => Some(Self::Passes),
+            "SIGNAL_ANSWER_INCONCLUSIVE" => Some(Self::Inconclusive),
+            "SIGNAL_ANSWER_WORSE" => Some(Self::Worse),
+            "SIGNAL_ANSWER_NOT_JUDGED" => Some(Self::NotJudged),
             _ => None,
         }
     }
@@ -2599,7 +2628,7 @@ impl CheckAnswer {
 #[serde(rename_all = "snake_case")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
-pub enum FigureUnit {
+pub enum MetricUnit {
     #[serde(rename = "unknown")]
     Unspecified = 0,
     Count = 1,
@@ -2607,28 +2636,28 @@ pub enum FigureUnit {
     Milliseconds = 3,
     Bytes = 4,
 }
-impl FigureUnit {
+impl MetricUnit {
     /// String value of the enum field names used in the ProtoBuf definition.
     ///
     /// The values are not transformed in any way and thus are considered stable
     /// (if the ProtoBuf definition does not change) and safe for programmatic use.
     pub fn as_str_name(&self) -> &'static str {
         match self {
-            Self::Unspecified => "FIGURE_UNIT_UNSPECIFIED",
-            Self::Count => "FIGURE_UNIT_COUNT",
-            Self::Ratio => "FIGURE_UNIT_RATIO",
-            Self::Milliseconds => "FIGURE_UNIT_MILLISECONDS",
-            Self::Bytes => "FIGURE_UNIT_BYTES",
+            Self::Unspecified => "METRIC_UNIT_UNSPECIFIED",
+            Self::Count => "METRIC_UNIT_COUNT",
+            Self::Ratio => "METRIC_UNIT_RATIO",
+            Self::Milliseconds => "METRIC_UNIT_MILLISECONDS",
+            Self::Bytes => "METRIC_UNIT_BYTES",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
     pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
         match value {
-            "FIGURE_UNIT_UNSPECIFIED" => Some(Self::Unspecified),
-            "FIGURE_UNIT_COUNT" => Some(Self::Count),
-            "FIGURE_UNIT_RATIO" => Some(Self::Ratio),
-            "FIGURE_UNIT_MILLISECONDS" => Some(Self::Milliseconds),
-            "FIGURE_UNIT_BYTES" => Some(Self::Bytes),
+            "METRIC_UNIT_UNSPECIFIED" => Some(Self::Unspecified),
+            "METRIC_UNIT_COUNT" => Some(Self::Count),
+            "METRIC_UNIT_RATIO" => Some(Self::Ratio),
+            "METRIC_UNIT_MILLISECONDS" => Some(Self::Milliseconds),
+            "METRIC_UNIT_BYTES" => Some(Self::Bytes),
             _ => None,
         }
     }
@@ -4455,6 +4484,8 @@ pub struct StartRolloutResponse {
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub dry_run: bool,
+    #[prost(message, repeated, tag = "6")]
+    pub signals: ::prost::alloc::vec::Vec<SignalRule>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4547,15 +4578,15 @@ pub struct InspectMetricsResponse {
     #[prost(string, tag = "3")]
     pub endpoint: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
-    pub figures: ::prost::alloc::vec::Vec<InspectedFigure>,
+    pub metrics: ::prost::alloc::vec::Vec<InspectedMetric>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct InspectedFigure {
+pub struct InspectedMetric {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
-    pub checks: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    pub signals: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, tag = "3")]
     pub found: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]

@@ -14,16 +14,22 @@ const TONES = { starting: 'info', progressing: 'info', paused: 'warn', held: 'ba
 export const isLive = ({ state }) => ['starting', 'progressing', 'paused', 'held'].includes(state);
 
 /** @param {Rollout} rollout */
+const signalsOf = ({ targets }) => targets.flatMap((target) => target.analysis?.signals ?? []);
+
+/** @param {Rollout} rollout */
+export const hasWorseSignal = (rollout) => signalsOf(rollout).some(({ answer }) => answer === 'worse');
+
+/** @param {Rollout} rollout */
 export function isFailing(rollout) {
-  const checks = rollout.targets.flatMap((target) => target.analysis?.checks ?? []);
-  return isLive(rollout) && rollout.cause === 'analysis' && checks.some(({ answer, figures }) => answer === 'rejects' ||
-    answer === 'waits' && figures.some(({ unit, canary, limit }) => unit === 'ratio' && (canary ?? 0) > (limit ?? 1)));
+  return isLive(rollout) && rollout.cause === 'analysis' && signalsOf(rollout).some(({ answer, metrics }) =>
+    ['worse', 'inconclusive'].includes(answer) && metrics.some(({ unit, is_beyond }) => unit === 'ratio' && is_beyond));
 }
 
 /** @param {Rollout} rollout */
 export function rolloutBadge(rollout) {
   const { state } = rollout;
   if (state === 'progressing' && isFailing(rollout)) return badge('bad', 'Canary fails');
+  if (state === 'progressing' && rollout.stepped_back_from_basis_points !== null) return badge('warn', 'Stepped back');
   return badge(TONES[state] ?? 'plain', state === 'done' ? 'Shipped' : label(state));
 }
 
@@ -41,6 +47,8 @@ export function rolloutState(rollout) {
   if (state === 'starting') return `${canaries} waits for its first step`;
   const at = step === null ? 'before its first step' : `at ${share(shares(rollout)[step])}`;
   if (state !== 'progressing') return `${canaries} ${label(state).toLowerCase()} ${at}`;
+  const from = rollout.stepped_back_from_basis_points;
+  if (from !== null) return `${canaries} ${at}, after a step back from ${share(from)}`;
   const left = (rollout.step_time_ms ?? 0) - (rollout.step_elapsed_ms ?? 0);
   const next = share(shares(rollout)[(step ?? -1) + 1] ?? WHOLE);
   return `${canaries} ${at}, next ${next}${left > 0 ? ` in ${duration(left)}` : ''}`;

@@ -109,12 +109,14 @@ impl History {
     }
 
     /// The calls to some groups of a service in each minute before `until_ms`, the newest first.
-    /// They include the calls that found no instance. Minutes without calls are left out.
+    /// They include the calls that found no instance. Minutes without calls are left out, and so
+    /// is the time before the first call.
     pub fn minutes(&self, service: &str, groups: &[GroupName], until_ms: u64) -> Vec<Summary> {
         let mut minutes: BTreeMap<u64, Summary> = BTreeMap::new();
         for period in self
             .periods
             .iter()
+            .skip_while(|period| period.rows_of(service).next().is_none())
             .take_while(|period| period.end_ms <= until_ms)
         {
             let minute = minutes

@@ -4,15 +4,17 @@
 //! [`poll`] has the totals of all replicas, and the calls of a period are the difference of two.
 //! [`scrape`] reads what instances count themselves.
 
-pub mod faulty_instances;
+pub mod fisher_test;
 pub mod history;
 pub mod load;
 pub mod methods;
+pub mod outliers;
 pub mod poll;
 pub mod rate;
 pub mod scrape;
 pub mod service_load;
 pub mod summary;
 pub mod table;
+pub mod threshold;
 pub mod totals;
 pub mod window;

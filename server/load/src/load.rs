@@ -28,8 +28,6 @@ pub struct Load {
     pub errors: u64,
     /// The failed calls that may be normal for the service, such as NOT_FOUND from a gRPC client.
     pub ambiguous_errors: u64,
-    /// The calls whose callers cannot tell client errors from failures.
-    pub calls_without_status: u64,
     /// The calls with a response that blames the request. They are not in `errors`.
     pub client_errors: u64,
     /// The calls with a redirect. They are not in `errors`.
@@ -142,9 +140,6 @@ impl Load {
             calls: self.calls.saturating_add(other.calls),
             errors: self.errors.saturating_add(other.errors),
             ambiguous_errors: self.ambiguous_errors.saturating_add(other.ambiguous_errors),
-            calls_without_status: self
-                .calls_without_status
-                .saturating_add(other.calls_without_status),
             client_errors: self.client_errors.saturating_add(other.client_errors),
             redirects: self.redirects.saturating_add(other.redirects),
             cancelled: self.cancelled.saturating_add(other.cancelled),

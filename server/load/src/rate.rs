@@ -1,30 +1,32 @@
-//! Compares the releases of a service by the calls of the last 10 seconds.
+//! Rates of faults, and the comparisons of the last 10 seconds that alarms and guards use.
 //!
-//! A release clearly fails more calls than another one if all of this is true:
+//! For an alarm, a release clearly fails more calls than another one if all of this is true:
 //!
-//! - at least 10 of its calls failed, and more than 1 %;
-//! - that is more than 3 times the other's percentage;
+//! - at least 10 of its calls failed;
+//! - its rate is beyond the [`Threshold`] of 3 times the other's rate, and one point more;
 //! - the difference is not chance: two equal releases would differ so much less than once in
 //!   100,000 times.
 //!
-//! Client errors and redirects are compared in the same way. `status` shows an alarm by this rule.
-//! `switch`, `canary` and `shift` are refused by it. Rollouts have their own analysis.
+//! The calls without a success are compared in the same way. `switch`, `canary` and `shift` are
+//! refused by the same rule. Rollouts use lower thresholds, because they collect calls for longer.
 
 use std::iter::Sum;
 use std::time::Duration;
 
-use trimtab_proto::calls::Outcome;
+use trimtab_proto::calls::{Outcome, Status};
 
+use crate::fisher_test;
 use crate::load::Load;
+use crate::threshold::Threshold;
 
 /// Minimum number of failed calls. Fewer failures may have one cause, such as a broken connection.
 pub const FAILED_MIN: u64 = 10;
 
-/// A release that fails at most this part of its calls is healthy.
-const FAILED_PART_MIN: f64 = 0.01;
+/// The threshold of an alarm for a rate of faults.
+pub const FAULTS_ALARM: Threshold = Threshold::new(3.0, 0.01);
 
-/// Factor by which the failures, or the latency, of a release must exceed those of another one.
-pub(crate) const CLEARLY_MORE: u32 = 3;
+/// The threshold of an alarm for a latency, in milliseconds.
+pub const LATENCY_ALARM: Threshold = Threshold::new(3.0, 10.0);
 
 /// The calls that a release needs for a comparison of latencies, and for one by a stricter rule.
 const TIMED_MIN: u64 = 50;
@@ -34,9 +36,6 @@ const FEW_TIMED_MIN: u64 = 5;
 const ESTIMATE_FACTOR: u32 = 10;
 const SLOW_ESTIMATE: Duration = Duration::from_secs(1);
 
-/// Minimum difference of two latencies for an alarm.
-pub const SLOWER_BY_MIN: Duration = Duration::from_millis(10);
-
 /// A difference that is less probable than this is not chance.
 const CHANCE: f64 = 1e-5;
 
@@ -45,10 +44,9 @@ const CHANCE: f64 = 1e-5;
 pub enum Fault {
     /// The call failed, or found the group unreachable.
     Failure,
-    /// The response blames the request, as 404 does.
-    ClientError,
-    /// The response is a redirect.
-    Redirect,
+    /// The call had any end but a success: a failure, a client error or a redirect. So a release
+    /// that turns a 500 into a 400 has no more of these.
+    NoSuccess,
 }
 
 /// How many of some calls had a fault.
@@ -64,41 +62,24 @@ pub struct Rate {
 
 impl Fault {
     /// The more severe one comes first.
-    pub const ALL: [Fault; 3] = [Fault::Failure, Fault::ClientError, Fault::Redirect];
+    pub const ALL: [Fault; 2] = [Fault::Failure, Fault::NoSuccess];
 
-    /// The outcome of such calls.
-    pub fn outcome(self) -> Outcome {
-        match self {
-            Fault::Failure => Outcome::Failure,
-            Fault::ClientError => Outcome::ClientError,
-            Fault::Redirect => Outcome::Redirect,
+    /// Whether a call with this status has the fault.
+    pub fn includes(self, status: Status) -> bool {
+        match status.outcome() {
+            Outcome::Failure => true,
+            Outcome::ClientError | Outcome::Redirect => self == Fault::NoSuccess,
+            Outcome::Success | Outcome::Cancelled => false,
         }
-    }
-
-    /// Whether more of these faults in one release than in another do harm. A client error or a
-    /// redirect does so only in place of a success: a release may turn a 500 into a 400.
-    pub fn does_harm(self, loads: [&Load; 2]) -> bool {
-        self == Fault::Failure
-            || replaces_successes(
-                loads.map(|load| self.rate(load)),
-                loads.map(Rate::unsuccessful),
-            )
     }
 
     /// How many calls of `load` had this fault.
     pub fn rate(self, load: &Load) -> Rate {
-        match self {
-            Fault::Failure => Rate {
-                calls: load.calls.saturating_add(load.unreachable),
-                faults: load.errors.saturating_add(load.unreachable),
-            },
-            Fault::ClientError => Rate {
-                calls: load.calls,
-                faults: load.client_errors,
-            },
-            Fault::Redirect => Rate {
-                calls: load.calls,
-                faults: load.redirects,
+        Rate {
+            calls: load.calls.saturating_add(load.unreachable),
+            faults: match self {
+                Fault::Failure => load.errors.saturating_add(load.unreachable),
+                Fault::NoSuccess => load.faults(),
             },
         }
     }
@@ -107,8 +88,7 @@ impl Fault {
     pub fn noun(self) -> &'static str {
         match self {
             Fault::Failure => "failed calls",
-            Fault::ClientError => "client errors",
-            Fault::Redirect => "redirects",
+            Fault::NoSuccess => "unsuccessful calls",
         }
     }
 
@@ -116,8 +96,7 @@ impl Fault {
     pub fn verb(self) -> &'static str {
         match self {
             Fault::Failure => "fails",
-            Fault::ClientError => "returns client errors for",
-            Fault::Redirect => "redirects",
+            Fault::NoSuccess => "has no success in",
         }
     }
 }
@@ -135,14 +114,6 @@ impl Rate {
                 .saturating_add(load.fallback_calls)
                 .saturating_sub(retried),
             faults: failed - retried,
-        }
-    }
-
-    /// The calls with any outcome but a success.
-    pub fn unsuccessful(load: &Load) -> Rate {
-        Rate {
-            calls: load.calls,
-            faults: load.calls - load.successes(),
         }
     }
 
@@ -164,14 +135,15 @@ impl Rate {
         }
     }
 
-    /// Whether this rate is clearly higher, by the rule of this module.
+    /// Whether this rate is beyond the threshold that follows from `other`, and chance does not
+    /// explain that it is higher.
+    pub fn is_worse(self, other: Rate, threshold: Threshold) -> bool {
+        self.part() > threshold.above(other.part()) && fisher_test::chance(self, other) < CHANCE
+    }
+
+    /// Whether this rate is high enough for an alarm, by the rule of this module.
     pub fn is_clearly_above(self, other: Rate) -> bool {
-        let is_much = self.faults >= FAILED_MIN && self.part() > FAILED_PART_MIN;
-        let both = self.merge(other);
-        let share = self.calls as f64 / both.calls as f64;
-        is_much
-            && self.part() > f64::from(CLEARLY_MORE) * other.part()
-            && !may_be_chance(self.faults, both.faults, share)
+        self.faults >= FAILED_MIN && self.is_worse(other, FAULTS_ALARM)
     }
 
     /// The lowest of the rates that are clearly below this one.
@@ -186,13 +158,6 @@ impl Sum for Rate {
     fn sum<I: Iterator<Item = Rate>>(rates: I) -> Rate {
         rates.fold(Rate::default(), Rate::merge)
     }
-}
-
-/// Whether successes have fallen by at least half as much as a status has risen. Each pair has the
-/// new release first.
-pub fn replaces_successes(status: [Rate; 2], unsuccessful: [Rate; 2]) -> bool {
-    let rise = |[new, old]: [Rate; 2]| new.part() - old.part();
-    rise(unsuccessful) >= rise(status) / 2.0
 }
 
 /// Whether it may be chance that `count` of `of` calls have a property that each call has with the
@@ -235,7 +200,7 @@ pub fn much_faster<'a, N>(
         let usual = other
             .latencies
             .quantile(if calls >= TIMED_MIN { 0.5 } else { 0.99 })?;
-        let is_faster = slow > usual * CLEARLY_MORE && slow.saturating_sub(usual) >= SLOWER_BY_MIN;
+        let is_faster = 1e3 * slow.as_secs_f64() > LATENCY_ALARM.above(1e3 * usual.as_secs_f64());
         is_faster.then_some((name, other.latencies.quantile(0.5)?))
     });
     faster.min_by_key(|(_, median)| *median)

@@ -1,4 +1,4 @@
-//! The figures in the Prometheus metrics of an instance, and their growth between two scrapes.
+//! The metrics in the Prometheus metrics of an instance, and their growth between two scrapes.
 
 pub mod error;
 pub mod names;
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use trimtab_proto::calls::method::OTHER;
 
-use self::names::{Figure, Served};
+use self::names::{Metric, Served};
 use crate::table::{Row, Sums, Table};
 
 /// The most instances of a release that are scraped.
@@ -29,8 +29,8 @@ pub struct Scrape {
     pub served: Option<&'static Served>,
     /// The calls that it has served, by route, without probes.
     pub calls: Table,
-    /// The other figures that it has.
-    pub figures: BTreeMap<Figure, f64>,
+    /// The other metrics that it has.
+    pub metrics: BTreeMap<Metric, f64>,
     /// Whether some routes count as "other", because there were too many.
     has_overflow: bool,
     /// Whether some latencies are sums over all statuses.
@@ -40,27 +40,27 @@ pub struct Scrape {
 impl Scrape {
     /// Whether another process gave the earlier scrape.
     pub fn has_restarted(&self, earlier: &Scrape) -> bool {
-        let [now, then] = [self, earlier].map(|scrape| scrape.figures.get(&Figure::StartTime));
+        let [now, then] = [self, earlier].map(|scrape| scrape.metrics.get(&Metric::StartTime));
         now.zip(then)
             .is_some_and(|(now, then)| (now - then).abs() > START_JITTER_SECONDS)
     }
 
     /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
     pub fn since(&self, earlier: &Scrape) -> Option<Scrape> {
-        let mut figures = self.figures.clone();
-        figures.retain(|figure, _| figure.is_counter());
-        for (figure, then) in earlier
-            .figures
+        let mut metrics = self.metrics.clone();
+        metrics.retain(|metric, _| metric.is_counter());
+        for (metric, then) in earlier
+            .metrics
             .iter()
-            .filter(|(figure, _)| figure.is_counter())
+            .filter(|(metric, _)| metric.is_counter())
         {
-            match figures
-                .get_mut(figure)
+            match metrics
+                .get_mut(metric)
                 .filter(|now| **now >= then * (1.0 - ROUNDING))
             {
                 Some(now) => *now = (*now - then).max(0.0),
-                // A user may have named a gauge. That must not spoil the other figures.
-                None if matches!(figure, Figure::Named(_)) => drop(figures.remove(figure)),
+                // A user may have named a gauge. That must not spoil the other metrics.
+                None if matches!(metric, Metric::Named(_)) => drop(metrics.remove(metric)),
                 None => return None,
             }
         }
@@ -84,7 +84,7 @@ impl Scrape {
         }
         Some(Scrape {
             calls,
-            figures,
+            metrics,
             ..*self
         })
     }

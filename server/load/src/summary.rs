@@ -5,27 +5,24 @@ use std::time::Duration;
 
 use crate::rate::Rate;
 
-/// The figures by which a service is compared with itself at another time.
+/// The values by which a service is compared with itself at another time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Summary {
     /// The length of the period, if it is known.
     pub seconds: f64,
     /// The calls, and the failed ones.
     pub failures: Rate,
-    /// The calls with a client error or a redirect, if they are known.
-    pub client_errors: u64,
     timed_calls: f64,
     latency_seconds: f64,
 }
 
 impl Summary {
     /// Creates the summary of some calls.
-    pub fn new(failures: Rate, mean_latency: Option<Duration>) -> Summary {
+    pub(crate) fn new(failures: Rate, mean_latency: Option<Duration>) -> Summary {
         let timed_calls = mean_latency.map_or(0.0, |_| failures.calls as f64);
         Summary {
             seconds: 0.0,
             failures,
-            client_errors: 0,
             timed_calls,
             latency_seconds: mean_latency.unwrap_or_default().as_secs_f64() * timed_calls,
         }
@@ -37,11 +34,10 @@ impl Summary {
     }
 
     /// The sum of both.
-    pub fn merge(self, other: Summary) -> Summary {
+    pub(crate) fn merge(self, other: Summary) -> Summary {
         Summary {
             seconds: self.seconds + other.seconds,
             failures: self.failures.merge(other.failures),
-            client_errors: self.client_errors.saturating_add(other.client_errors),
             timed_calls: self.timed_calls + other.timed_calls,
             latency_seconds: self.latency_seconds + other.latency_seconds,
         }

@@ -33,6 +33,8 @@ pub struct Sums {
     pub calls: u64,
     /// The time until their response headers.
     pub micros: u64,
+    /// The time from their response headers to the end of their responses.
+    pub body_micros: u64,
     /// The size of their response bodies.
     pub bytes: u64,
 }
@@ -52,6 +54,7 @@ impl Table {
                     sums: Sums {
                         calls: count.calls,
                         micros: count.latency_micros,
+                        body_micros: count.body_micros,
                         bytes: count.response_bytes,
                     },
                 };
@@ -68,6 +71,7 @@ impl Table {
             bucket_set: row.set.map(u32::from),
             calls: row.sums.calls,
             latency_micros: row.sums.micros,
+            body_micros: row.sums.body_micros,
             response_bytes: row.sums.bytes,
         };
         let methods = self.methods().map(|(method, rows)| MethodCalls {
@@ -99,7 +103,13 @@ impl Table {
         self.retain(|method, row| {
             if let Some(old) = earlier.of(method).iter().find(|old| old.is_like(row)) {
                 let growth = row.sums.combine(old.sums, u64::wrapping_sub);
-                if growth.calls.max(growth.micros).max(growth.bytes) < u64::MAX / 2 {
+                let all = [
+                    growth.calls,
+                    growth.micros,
+                    growth.body_micros,
+                    growth.bytes,
+                ];
+                if all.iter().all(|sum| *sum < u64::MAX / 2) {
                     row.sums = growth;
                 }
             }
@@ -144,26 +154,14 @@ impl Table {
         self.0.values().flatten()
     }
 
-    /// The sticky calls with one outcome, by set.
-    pub fn by_set(&self, outcome: Outcome) -> [Sums; BUCKET_SETS as usize] {
-        let mut sets = [Sums::default(); BUCKET_SETS as usize];
-        for row in self.rows().filter(|row| row.status.outcome() == outcome) {
-            if let Some(sums) = row.set.and_then(|set| sets.get_mut(usize::from(set))) {
-                *sums = sums.merge(row.sums);
-            }
-        }
-        sets
-    }
-
-    /// Whether one set of sticky users has over nine tenths of the calls with an outcome.
-    pub fn is_of_one_set(&self, outcome: Outcome) -> bool {
-        let all: Sums = self
-            .rows()
-            .filter(|row| row.status.outcome() == outcome)
-            .sum();
-        self.by_set(outcome)
-            .iter()
-            .any(|set| set.calls as f64 > 0.9 * all.calls as f64)
+    /// Whether one set of sticky users has over nine tenths of the calls with some statuses.
+    pub fn is_of_one_set(&self, is_wanted: impl Fn(Status) -> bool) -> bool {
+        let rows = || self.rows().filter(|row| is_wanted(row.status));
+        let all = rows().sum::<Sums>().calls;
+        (0..BUCKET_SETS).any(|set| {
+            let of_set: Sums = rows().filter(|row| row.set == Some(set)).sum();
+            of_set.calls as f64 > 0.9 * all as f64
+        })
     }
 
     /// The calls with some outcomes by method and status: failures first, then the most frequent.
@@ -206,11 +204,6 @@ impl Row {
         self.status.outcome() == Outcome::Success
     }
 
-    /// Whether these calls remain if a set is left out.
-    pub fn is_outside(&self, set: Option<u8>) -> bool {
-        set.is_none() || self.set != set
-    }
-
     pub(crate) fn is_like(&self, other: &Row) -> bool {
         (self.status, self.set) == (other.status, other.set)
     }
@@ -228,6 +221,7 @@ impl Sums {
         Sums {
             calls: with(self.calls, other.calls),
             micros: with(self.micros, other.micros),
+            body_micros: with(self.body_micros, other.body_micros),
             bytes: with(self.bytes, other.bytes),
         }
     }

@@ -24,6 +24,7 @@ const CALLS_PER_PERIOD_MAX: u64 = 1 << 40;
 const SUMS_PER_REPORT_MAX: Sums = Sums {
     calls: CALLS_PER_REPORT_MAX,
     micros: 1 << 46,
+    body_micros: 1 << 46,
     bytes: 1 << 46,
 };
 
@@ -190,7 +191,6 @@ fn add(totals: &mut CallTotals, load: &Load) {
         *total = total.wrapping_add(count.min(CALLS_PER_REPORT_MAX));
     };
     count(&mut totals.ambiguous_errors, load.ambiguous_errors);
-    count(&mut totals.calls_without_status, load.calls_without_status);
     count(&mut totals.client_errors, load.client_errors);
     count(&mut totals.redirects, load.redirects);
     count(&mut totals.cancelled, load.cancelled);
@@ -237,7 +237,6 @@ pub(crate) fn since(row: &LoadTotals, earlier: Option<&CallTotals>) -> Load {
         calls: count(|totals| totals.calls),
         errors: count(|totals| totals.errors),
         ambiguous_errors: count(|totals| totals.ambiguous_errors),
-        calls_without_status: count(|totals| totals.calls_without_status),
         client_errors: count(|totals| totals.client_errors),
         redirects: count(|totals| totals.redirects),
         cancelled: count(|totals| totals.cancelled),

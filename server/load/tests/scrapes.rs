@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use trimtab_load::scrape::error::ScrapeError;
-use trimtab_load::scrape::names::Figure;
+use trimtab_load::scrape::names::Metric;
 use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
 use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
@@ -51,7 +51,7 @@ fn figures_of_each_exporter_are_those_in_the_golden_file() {
             });
             found += &format!("  {route}: {}\n", Vec::from_iter(rows).join(", "));
         }
-        found += &format!("  {:.0?}\n", scrape.figures);
+        found += &format!("  {:.0?}\n", scrape.metrics);
     }
     let golden = folder.join("scrapes.txt");
     if std::env::var_os("TRIMTAB_BLESS").is_some() {
@@ -65,8 +65,8 @@ fn bad_lines_are_skipped_and_bad_counters_are_named() {
     let text = "\n<html>\nprocess_open_fds NaN\norders_total{result=\"x 9\n\
                 orders_total { a=\"\\\"}\\\\\", result=\"declined\", } 3 1700000000\r\n";
     assert_eq!(
-        parse(text).unwrap().figures,
-        [(Figure::Named(0), 3.0)].into()
+        parse(text).unwrap().metrics,
+        [(Metric::Named(0), 3.0)].into()
     );
     for value in ["NaN", "-1", "+Inf"] {
         let error = parse(&format!("process_cpu_seconds_total {value}")).unwrap_err();

@@ -1,268 +1,413 @@
-//! Runs all checks for one service of a rollout.
+//! Compares all signals for one service of a rollout.
 
+mod cold_start;
+
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use prost::Message;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::Summary;
 use trimtab_proto::internal::v1::ServiceCheckpoint;
-use trimtab_proto::v1::{CanaryAnalysis, CheckAnswer, CheckResult};
-use trimtab_registry::name::GroupName;
-use trimtab_registry::rollout::{Canary, IfNoData, Plan, Rollout};
+use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer, SignalResult};
+use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::rollout::{Canary, Cause, Finding, IfNoData, Plan, Rollout};
 use trimtab_registry::state::Registry;
 
-use crate::check::{Answer, Assessment, Check, Context, Start, ready};
-use crate::checks::CHECKS;
+use self::cold_start::ColdStarts;
+use crate::assessment::{Assessment, Context, Standing};
 use crate::clock::Clock;
+use crate::health::{self, Health, HealthSettings};
+use crate::interval::{Interval, groups};
 use crate::metrics::Metrics;
-use crate::sample::Interval;
-use crate::step::{Step, interval, interval_seconds};
-use crate::sticky_users::StickyUsers;
+use crate::moves::Findings;
+use crate::sides::Sides;
+use crate::signals::options::{settings_of, signals_of};
+use crate::signals::{CALLS, Comparison, FAILURES, LATENCY, SUCCESSES, Signal, Source};
+use crate::step::{self, MINUTE, Phase, Step, describe_time, interval_seconds};
 
 /// The time in which callers connect to a canary that has become ready, and report their calls.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(6);
 
-/// The checks of one service. All lists are in the order of [`CHECKS`].
+/// An instance has had time to fill its caches after so many calls.
+const WARM_CALLS: u64 = 300;
+
 #[derive(Debug)]
 pub(crate) struct Analysis {
-    checks: Vec<Box<dyn Check>>,
-    /// Of the canary and of the control.
-    sticky_users: [StickyUsers; 2],
+    signals: Vec<Judged>,
+    shared: Shared,
+    health: Health,
     pub(crate) metrics: Metrics,
-    /// The group that gets calls around the weights, and the figures.
+    /// The group that gets calls around the weights, and its numbers.
     bypass: Option<(String, String)>,
-    /// Whether that has begun or ended in the last interval.
-    pub(crate) has_bypass_changed: bool,
-    pub(crate) clock: Clock,
-    /// The counted intervals of this step that are in the windows: those of this leader.
-    pub(crate) own_intervals: u32,
-    /// The intervals since the canary had an instance.
-    pub(crate) gone_intervals: u32,
-    /// The last time at which the canary had no ready instance.
+    /// The latest intervals in which the canary could take no calls, and the wall clock at the last
+    /// one in which it had no ready instance.
+    gone_intervals: u32,
     unready_at_ms: Option<u64>,
-    /// Empty before this leader has judged an interval of the step.
-    pub(crate) assessments: Vec<Assessment>,
+    /// `None` before this leader has judged an interval of the step.
+    pub(crate) findings: Option<Findings>,
+    /// The strongest evidence that the canary is worse in a count.
+    pub(crate) evidence: f64,
+    /// Whether the last interval has changed something that a new leader must not lose.
+    pub(crate) must_store: bool,
     pub(crate) verdict: CanaryAnalysis,
-    /// The verdict with which the bake has passed.
+    /// The verdict with which the bake has ended.
     pub(crate) bake: Option<CanaryAnalysis>,
+}
+
+#[derive(Debug)]
+struct Judged {
+    signal: &'static Signal,
+    is_ignored: bool,
+    /// `None` for the signal that [`Health`] answers.
+    comparison: Option<Box<dyn Comparison>>,
+}
+
+/// The state that all signals share. A new leader gets it.
+#[derive(Clone, PartialEq, Message)]
+struct Shared {
+    #[prost(message, required, tag = "1")]
+    clock: Clock,
+    #[prost(message, optional, tag = "2")]
+    health: Option<health::State>,
+    #[prost(message, required, tag = "3")]
+    canary_starts: ColdStarts,
+    #[prost(message, required, tag = "4")]
+    control_starts: ColdStarts,
+    /// The calls to the canary in all steps.
+    #[prost(uint64, tag = "5")]
+    canary_calls: u64,
+    /// As in [`Context`]. `None` until the first calls at a lower share are known.
+    #[prost(double, optional, tag = "6")]
+    old_streams: Option<f64>,
 }
 
 /// The state of a rollout at the end of an interval.
 pub(crate) struct Moment<'a> {
     pub(crate) registry: &'a Registry,
     pub(crate) rollout: &'a Rollout,
-    pub(crate) step: Step,
+    /// `None` before the first step.
+    pub(crate) step: Option<Step>,
+    pub(crate) highest_step: u32,
     pub(crate) elapsed: u32,
-    pub(crate) has_shipped: bool,
     pub(crate) now_ms: u64,
 }
 
 impl Analysis {
     /// Continues from a checkpoint, which may be empty. The windows of the last minutes start
-    /// empty.
+    /// empty. `before` has the minutes before the rollout, the newest first.
     pub(crate) fn new(plan: &Plan, checkpoint: ServiceCheckpoint, before: &[Summary]) -> Self {
-        let checks = CHECKS.iter().map(|kind| {
-            let state = checkpoint
-                .checks
-                .get(kind.name)
-                .map_or(&[][..], |state| state);
-            (kind.start)(&Start { state, before })
+        let signals = signals_of(plan).map(|signal| {
+            let (settings, state) = (signal.settings(plan), checkpoint.signals.get(signal.name));
+            Judged {
+                signal,
+                is_ignored: settings.is_ignored,
+                comparison: signal.start(settings, state.map_or(&[], |state| state)),
+            }
         });
-        let stored = Clock::decode(&checkpoint.clock[..])
-            .ok()
-            .filter(|_| !checkpoint.clock.is_empty());
+        let mut shared = Shared::decode(&checkpoint.shared[..]).unwrap_or_default();
+        let health = shared.health.take();
+        if health.is_none() {
+            shared.clock = Clock::new(before, interval_seconds(plan));
+        }
+        shared.clock.seen = 0;
+        let settings = HealthSettings {
+            failures: settings_of(plan, FAILURES),
+            successes: settings_of(plan, SUCCESSES),
+            latency: settings_of(plan, LATENCY),
+        };
         Self {
-            checks: checks.collect(),
-            clock: stored.unwrap_or_else(|| Clock::new(before, interval_seconds(plan))),
-            sticky_users: Default::default(),
+            signals: signals.collect(),
+            shared,
+            health: Health::new(health, (before, interval_seconds(plan)), settings),
             metrics: Metrics::default(),
             bypass: None,
-            has_bypass_changed: false,
-            own_intervals: 0,
             gone_intervals: 0,
             unready_at_ms: None,
-            assessments: Vec::new(),
+            findings: None,
+            evidence: 0.0,
+            must_store: false,
             verdict: checkpoint.analysis.unwrap_or_default(),
             bake: checkpoint.bake,
         }
     }
 
     pub(crate) fn checkpoint(&self) -> ServiceCheckpoint {
-        let checks = CHECKS.iter().zip(&self.checks);
+        let states = self.signals.iter().filter_map(|judged| {
+            let state = judged.comparison.as_ref()?.state();
+            (!state.is_empty()).then(|| (judged.signal.name.to_owned(), state.into()))
+        });
+        let shared = Shared {
+            health: Some(self.health.state.clone()),
+            ..self.shared.clone()
+        };
         let (bypassed_group, bypass) = self.bypass.clone().unwrap_or_default();
         ServiceCheckpoint {
-            bypassed_group,
-            bypass,
-            checks: checks
-                .map(|(kind, check)| (kind.name.to_owned(), check.state().into()))
-                .collect(),
-            clock: self.clock.encode_to_vec().into(),
+            signals: states.collect(),
+            shared: shared.encode_to_vec().into(),
             analysis: Some(self.verdict.clone()),
             bake: self.bake.clone(),
+            bypassed_group,
+            bypass,
         }
     }
 
     pub(crate) fn begin_step(&mut self, step: &Step) {
-        self.checks
+        let comparisons = self
+            .signals
             .iter_mut()
-            .for_each(|check| check.begin_step(step));
+            .flat_map(|judged| &mut judged.comparison);
+        comparisons.for_each(|comparison| comparison.begin_step());
+        self.health.begin_step();
         self.metrics.begin_step();
-        (self.clock.counted, self.own_intervals) = (0, 0);
-        self.assessments.clear();
+        (self.shared.clock.counted, self.shared.clock.seen) = (0, 0);
+        self.findings = None;
+        (self.shared.old_streams).take_if(|_| step.share < self.verdict.basis_points);
+        if step.phase == Phase::Shipped {
+            // The control is idle from now on, so a step back is a new start for it.
+            self.shared.control_starts = ColdStarts::default();
+        }
         self.verdict = CanaryAnalysis {
             basis_points: step.share,
             ..CanaryAnalysis::default()
         };
-        self.bake.take_if(|_| step.needs_proof);
+        self.bake.take_if(|_| step.phase == Phase::Bake);
     }
 
-    /// Passes an interval to the checks, and collects their answers.
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.shared.clock
+    }
+
+    /// Adds an interval, and compares all signals.
     pub(crate) fn add(&mut self, moment: &Moment<'_>, canary: &Canary, load: &ServiceLoad) {
-        let mut interval = Interval::of(load, canary);
-        self.metrics.fill(
-            &mut interval,
-            load,
-            canary,
-            &moment.step,
-            moment.elapsed > 0,
-        );
-        let bypass = self
-            .metrics
-            .bypass(canary)
-            .filter(|_| !moment.rollout.plan.allow_bypass);
-        self.has_bypass_changed = bypass.is_some() != self.bypass.is_some();
-        self.bypass = bypass;
-        let context = self.count(moment, canary, &mut interval);
-        let plan = context.plan;
-        self.assessments.clear();
-        self.verdict.checks.clear();
-        for (kind, check) in CHECKS
-            .iter()
-            .zip(&mut self.checks)
-            .filter(|(kind, _)| (kind.applies)(plan))
-        {
-            let mut assessment = Assessment::default();
-            if moment.rollout.is_live() || kind.runs_after_shipping {
-                if interval.calls() > 0 {
-                    check.add(&context, &interval);
-                }
-                assessment = check.assess(&context);
-                if kind
-                    .reads_metrics
-                    .is_some_and(|from| interval.source >= from)
-                {
-                    name_metrics(&mut assessment.message);
-                    name_metrics(&mut assessment.rejection);
-                }
-            }
-            if plan.ignores(kind.name) {
-                let message = format!("the rollout was started with --ignore {}", kind.name);
-                assessment = Assessment::new((Answer::NotJudged, message), assessment.figures);
-            } else if assessment.answer == Answer::NeedsCalls
-                && plan.if_no_data == IfNoData::Continue
-                && moment.rollout.is_live()
-            {
-                assessment.answer = Answer::NotJudged;
-            }
-            assessment.evidence *= kind.weight;
-            self.verdict.checks.push(result(kind.name, &mut assessment));
-            self.assessments.push(assessment);
+        let service = moment.registry.service(&canary.service);
+        let instances = groups(canary).map(|groups| {
+            let all = service.into_iter().flat_map(|service| service.instances());
+            let own = all.filter(|instance| groups.contains(instance.group()));
+            Vec::from_iter(own.map(|instance| &**instance))
+        });
+        let ready = instances.as_ref().map(|instances| {
+            let instances = instances.iter().copied();
+            Vec::from_iter(instances.filter(|instance| instance.status() == Status::Ready))
+        });
+        let mut findings = Findings::default();
+        if let Some(gone) = self.find_gone(moment, canary, &instances.canary, &ready) {
+            findings.signals.push((Standing::WorseCount, gone));
         }
+        if let Some(step) = moment.step {
+            let (plan, before) = (&moment.rollout.plan, self.notable_state());
+            let mut interval = Interval::of(load, canary);
+            let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
+            self.metrics.fill(&mut interval, load, canary, &step, time);
+            self.bypass = self.metrics.bypass(canary).filter(|_| !plan.allow_bypass);
+            let context = self.count(moment, (canary, step), &mut interval, instances, ready);
+            self.health.add(&context, &interval);
+            self.compare(&context, &interval, &mut findings);
+            self.must_store |= self.notable_state() != before;
+        }
+        self.findings = Some(findings);
     }
 
-    /// Counts the time and the calls of an interval.
+    /// The finding that the canary can take no calls, and that no person has drained it. While the
+    /// control has no ready instance either, the cause is probably not the release.
+    fn find_gone(
+        &mut self,
+        moment: &Moment<'_>,
+        canary: &Canary,
+        instances: &[&Instance],
+        ready: &Sides<Vec<&Instance>>,
+    ) -> Option<Finding> {
+        let is_down = moment.step.is_some()
+            && ready.canary.is_empty()
+            && !ready.control.is_empty()
+            && !instances.iter().any(|instance| instance.force_drained);
+        let service = moment.registry.service(&canary.service);
+        self.gone_intervals = match service.and_then(|service| service.group(&canary.group)) {
+            Some(group) if group.retiring => u32::MAX,
+            _ if is_down || instances.is_empty() => self.gone_intervals.saturating_add(1),
+            _ => 0,
+        };
+        (self.gone_intervals > MINUTE).then(|| {
+            let mut message = format!("{} {} has ", canary.service, canary.group);
+            message += &match instances {
+                [] => "lost all its instances".to_owned(),
+                _ => format!(
+                    "had no ready instance for {}",
+                    describe_time(&moment.rollout.plan, MINUTE)
+                ),
+            };
+            let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+            if let Some(code) = last.and_then(|restart| restart.exit.code) {
+                message += &format!(". The last exit code was {code}");
+            }
+            Finding::new(Cause::CanaryGone, message)
+        })
+    }
+
+    /// Counts the time and the calls of an interval, and removes the failures of starts from it.
     fn count<'a>(
         &mut self,
         moment: &Moment<'a>,
-        canary: &'a Canary,
-        calls: &mut Interval<'_>,
+        (canary, step): (&'a Canary, Step),
+        interval: &mut Interval,
+        instances: Sides<Vec<&'a Instance>>,
+        ready: Sides<Vec<&'a Instance>>,
     ) -> Context<'a> {
         let (rollout, plan) = (moment.rollout, &moment.rollout.plan);
-        let service = moment.registry.service(&canary.service);
-        let instances_of = |groups: &[GroupName]| -> Vec<_> {
-            let all = service.into_iter().flat_map(|service| service.instances());
-            all.filter(|instance| groups.contains(instance.group()))
-                .map(|instance| &**instance)
-                .collect()
-        };
-        let canary_instances = instances_of(std::slice::from_ref(&canary.group));
-        let is_unready = ready(&canary_instances).next().is_none();
-        self.unready_at_ms = is_unready.then_some(moment.now_ms).or(self.unready_at_ms);
-        let restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-        let first_calls = (moment.step.index == 0).then_some(rollout.step_started_at_ms);
-        let within_ms = (CONNECTED_WITHIN + interval(plan)).as_millis() as u64;
-        let mut starts = [
-            self.unready_at_ms,
-            restart.map(|restart| restart.exit.at_ms),
-            first_calls,
-        ]
-        .into_iter()
-        .flatten();
-        let is_connecting = starts.any(|at_ms| moment.now_ms.abs_diff(at_ms) < within_ms);
-
-        let mut counted = self.clock.add(calls.calls());
-        let own = &mut calls.canary.load;
+        let is_connecting = self.is_connecting(moment, canary, ready.canary.is_empty());
+        let metrics = self.metrics.releases(&step);
+        let (shared, verdict) = (&mut self.shared, &mut self.verdict);
+        let mut added = shared.clock.record(interval.calls());
+        let Sides {
+            canary: own,
+            control,
+        } = &mut interval.sides;
         if is_connecting {
             // These calls went to another release, so they are no failures, and no evidence.
-            let has_missed_calls = std::mem::take(&mut own.unreachable) > 0 || is_unready;
-            counted *= u32::from(own.calls > 0 || !has_missed_calls);
+            let unreachable = std::mem::take(&mut own.load.unreachable);
+            let has_missed_calls = unreachable > 0 || ready.canary.is_empty();
+            added *= u32::from(own.load.calls > 0 || !has_missed_calls);
         }
-        if plan.if_no_data == IfNoData::Continue || plan.ignores("calls") {
-            counted = 1;
+        if plan.if_no_data == IfNoData::Continue || plan.ignore.iter().any(|name| name == CALLS) {
+            added = 1;
         }
-        self.clock.counted = self
-            .clock
-            .counted
-            .saturating_add(counted)
-            .min(moment.elapsed);
-        self.own_intervals = self.own_intervals.saturating_add(counted);
-        let verdict = &mut self.verdict;
-        verdict.canary_calls = verdict.canary_calls.saturating_add(own.calls);
-        verdict.control_calls = verdict
-            .control_calls
-            .saturating_add(calls.control.load.calls);
-        self.sticky_users[1].leave_out(&mut calls.control);
+        verdict.canary_calls = verdict.canary_calls.saturating_add(own.load.calls);
+        verdict.control_calls = verdict.control_calls.saturating_add(control.load.calls);
+        shared.canary_calls = shared.canary_calls.saturating_add(own.load.calls);
+        if control.load.calls > 0 {
+            let open = own
+                .load
+                .time_in_flight
+                .div_duration_f64(step::interval(plan));
+            shared.old_streams.get_or_insert(open);
+        }
+        shared.clock.since_shipped += u32::from(rollout.has_shipped);
+        shared.canary_starts.remove_failures(own, &ready.canary);
+        (shared.control_starts).remove_failures(control, &ready.control);
+        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
+            && !metrics.canary.is_compiling();
+        shared.clock.advance(added, moment.elapsed, is_warm);
+        let service = moment.registry.service(&canary.service);
+        let route = service.and_then(|service| service.route());
         Context {
-            plan,
-            source: calls.source,
-            metrics: self.metrics.releases(&moment.step),
-            left_out: self.sticky_users[0].leave_out(&mut calls.canary),
-            step: moment.step,
+            rollout,
             canary,
-            canary_instances,
-            control_instances: instances_of(&canary.controls),
-            policy: service
-                .and_then(|service| Some(service.route()?.policy))
-                .unwrap_or_default(),
-            clock: self.clock,
+            step,
+            instances,
+            ready,
+            policy: route.map(|route| route.policy).unwrap_or_default(),
+            clock: shared.clock,
             elapsed: moment.elapsed,
-            calls: [verdict.canary_calls, verdict.control_calls],
-            is_connecting,
-            has_shipped: moment.has_shipped,
             now_ms: moment.now_ms,
+            calls: Sides::new(verdict.canary_calls, verdict.control_calls),
+            origin: interval.origin,
+            metrics,
+            cold_failures: shared.canary_starts.failures,
+            is_connecting,
+            old_streams: shared.old_streams.unwrap_or(0.0),
+            had_higher_share: step.index < moment.highest_step,
         }
+    }
+
+    /// Whether callers may not have connected yet: after the first step, a restart or an undrain.
+    fn is_connecting(&mut self, moment: &Moment<'_>, canary: &Canary, is_unready: bool) -> bool {
+        let (rollout, now_ms) = (moment.rollout, moment.now_ms);
+        self.unready_at_ms = is_unready.then_some(now_ms).or(self.unready_at_ms);
+        let restart = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
+        let restart = restart.map(|restart| restart.exit.at_ms);
+        let first_calls = (rollout.step == Some(0)).then_some(rollout.step_started_at_ms);
+        let within = CONNECTED_WITHIN + step::interval(&rollout.plan);
+        let mut starts = [self.unready_at_ms, restart, first_calls]
+            .into_iter()
+            .flatten();
+        starts.any(|at_ms| u128::from(now_ms.abs_diff(at_ms)) < within.as_millis())
+    }
+
+    fn compare(&mut self, context: &Context<'_>, interval: &Interval, findings: &mut Findings) {
+        let earlier = std::mem::take(&mut self.verdict.signals);
+        let mut results = Vec::new();
+        (self.evidence, self.must_store) = (0.0, false);
+        for judged in &mut self.signals {
+            if context.step.phase < Phase::Shipped || judged.signal.continues_after_shipping() {
+                let earlier = earlier
+                    .iter()
+                    .find(|result| result.name == judged.signal.name);
+                let assessment = judged.assess(context, interval, &self.health, earlier);
+                self.evidence = self.evidence.max(assessment.evidence);
+                self.must_store |= assessment.must_store;
+                results.push((judged.signal.name, assessment));
+            }
+        }
+        results
+            .sort_by_key(|(_, assessment)| Reverse(assessment.standing.max(Standing::NotJudged)));
+        for (name, assessment) in results {
+            let (standing, message) = (assessment.standing, assessment.message);
+            let cause = match standing {
+                Standing::ServiceWorse | Standing::ServiceUnsettled => Cause::ServiceWorse,
+                Standing::Suspected => Cause::CanarySuspected,
+                _ => Cause::Analysis,
+            };
+            findings
+                .signals
+                .push((standing, Finding::new(cause, &message)));
+            self.verdict.signals.push(SignalResult {
+                name: name.to_owned(),
+                answer: standing.answer().into(),
+                message,
+                metrics: assessment.metrics,
+            });
+        }
+        // A slow answer is better than an error.
+        let fails = findings.find(Standing::WorseCount).is_some();
+        let problem = self.health.worse_control(context, fails);
+        self.verdict.control_problem = problem.clone().unwrap_or_default();
+        findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
+        findings.only_side_beyond = self.health.only_side_beyond(context);
+    }
+
+    /// What a new leader must not lose, besides the evidence.
+    fn notable_state(&self) -> (bool, bool, u64) {
+        let is_control_worse = !self.verdict.control_problem.is_empty();
+        let cold_failures = self.shared.canary_starts.failures;
+        (self.bypass.is_some(), is_control_worse, cold_failures)
     }
 }
 
-fn name_metrics(message: &mut String) {
-    *message += if message.is_empty() {
-        "from"
-    } else {
-        ". This is from"
-    };
-    *message += " the metrics of the instances";
-}
-
-fn result(name: &str, assessment: &mut Assessment) -> CheckResult {
-    let answer = match assessment.answer {
-        Answer::Passed => CheckAnswer::Passed,
-        Answer::NotJudged => CheckAnswer::NotJudged,
-        _ => CheckAnswer::Waits,
-    };
-    CheckResult {
-        name: name.to_owned(),
-        answer: answer.into(),
-        message: assessment.message.clone(),
-        figures: std::mem::take(&mut assessment.figures),
+impl Judged {
+    /// `earlier` is the result after the interval before, in the same step.
+    fn assess(
+        &mut self,
+        context: &Context<'_>,
+        interval: &Interval,
+        health: &Health,
+        earlier: Option<&SignalResult>,
+    ) -> Assessment {
+        let mut assessment = match &mut self.comparison {
+            Some(comparison) => comparison.add(context, interval),
+            None => health.assess(context),
+        };
+        if self.signal.uses_served_calls(interval.origin) {
+            assessment.remark("this is from the metrics of the instances");
+        }
+        let is_count = matches!(self.signal.source, Source::Counts(..) | Source::Restarts(_));
+        if self.is_ignored {
+            let message = "the plan ignores it";
+            assessment = Assessment {
+                metrics: assessment.metrics,
+                ..Assessment::new(Standing::NotJudged, message)
+            };
+        } else if let Some(earlier) =
+            earlier.filter(|earlier| is_count && earlier.answer() == SignalAnswer::Worse)
+        {
+            // The rollback was not possible. The proof stays valid, even if the faults have ended.
+            assessment.standing = Standing::WorseCount;
+            (assessment.message, assessment.metrics) =
+                (earlier.message.clone(), earlier.metrics.clone());
+        } else if assessment.standing == Standing::TooFewCalls
+            && context.rollout.plan.if_no_data == IfNoData::Continue
+        {
+            assessment.standing = Standing::NotJudged;
+        }
+        assessment
     }
 }

@@ -5,36 +5,23 @@ use trimtab_proto::internal::v1::{RolloutCheckpoint, RolloutFinding};
 use trimtab_proto::v1::RolloutCause;
 use trimtab_registry::rollout::{Cause, Finding, Rollout};
 
-/// Defines the conversions between the variants of the same name.
-macro_rules! causes {
-    ($($variant:ident),*) => {
-        /// Converts a cause for a message.
-        pub fn cause_to_wire(cause: Cause) -> RolloutCause {
-            match cause {
-                $(Cause::$variant => RolloutCause::$variant,)*
-            }
-        }
-
-        fn cause_from_wire(cause: RolloutCause) -> Cause {
-            match cause {
-                RolloutCause::Unspecified => Cause::None,
-                $(RolloutCause::$variant => Cause::$variant,)*
-            }
-        }
-    };
+/// Converts a cause for a message.
+pub fn cause_to_wire(cause: Cause) -> RolloutCause {
+    match cause {
+        Cause::None => RolloutCause::None,
+        Cause::Operator => RolloutCause::Operator,
+        Cause::Check => RolloutCause::Check,
+        Cause::PauseAt => RolloutCause::PauseAt,
+        Cause::Analysis => RolloutCause::Analysis,
+        Cause::CanaryTooSmall => RolloutCause::CanaryTooSmall,
+        Cause::ControlTooSmall => RolloutCause::ControlTooSmall,
+        Cause::CanaryGone => RolloutCause::CanaryGone,
+        Cause::Restored => RolloutCause::Restored,
+        Cause::ControlWorse => RolloutCause::ControlWorse,
+        Cause::ServiceWorse => RolloutCause::ServiceWorse,
+        Cause::CanarySuspected => RolloutCause::CanarySuspected,
+    }
 }
-
-causes!(
-    None,
-    Operator,
-    Check,
-    PauseAt,
-    Analysis,
-    CanaryTooSmall,
-    ControlTooSmall,
-    CanaryGone,
-    Restored
-);
 
 /// The checkpoint of the leader's last move. Empty before the first move, and if it cannot be
 /// decoded: the analysis of the step then starts again.
@@ -47,8 +34,4 @@ pub(crate) fn finding_to_wire(finding: &Finding) -> RolloutFinding {
         cause: cause_to_wire(finding.cause).into(),
         message: finding.message.clone(),
     }
-}
-
-pub(crate) fn finding_from_wire(finding: RolloutFinding) -> Finding {
-    Finding::new(cause_from_wire(finding.cause()), finding.message)
 }

@@ -9,7 +9,7 @@ use crate::step::{LONG_WINDOW, MINUTE};
 const CALLS_PART_MIN: f64 = 0.25;
 
 /// The clock of one service.
-#[derive(Clone, Copy, Message)]
+#[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Clock {
     /// The intervals of this step that count.
     #[prost(uint32, tag = "1")]
@@ -28,6 +28,18 @@ pub(crate) struct Clock {
     /// That mean at the last interval that counted.
     #[prost(double, tag = "6")]
     pub(crate) usual_calls: f64,
+    /// How many intervals the last one has counted for.
+    #[prost(uint32, tag = "7")]
+    pub(crate) added: u32,
+    /// The counted intervals of this step that this leader has seen. Only they are in its windows.
+    #[prost(uint32, tag = "8")]
+    pub(crate) seen: u32,
+    /// The counted intervals since the instances of the canary have been warm.
+    #[prost(uint32, tag = "9")]
+    pub(crate) warm: u32,
+    /// All intervals since the release has first shipped.
+    #[prost(uint32, tag = "10")]
+    pub(crate) since_shipped: u32,
 }
 
 impl Clock {
@@ -46,8 +58,16 @@ impl Clock {
         }
     }
 
-    /// Adds an interval. Returns the number of intervals that count because of it.
-    pub(crate) fn add(&mut self, calls: u64) -> u32 {
+    /// Lets so many intervals count. No more can count than have `elapsed` in the step.
+    pub(crate) fn advance(&mut self, added: u32, elapsed: u32, is_warm: bool) {
+        self.added = added;
+        self.counted = self.counted.saturating_add(added).min(elapsed);
+        self.seen = self.seen.saturating_add(added);
+        self.warm = self.warm.saturating_add(added) * u32::from(is_warm);
+    }
+
+    /// Records the calls of an interval. Returns the number of intervals that they stand for.
+    pub(crate) fn record(&mut self, calls: u64) -> u32 {
         self.weight = (self.weight + 1).min(60 * MINUTE);
         self.mean_calls += (calls as f64 - self.mean_calls) / f64::from(self.weight);
         if calls == 0 || (calls as f64) < CALLS_PART_MIN * self.mean_calls {

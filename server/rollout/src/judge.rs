@@ -1,4 +1,7 @@
-//! Judges one rollout: takes its intervals, and turns the answers of all checks into the next move.
+//! Judges one rollout: passes its intervals to the analysis of each service, keeps the times that
+//! the table of moves needs, and turns the table's decision into a move of the registry.
+
+mod summary;
 
 use std::time::Duration;
 
@@ -7,20 +10,18 @@ use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
-use trimtab_proto::v1::CheckAnswer;
+use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Cause, Finding, IfHeld, Move, Rollout, State};
+use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
-use crate::check::{Answer, Assessment};
-use crate::checkpoint::{finding_from_wire, finding_to_wire, stored_checkpoint};
-use crate::checks::SERVICE;
+use crate::assessment::Standing;
+use crate::checkpoint::{finding_to_wire, stored_checkpoint};
 use crate::metrics::ScrapeTarget;
-use crate::step::{self, LONG_WINDOW, MINUTE, Step};
-
-/// The evidence at which a release is bad. Its inverse bounds the probability of a false rollback.
-const EVIDENCE_THRESHOLD: f64 = 100.0;
+use crate::moves::{self, Action, Decided, Situation};
+use crate::signals::{EVIDENCE_THRESHOLD, SERVICE};
+use crate::step::{self, LONG_WINDOW, Phase, Step, WAIT_MAX};
 
 /// How long a rollout can step back after it has shipped.
 const STEP_BACK_SECONDS: u32 = 3_600;
@@ -31,22 +32,11 @@ const STEP_BACK_SECONDS: u32 = 3_600;
 pub struct Judge {
     /// In the order of the rollout's canaries.
     services: Vec<Analysis>,
-    /// Without `services` and `intervals`. Its rejection stays until the step ends, also if the
-    /// evidence falls again.
+    /// Without `services` and `intervals`.
     state: RolloutCheckpoint,
     /// Whether Eureka callers still use an older route. Calls are judged meanwhile, but the time of
     /// a step does not begin.
     pub(crate) awaits_callers: bool,
-}
-
-/// What the rollout should do.
-enum Progress {
-    /// The time of the step is not over.
-    Running,
-    Waits(Finding),
-    Held(Finding),
-    Passed,
-    Moves(Move, Finding),
 }
 
 impl Judge {
@@ -55,11 +45,8 @@ impl Judge {
         let mut state = stored_checkpoint(rollout);
         let mut stored = std::mem::take(&mut state.services).into_iter();
         let services = rollout.canaries.iter().map(|canary| {
-            let before = history.minutes(
-                canary.service.as_str(),
-                &canary.controls,
-                rollout.started_at_ms,
-            );
+            let (service, until_ms) = (canary.service.as_str(), rollout.started_at_ms);
+            let before = history.minutes(service, &canary.controls, until_ms);
             Analysis::new(&rollout.plan, stored.next().unwrap_or_default(), &before)
         });
         let mut judge = Self {
@@ -73,18 +60,23 @@ impl Judge {
 
     /// Begins the current step of the rollout, if it is a new one. Returns whether it is.
     pub fn follow(&mut self, rollout: &Rollout) -> bool {
-        let Some(index) = rollout
-            .position()
-            .filter(|index| self.state.step != Some(*index))
-        else {
+        let position = rollout.position();
+        let Some(index) = position.filter(|_| self.state.step != position) else {
             return false;
         };
-        self.state = RolloutCheckpoint {
-            step: Some(index),
-            highest_step: self.state.highest_step.max(index),
-            evidence_percent: self.state.evidence_percent,
-            ..RolloutCheckpoint::default()
-        };
+        let state = &mut self.state;
+        (state.step, state.highest_step) = (position, state.highest_step.max(index));
+        (
+            state.elapsed_intervals,
+            state.waited_intervals,
+            state.worse_intervals,
+        ) = (0, 0, 0);
+        state.waits_for = None;
+        let is_stepped_back = rollout.stepped_back_from.is_some();
+        if is_stepped_back != state.is_stepped_back {
+            state.steps_back += u32::from(is_stepped_back);
+            (state.is_stepped_back, state.calm_intervals) = (is_stepped_back, 0);
+        }
         let step = Step::of(&rollout.plan, index);
         self.services
             .iter_mut()
@@ -101,49 +93,40 @@ impl Judge {
         loads: &[ServiceLoad],
         now_ms: u64,
     ) {
-        self.state.elapsed_intervals = self
+        let elapsed = self
             .state
             .elapsed_intervals
             .saturating_add(self.has_begun().into());
-        let moment = self.step(rollout).map(|step| Moment {
+        self.state.elapsed_intervals = elapsed;
+        let moment = Moment {
             registry,
             rollout,
-            step,
-            elapsed: self.state.elapsed_intervals,
-            has_shipped: self.state.highest_step as usize == rollout.plan.steps.len(),
+            step: self.step(rollout),
+            highest_step: self.state.highest_step,
+            elapsed,
             now_ms,
-        });
+        };
         for ((service, canary), load) in self.services.iter_mut().zip(&rollout.canaries).zip(loads)
         {
-            let group = registry
-                .service(&canary.service)
-                .and_then(|found| found.group(&canary.group));
-            service.gone_intervals = match group {
-                Some(group) if group.retiring => u32::MAX,
-                Some(group) if group.instances > 0 => 0,
-                _ => service.gone_intervals.saturating_add(1),
-            };
-            if let Some(moment) = &moment {
-                service.add(moment, canary, load);
-            }
+            service.add(&moment, canary, load);
         }
-        self.weigh_evidence();
+        let evidence = self
+            .services
+            .iter()
+            .map(|service| service.evidence)
+            .fold(0.0, f64::max);
+        self.state.evidence_percent =
+            (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
+        self.count_times();
     }
 
     /// The instances to scrape. Call it once for each interval.
     pub fn scrape_targets(&mut self, registry: &Registry, rollout: &Rollout) -> Vec<ScrapeTarget> {
-        let services = self
-            .services
-            .iter_mut()
-            .zip(&rollout.canaries)
-            .enumerate()
-            .filter(|_| self.state.step.is_some());
+        let services = self.services.iter_mut().zip(&rollout.canaries).enumerate();
+        let services = services.filter(|_| self.state.step.is_some());
         let targets = services.filter_map(|(index, (analysis, canary))| {
-            Some(
-                analysis
-                    .metrics
-                    .targets(registry.service(&canary.service)?, rollout, index),
-            )
+            let service = registry.service(&canary.service)?;
+            Some(analysis.metrics.targets(service, rollout, index))
         });
         targets.flatten().collect()
     }
@@ -162,54 +145,69 @@ impl Judge {
 
     /// Decides on the next move. Call it once for each interval.
     pub fn decide(&mut self, registry: &Registry, rollout: &Rollout) -> (Move, Finding) {
-        let progress = if !rollout.is_live() {
-            self.after_shipping(registry, rollout)
-        } else if let (Answer::Returns, finding) = self.answer() {
-            // Before a rollback, which would give all calls to the worse release.
-            undo_step_back(registry, rollout, finding)
-        } else if let Some(rejection) = self.rejection(rollout) {
-            roll_back(registry, rollout, rejection)
-        } else if self.state.step.is_some() && self.assessments().next().is_none() {
-            return (Move::Stay, Finding::default());
-        } else {
-            self.progress(registry, rollout)
-        };
-        self.state.waits_for = match &progress {
-            Progress::Waits(finding) | Progress::Held(finding) => Some(finding_to_wire(finding)),
-            _ => None,
-        };
-        match (progress, rollout.state) {
-            (Progress::Moves(to, finding), _) => (to, finding),
-            (_, State::Paused) => (Move::Stay, Finding::default()),
-            (Progress::Passed, _) => self.pass(rollout),
-            (Progress::Held(finding), _) | (Progress::Waits(finding), State::Held) => {
-                (Move::Hold, finding)
+        let stay = (Move::Stay, Finding::default());
+        if !rollout.is_judged() {
+            self.state.waits_for = None;
+            return stay;
+        }
+        // A new leader does not know yet whether the control is worse.
+        let has_findings = self
+            .services
+            .iter()
+            .all(|service| service.findings.is_some());
+        if self.state.step.is_some() && !has_findings {
+            return stay;
+        }
+        let ((action, finding), worse_control) = self.look_up(registry, rollout);
+        let waits = matches!(action, Action::Wait(_) | Action::Hold);
+        self.state.waits_for = waits.then(|| finding_to_wire(&finding));
+        if let Some(doubt) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
+            return (Move::Finalize, doubt);
+        }
+        let is_late = self.is_late(rollout);
+        let (state, is_paused) = (&mut self.state, rollout.state == State::Paused);
+        state.waited_intervals += u32::from(waits && is_late && !is_paused);
+        match action {
+            Action::RollBack => (Move::RollBack, finding),
+            _ if is_paused => stay,
+            Action::StepBack => {
+                state.step_back_reason.clone_from(&finding.message);
+                (Move::StepBack, finding)
             }
-            // A new leader cannot know yet whether the cause has ended.
-            (_, State::Held) if self.has_full_windows(rollout) => {
+            Action::Return => {
+                if let Some(control) = worse_control {
+                    (state.is_way_back_broken, state.step_back_reason) = (true, control.message);
+                }
+                (Move::Return, finding)
+            }
+            Action::Advance => self.pass(rollout),
+            _ if !state.has_warned && (worse_control.is_some() || state.is_way_back_broken) => {
+                state.has_warned = true;
+                let earlier = || Finding::new(Cause::ControlWorse, &state.step_back_reason);
+                (Move::Warn, worse_control.unwrap_or_else(earlier))
+            }
+            Action::Hold => (Move::Hold, finding),
+            // A new leader cannot know yet whether the cause of a hold has ended.
+            Action::Run if rollout.state == State::Held && self.has_full_windows(rollout) => {
                 self.state.waited_intervals = 0;
                 (Move::Continue, Finding::default())
             }
-            _ => (Move::Stay, Finding::default()),
+            Action::Run | Action::Wait(_) => stay,
         }
     }
 
     /// The state from which another leader can continue.
     pub fn checkpoint(&self) -> RolloutCheckpoint {
         RolloutCheckpoint {
-            intervals: self.intervals(),
+            intervals: self.counted_intervals(),
             services: self.services.iter().map(Analysis::checkpoint).collect(),
             ..self.state.clone()
         }
     }
 
-    /// Whether the last interval had evidence that a new leader must not lose.
+    /// Whether the last interval has changed something that a new leader must not lose.
     pub(crate) fn must_store(&self) -> bool {
-        self.assessments().any(|assessment| assessment.must_store)
-            || self
-                .services
-                .iter()
-                .any(|service| service.has_bypass_changed)
+        self.services.iter().any(|service| service.must_store)
     }
 
     /// Whether the controls of a rollout that is done should be torn down now.
@@ -220,6 +218,98 @@ impl Judge {
             && self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, seconds)
     }
 
+    /// Counts for how long the states have lasted that the table of moves waits for.
+    fn count_times(&mut self) {
+        let findings = self.services.iter().flat_map(|service| &service.findings);
+        let standings = Vec::from_iter(
+            findings
+                .flat_map(|findings| &findings.signals)
+                .map(|(standing, _)| *standing),
+        );
+        let has = |wanted: &[Standing]| standings.iter().any(|standing| wanted.contains(standing));
+        let is_silent = self
+            .services
+            .iter()
+            .any(|service| service.clock().silent > 0);
+        let is_calm = !has(&[
+            Standing::ServiceWorse,
+            Standing::ServiceUnsettled,
+            Standing::Suspected,
+        ]);
+        let is_worse = has(&[Standing::WorseMean, Standing::LastingWorseMean]);
+        let state = &mut self.state;
+        state.worse_intervals += u32::from(is_worse && !is_silent);
+        state.worse_intervals *= u32::from(is_worse || has(&[Standing::Inconclusive]));
+        state.suspected_intervals =
+            (state.suspected_intervals + 1) * u32::from(has(&[Standing::Suspected]));
+        state.calm_intervals = (state.calm_intervals + u32::from(!is_silent)) * u32::from(is_calm);
+        if state.calm_intervals >= WAIT_MAX && !state.is_stepped_back {
+            state.steps_back = 0;
+        }
+    }
+
+    /// Returns the decision of the table of moves, and the finding that a control is worse.
+    fn look_up(&self, registry: &Registry, rollout: &Rollout) -> (Decided, Option<Finding>) {
+        let obstacle = |action| {
+            let refusal = match action {
+                Action::Advance => return registry.check_next_step(rollout).err(),
+                Action::Return => {
+                    return registry
+                        .check_step(rollout, rollout.stepped_back_from?)
+                        .err();
+                }
+                Action::StepBack => registry.check_step_back(rollout).err(),
+                _ => registry.check_roll_back(rollout).err(),
+            };
+            refusal.map(|refusal| Finding::new(Cause::ControlTooSmall, refusal.to_string()))
+        };
+        let (state, step) = (&self.state, self.step(rollout));
+        let needed = step.map_or(0, |step| step.intervals);
+        let situation = Situation {
+            rollout,
+            step,
+            services: self
+                .services
+                .iter()
+                .flat_map(|service| &service.findings)
+                .collect(),
+            is_late: self.is_late(rollout),
+            is_complete: self.counted_intervals() >= needed && self.has_full_windows(rollout),
+            awaits_callers: !self.has_begun() && rollout.is_live(),
+            past: state,
+            has_full_controls: rollout.canaries.iter().all(|canary| {
+                let service = registry.service(&canary.service);
+                service.is_some_and(|service| service.check_control(canary).is_ok())
+            }),
+            obstacle: &obstacle,
+        };
+        (moves::decide(&situation), situation.worse_control())
+    }
+
+    /// Whether a rollout that has shipped is judged no more. The finding has a cause if its time
+    /// ends while it `waits_for` something. An operator must then decide about the controls.
+    fn end_of_analysis(
+        &self,
+        registry: &Registry,
+        rollout: &Rollout,
+        waits_for: Option<&Finding>,
+    ) -> Option<Finding> {
+        let hour = step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
+        let is_over = (self.services.iter()).any(|service| service.clock().since_shipped >= hour);
+        let cannot_judge = self.services.iter().all(|service| {
+            let mut results = service.verdict.signals.iter();
+            results
+                .any(|result| result.name == SERVICE && result.answer() == SignalAnswer::NotJudged)
+        });
+        let has_ended =
+            !rollout.is_live() && (is_over || cannot_judge || !registry.keeps_controls(rollout));
+        has_ended.then(|| waits_for.filter(|_| is_over).cloned().unwrap_or_default())
+    }
+
+    fn is_late(&self, rollout: &Rollout) -> bool {
+        self.state.elapsed_intervals >= self.step(rollout).map_or(0, |step| step.intervals)
+    }
+
     fn has_begun(&self) -> bool {
         self.state.elapsed_intervals > 0 || !self.awaits_callers
     }
@@ -228,155 +318,22 @@ impl Judge {
         self.state.step.map(|index| Step::of(&rollout.plan, index))
     }
 
-    fn intervals(&self) -> u32 {
+    fn counted_intervals(&self) -> u32 {
         self.services
             .iter()
-            .map(|service| service.clock.counted)
+            .map(|service| service.clock().counted)
             .min()
             .unwrap_or(0)
     }
 
-    fn assessments(&self) -> impl DoubleEndedIterator<Item = &Assessment> {
-        self.services
-            .iter()
-            .flat_map(|service| &service.assessments)
-    }
-
-    /// The answer that decides. Of equal ones, it is the first in the list of checks.
-    fn answer(&self) -> (Answer, Finding) {
-        let decisive = self
-            .assessments()
-            .rev()
-            .max_by_key(|assessment| assessment.answer);
-        let answer = |assessment: &Assessment| {
-            (
-                assessment.answer,
-                Finding::new(Cause::Analysis, &assessment.message),
-            )
-        };
-        decisive.map(answer).unwrap_or_default()
-    }
-
-    /// The mean of e-values is an e-value. So more services do not cause more false rollbacks.
-    fn weigh_evidence(&mut self) {
-        let evidence = self
-            .assessments()
-            .map(|assessment| assessment.evidence)
-            .sum::<f64>()
-            / self.services.len() as f64;
-        self.state.evidence_percent =
-            (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
-        let checks = self
-            .services
-            .iter_mut()
-            .flat_map(|service| service.assessments.iter().zip(&mut service.verdict.checks));
-        let strongest = checks.max_by(|(a, _), (b, _)| a.evidence.total_cmp(&b.evidence));
-        if let Some((assessment, result)) = strongest.filter(|_| evidence >= EVIDENCE_THRESHOLD) {
-            let finding = finding_to_wire(&Finding::new(Cause::Analysis, &assessment.rejection));
-            result.set_answer(CheckAnswer::Rejects);
-            result
-                .message
-                .clone_from(&self.state.rejection.get_or_insert(finding).message);
-        }
-    }
-
-    fn rejection(&self, rollout: &Rollout) -> Option<Finding> {
-        let stored = self.state.rejection.clone().map(finding_from_wire);
-        stored.or_else(|| self.lost_canary(rollout))
-    }
-
-    fn lost_canary(&self, rollout: &Rollout) -> Option<Finding> {
-        let mut services = self.services.iter().zip(&rollout.canaries);
-        services
-            .find(|(service, _)| service.gone_intervals > MINUTE)
-            .map(|(_, canary)| {
-                let last = canary.restarts.iter().rfind(|restart| restart.is_of_canary);
-                let code = last
-                    .and_then(|restart| restart.exit.code)
-                    .map(|code| format!(". The last exit code was {code}"));
-                let message = format!(
-                    "{} {} has lost all its instances{}",
-                    canary.service,
-                    canary.group,
-                    code.unwrap_or_default()
-                );
-                Finding::new(Cause::CanaryGone, message)
-            })
-    }
-
-    fn progress(&mut self, registry: &Registry, rollout: &Rollout) -> Progress {
-        let needed = self.step(rollout).map_or(0, |step| step.intervals);
-        let is_late = self.state.elapsed_intervals >= needed;
-        let is_paused = rollout.state == State::Paused;
-        let is_silent = self.services.iter().any(|service| service.clock.silent > 0);
-        let mut progress = match self.answer() {
-            (Answer::StepsBack, finding) if !is_paused => step_back(registry, rollout, finding),
-            (Answer::StepsBack | Answer::Holds, finding) => Progress::Held(finding),
-            (Answer::Observes, finding) if !is_silent => return Progress::Waits(finding),
-            (Answer::Waits | Answer::Observes, finding) => Progress::Waits(finding),
-            (Answer::NeedsCalls, finding) if is_late => Progress::Waits(finding),
-            _ if !self.has_begun() => Progress::Waits(Finding::new(
-                Cause::Analysis,
-                "Eureka callers do not use the new weights yet",
-            )),
-            _ if self.intervals() < needed || !self.has_full_windows(rollout) => Progress::Running,
-            _ => registry
-                .check_next_step(rollout)
-                .map_or_else(Progress::Waits, |()| Progress::Passed),
-        };
-        if is_paused {
-            return progress;
-        }
-        if is_late && let Progress::Waits(finding) = &progress {
-            self.state.waited_intervals = self.state.waited_intervals.saturating_add(1);
-            if self.state.waited_intervals > step::patience(&rollout.plan) {
-                progress = Progress::Held(finding.clone());
-            }
-        }
-        match progress {
-            Progress::Held(finding) if rollout.plan.if_held == IfHeld::RollBack => {
-                roll_back(registry, rollout, finding)
-            }
-            progress => progress,
-        }
-    }
-
-    fn after_shipping(&self, registry: &Registry, rollout: &Rollout) -> Progress {
-        let is_over =
-            self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, STEP_BACK_SECONDS);
-        // The check is ignored or overruled, or does not know the usual figures.
-        let cannot_judge = self.services.iter().all(|service| {
-            let mut checks = service.verdict.checks.iter();
-            checks.any(|check| check.name == SERVICE && check.answer() == CheckAnswer::NotJudged)
-        });
-        let (answer, finding) = match self.lost_canary(rollout) {
-            Some(finding) => (Answer::Holds, finding),
-            None => self.answer(),
-        };
-        match answer {
-            _ if !rollout.can_step_back => Progress::Running,
-            _ if is_over || cannot_judge || !registry.keeps_controls(rollout) => {
-                let doubt = (is_over && answer >= Answer::Waits).then_some(finding);
-                Progress::Moves(Move::Finalize, doubt.unwrap_or_default())
-            }
-            Answer::StepsBack | Answer::Waits => step_back(registry, rollout, finding),
-            Answer::Holds => Progress::Held(finding),
-            Answer::Observes => Progress::Waits(finding),
-            _ => Progress::Running,
-        }
-    }
-
     /// Whether this leader has seen the last minutes of the step, or all of a shorter step.
     fn has_full_windows(&self, rollout: &Rollout) -> bool {
-        self.step(rollout).is_none_or(|step| {
-            let window = step
-                .latency_limit
-                .map_or(MINUTE, |_| LONG_WINDOW)
-                .min(step.intervals);
-            self.services
-                .iter()
-                .all(|service| service.own_intervals >= window)
-        })
+        let window = self
+            .step(rollout)
+            .map_or(0, |step| step.intervals.min(LONG_WINDOW));
+        self.services
+            .iter()
+            .all(|service| service.clock().seen >= window)
     }
 
     /// The move after a step that has passed: a planned pause, or the next step.
@@ -384,7 +341,11 @@ impl Judge {
         let Some(step) = self.step(rollout) else {
             return (Move::Advance, Finding::default());
         };
-        for service in self.services.iter_mut().filter(|_| step.needs_proof) {
+        for service in self
+            .services
+            .iter_mut()
+            .filter(|_| step.phase == Phase::Bake)
+        {
             service.bake = Some(service.verdict.clone());
         }
         // After a step back, the steps that have had their pause do not pause again.
@@ -398,74 +359,12 @@ impl Judge {
             let message = format!("{passed}, and --pause-at names it");
             return (Move::Pause, Finding::new(Cause::PauseAt, message));
         }
-        let message = rollout.is_at_last_step().then(|| self.verdict());
+        let message = rollout
+            .is_at_last_step()
+            .then(|| summary::of_shipped(rollout, &self.services));
         (
             Move::Advance,
             Finding::new(Cause::None, message.unwrap_or_default()),
         )
     }
-
-    /// Names the checks that some service has not passed in the bake.
-    fn verdict(&self) -> String {
-        let mut not_judged = Vec::new();
-        for service in &self.services {
-            let Some(bake) = &service.bake else {
-                return "an operator ended the bake early, so there is no verdict".to_owned();
-            };
-            for check in bake
-                .checks
-                .iter()
-                .filter(|check| check.answer() != CheckAnswer::Passed)
-            {
-                if !not_judged.contains(&check.name) {
-                    not_judged.push(check.name.clone());
-                }
-            }
-        }
-        match not_judged.join(", ").as_str() {
-            "" => "all checks passed".to_owned(),
-            names => format!("NOT judged: {names}. No check failed"),
-        }
-    }
-}
-
-fn roll_back(registry: &Registry, rollout: &Rollout, finding: Finding) -> Progress {
-    match registry.check_roll_back(rollout) {
-        _ if rollout.plan.report_only => {
-            held(finding, "It is not rolled back, because of --report-only")
-        }
-        Err(rejection) => held(
-            finding,
-            &format!("It is rolled back as soon as that is possible: {rejection}"),
-        ),
-        Ok(()) => Progress::Moves(Move::RollBack, finding),
-    }
-}
-
-fn step_back(registry: &Registry, rollout: &Rollout, finding: Finding) -> Progress {
-    match registry.check_step_back(rollout) {
-        _ if rollout.plan.report_only => {
-            held(finding, "It does not step back, because of --report-only")
-        }
-        Err(rejection) => held(finding, &format!("It cannot step back: {rejection}")),
-        Ok(_) => Progress::Moves(Move::StepBack, finding),
-    }
-}
-
-/// With several services, this could ship the failing canary of another one.
-fn undo_step_back(registry: &Registry, rollout: &Rollout, mut finding: Finding) -> Progress {
-    let may_move = rollout.state != State::Paused && registry.check_next_step(rollout).is_ok();
-    if !may_move || rollout.canaries.len() > 1 {
-        return held(finding, "`trimtab rollout promote` returns to 100%");
-    }
-    finding.message +=
-        ". So the rollout has returned to 100%. It judges no more, and tears nothing down";
-    Progress::Moves(Move::Advance, finding)
-}
-
-fn held(finding: Finding, obstacle: &str) -> Progress {
-    Progress::Held(Finding::new(
-        finding.cause,
-        format!("{}. {obstacle}", finding.message),
-    ))
 }

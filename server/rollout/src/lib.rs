@@ -1,31 +1,33 @@
-//! The leader's decisions about rollouts: whether a canary is bad, and when a step has passed.
+//! The leader's decisions about rollouts: whether a canary is worse, and what the rollout does.
 //!
 //! There is no clock, no I/O and no randomness. Time is counted in ticks and judged intervals.
 //!
 //! [`Controller`] turns the totals of all replicas into the calls of each interval. A [`Judge`] for
-//! each rollout passes them to the checks of each service (`checks.rs` has the list), and decides
-//! on a move. The registry applies the move. docs/concepts/rollouts.md describes the rules for
-//! users.
+//! each rollout compares them by the table of signals in `signals.rs`, and looks the answers up in
+//! the table of moves in `moves.rs`. The registry applies the move.
+//!
+//! docs/concepts/rollouts.md describes the rules for users, and docs/internals/judge.md the
+//! statistics.
 
 mod analysis;
-mod check;
+mod assessment;
 mod checkpoint;
-mod checks;
 mod clock;
 mod controller;
-mod figures;
+mod health;
+mod interval;
 mod judge;
 mod metrics;
-mod sample;
+mod moves;
+mod settings;
+mod sides;
+mod signals;
 mod statistics;
 mod step;
-mod sticky_users;
 
 pub use checkpoint::{cause_to_wire, stored_checkpoint};
-pub use checks::check_names;
 pub use controller::{Controller, Decision, TICK};
 pub use judge::Judge;
 pub use metrics::ScrapeTarget;
-pub use statistics::failure_test::FailureTest;
-pub use statistics::winsorizer::Faults;
-pub use step::{Step, interval};
+pub use signals::options::{check_options, signal_rules};
+pub use step::{Step, interval, short_interval_warning};

@@ -5,7 +5,6 @@ mod instance;
 pub(crate) mod release;
 
 use std::collections::BTreeMap;
-use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +24,8 @@ use trimtab_registry::service::Service;
 
 use self::instance::Scraped;
 use self::release::Release;
-use crate::sample::{Interval, Sample, Source};
+use crate::interval::{Interval, Origin, Sample, groups};
+use crate::sides::{Side, Sides};
 use crate::step::{MINUTE, Step};
 
 /// Callers see more than servers. So their reports count if they have this part of the served
@@ -33,7 +33,7 @@ use crate::step::{MINUTE, Step};
 const REPORTED_PART_MIN: f64 = 0.25;
 const REPORTED_CALLS_MIN: f64 = 10.0;
 
-/// Instances that have left keep their figures, up to this number of instances in all.
+/// Instances that have left keep their metrics, up to this number of instances in all.
 const REMEMBERED_MAX: usize = 4 * INSTANCES_MAX;
 
 /// An instance to scrape now. It is not named again until its result is added.
@@ -50,13 +50,12 @@ pub struct ScrapeTarget {
     pub is_costly: bool,
 }
 
-/// Each pair has the canary first.
 #[derive(Debug)]
 pub(crate) struct Metrics {
     instances: BTreeMap<InstanceId, Scraped>,
-    ready: [usize; 2],
+    ready: Sides<usize>,
     methods: Methods,
-    last_minute: Window<[Traffic; 2]>,
+    last_minute: Window<Sides<Traffic>>,
     /// The intervals of this step.
     intervals: u32,
 }
@@ -78,7 +77,7 @@ impl Default for Metrics {
     fn default() -> Self {
         Self {
             instances: BTreeMap::new(),
-            ready: [0; 2],
+            ready: Sides::default(),
             methods: Methods::default(),
             last_minute: Window::new(MINUTE),
             intervals: 0,
@@ -91,6 +90,11 @@ impl Metrics {
         self.intervals = 0;
     }
 
+    /// Whether any instance names an endpoint.
+    pub(crate) fn has_instances(&self) -> bool {
+        !self.instances.is_empty()
+    }
+
     /// Chooses the instances, and keeps the earlier choice as far as possible.
     pub(crate) fn targets(
         &mut self,
@@ -99,7 +103,8 @@ impl Metrics {
         index: usize,
     ) -> Vec<ScrapeTarget> {
         let (mut chosen, mut targets) = (Vec::new(), Vec::new());
-        for (side, groups) in groups(&rollout.canaries[index]).into_iter().enumerate() {
+        for side in Side::BOTH {
+            let groups = groups(&rollout.canaries[index])[side];
             let is_ready = |instance: &&Arc<Instance>| {
                 instance.status() == Status::Ready && groups.contains(instance.group())
             };
@@ -123,7 +128,7 @@ impl Metrics {
         self.instances.retain(|id, known| {
             let found = chosen.iter().find(|(_, instance)| instance.id() == id);
             known.is_chosen = found.is_some();
-            found.map_or(has_room && known.has_figures(), |(side, _)| {
+            found.map_or(has_room && known.has_metrics(), |(side, _)| {
                 *side == known.side
             })
         });
@@ -159,39 +164,37 @@ impl Metrics {
     }
 
     /// Ends an interval. Puts the calls of the instances where callers report none. The two are
-    /// never added.
+    /// never added. `has_begun`: all callers use the weights of this step. `seconds` is the length
+    /// of the interval.
     pub(crate) fn fill(
         &mut self,
-        interval: &mut Interval<'_>,
+        interval: &mut Interval,
         load: &ServiceLoad,
         canary: &Canary,
         step: &Step,
-        has_begun: bool,
+        (has_begun, seconds): (bool, f64),
     ) {
         self.intervals = self.intervals.saturating_add(1);
         if self.instances.is_empty() {
             return self.last_minute.clear();
         }
-        let mut traffic = [0, 1].map(|side| {
-            Traffic::reported(
-                load,
-                groups(canary)[side],
-                [step.part(), 1.0 - step.part()][side],
-            )
-        });
+        let shares = Sides::new(step.part(), 1.0 - step.part());
+        let mut traffic =
+            Sides::from_fn(|side| Traffic::reported(load, groups(canary)[side], shares[side]));
         if !has_begun && let Some(before) = self.last_minute.iter().last() {
             // Some callers still use the earlier weights.
-            for (traffic, before) in traffic.iter_mut().zip(before) {
-                traffic.share = traffic.share.max(before.share);
+            for side in Side::BOTH {
+                traffic[side].share = traffic[side].share.max(before[side].share);
             }
         }
-        let mut served = [Sample::default(), Sample::default()];
+        let mut served = Sides::<Sample>::default();
         for (id, known) in &mut self.instances {
             let of_release = &mut traffic[known.side];
-            let (calls, seconds) =
-                known.end_interval(of_release.reported / self.ready[known.side].max(1) as f64);
+            let ready = self.ready[known.side].max(1) as f64;
+            let (calls, covered) = known.end_interval(of_release.reported / ready);
             of_release.served.merge(&calls);
-            of_release.seconds += seconds;
+            of_release.seconds += covered;
+            served[known.side].coverage += covered / seconds / ready;
             served[known.side].add_served(id, &calls);
         }
         self.last_minute.push(traffic);
@@ -201,11 +204,11 @@ impl Metrics {
                 .values()
                 .any(|known| known.side == side && is_usable(known))
         };
-        if !has(0, Scraped::has_answered) || !has(1, Scraped::counts_calls) {
+        if !has(Side::Canary, Scraped::has_answered) || !has(Side::Control, Scraped::counts_calls) {
             return;
         }
         let (minute, mut all) = (self.traffic(0), 0.0);
-        for (side, traffic) in minute.iter().enumerate() {
+        for (side, traffic) in Side::BOTH.map(|side| (side, &minute[side])) {
             if probes::may_be_most(&traffic.served, traffic.seconds) {
                 served[side] = Sample::default();
             } else {
@@ -214,17 +217,17 @@ impl Metrics {
         }
         let enough = (REPORTED_PART_MIN * all)
             .min(REPORTED_CALLS_MIN * self.last_minute.iter().len() as f64);
-        let lacks = |of: fn(&Traffic) -> f64| minute.iter().map(of).sum::<f64>() < enough;
+        let lacks = |of: fn(&Traffic) -> f64| of(&minute.canary) + of(&minute.control) < enough;
         if lacks(|traffic| traffic.reported) {
-            interval.use_served(Source::Instances, served);
+            interval.use_served(Origin::Instances, served);
         } else if lacks(|traffic| traffic.with_methods) {
-            interval.use_served(Source::Both, served);
+            interval.use_served(Origin::Both, served);
         }
     }
 
-    /// The figures of both releases in the last minutes of this step.
-    pub(crate) fn releases(&self, step: &Step) -> [Release; 2] {
-        [0, 1].map(|side| {
+    /// The metrics of both releases in the last minutes of this step.
+    pub(crate) fn releases(&self, step: &Step) -> Sides<Release> {
+        Sides::from_fn(|side| {
             Release::of(
                 self.instances
                     .iter()
@@ -235,8 +238,8 @@ impl Metrics {
     }
 
     /// The last minute, without the calls of its first intervals.
-    fn traffic(&self, skipped: usize) -> [Traffic; 2] {
-        [0, 1].map(|side| {
+    fn traffic(&self, skipped: usize) -> Sides<Traffic> {
+        Sides::from_fn(|side| {
             let mut sum = Traffic::default();
             for (index, traffic) in self.last_minute.iter().map(|pair| &pair[side]).enumerate() {
                 sum.share = sum.share.max(traffic.share);
@@ -252,7 +255,7 @@ impl Metrics {
     }
 
     /// How many ready instances each scraped one stands for.
-    fn scale(&self, side: usize) -> f64 {
+    fn scale(&self, side: Side) -> f64 {
         let scraped = self
             .instances
             .values()
@@ -281,8 +284,4 @@ impl Traffic {
         }
         traffic
     }
-}
-
-fn groups(canary: &Canary) -> [&[GroupName]; 2] {
-    [slice::from_ref(&canary.group), &canary.controls]
 }

@@ -1,9 +1,8 @@
-//! The statistical tests that checks use.
+//! The statistical tests that tell a worse release from chance. docs/internals/judge.md explains
+//! why each one was chosen.
 
-pub(crate) mod baseline;
-pub(crate) mod failure_test;
-pub(crate) mod fisher_test;
-pub(crate) mod instance_faults;
-pub(crate) mod method_means;
+mod control_rate;
+pub(crate) mod outliers;
+pub(crate) mod sequential_test;
 pub(crate) mod sign_test;
-pub(crate) mod winsorizer;
+pub(crate) mod tally;

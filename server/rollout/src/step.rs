@@ -1,8 +1,8 @@
-//! What each step of a plan requires, counted in intervals.
+//! What each step of a plan requires, and the windows of the judge. Both are counted in intervals.
 
 use std::time::Duration;
 
-use trimtab_registry::rollout::{Plan, SAFE_SHARE_MAX};
+use trimtab_registry::rollout::Plan;
 use trimtab_registry::route::WHOLE;
 
 const INTERVAL_SECONDS_MAX: u32 = 5;
@@ -10,15 +10,20 @@ const INTERVAL_SECONDS_MAX: u32 = 5;
 /// The intervals of a minute. All windows shrink in proportion if a plan has shorter intervals.
 pub(crate) const MINUTE: u32 = 60 / INTERVAL_SECONDS_MAX;
 
-/// The intervals over which latencies, instances and restarts are compared.
+/// A canary that is worse in a mean gets so long to show that it improves.
+pub(crate) const TREND: u32 = 2 * MINUTE;
+
+/// A state must last so long before a rollout acts on it, unless there is proof.
+pub(crate) const SETTLING: u32 = 3 * MINUTE;
+
+/// The intervals over which means, instances and restarts are compared.
 pub(crate) const LONG_WINDOW: u32 = 5 * MINUTE;
 
-/// The latency limit of larger steps before the bake. It leaves room for a release that warms up.
-const EARLY_LATENCY_LIMIT: f64 = 2.0;
+/// A sum that is multiplied by this in each interval remembers about a [`LONG_WINDOW`].
+pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 
-/// The latency limit after the bake. There, instances of the canary have several times the load of
-/// the others, so they may be slower. The limit finds calls that hang.
-const LATE_LATENCY_LIMIT: f64 = 10.0;
+/// No step waits longer than this beyond its time.
+pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
 
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -29,50 +34,59 @@ pub struct Step {
     pub share: u32,
     /// The minimum number of judged intervals.
     pub intervals: u32,
-    /// The number of intervals after which a step without proof passes, even with few calls.
-    pub quiet_intervals: u32,
-    /// The factor by which the canary may be slower than the control. `None`: no limit.
-    pub latency_limit: Option<f64>,
-    /// Whether the failures of the canary must be proven to be within the margin.
-    pub needs_proof: bool,
+    pub(crate) phase: Phase,
+}
+
+/// The place of a step in its plan.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Phase {
+    BeforeBake,
+    /// The instances of both releases have about the same load.
+    Bake,
+    /// Each instance of the canary has several times the load of one of the control.
+    AfterBake,
+    /// The canary has all calls, so there is no control to compare it with.
+    Shipped,
 }
 
 impl Step {
-    /// The share of the canary, from 0 to 1.
-    pub(crate) fn part(&self) -> f64 {
-        f64::from(self.share) / f64::from(WHOLE)
-    }
-
     /// The step with this index.
     pub fn of(plan: &Plan, index: u32) -> Self {
         let (share, bake) = (plan.share(index), plan.bake_step());
-        let limit = 1.0 + f64::from(plan.max_slowdown_percent) / 100.0;
-        let (seconds, latency_limit) = match index {
-            _ if index == bake => (plan.bake_seconds, Some(limit)),
-            _ if index > bake => (2 * plan.step_seconds, Some(limit.max(LATE_LATENCY_LIMIT))),
-            _ => {
-                let limit = limit.max(EARLY_LATENCY_LIMIT);
-                (
-                    plan.step_seconds,
-                    (share >= SAFE_SHARE_MAX).then_some(limit),
-                )
-            }
+        let (phase, seconds) = match index {
+            _ if index < bake => (Phase::BeforeBake, plan.step_seconds),
+            _ if index == bake => (Phase::Bake, plan.bake_seconds),
+            _ if share < WHOLE => (Phase::AfterBake, 2 * plan.step_seconds),
+            _ => (Phase::Shipped, 2 * plan.step_seconds),
         };
-        let intervals = intervals_of(plan, seconds);
         Self {
             index,
             share,
-            intervals,
-            quiet_intervals: (5 * intervals_of(plan, plan.step_seconds)).min(5 * MINUTE),
-            latency_limit,
-            needs_proof: index == bake,
+            intervals: intervals_of(plan, seconds),
+            phase,
         }
+    }
+
+    /// The share of the canary, from 0 to 1.
+    pub(crate) fn part(&self) -> f64 {
+        f64::from(self.share) / f64::from(WHOLE)
     }
 }
 
 /// The time of one judged interval: 5 s, or the time of a step if that is shorter.
 pub fn interval(plan: &Plan) -> Duration {
     Duration::from_secs(interval_seconds(plan).into())
+}
+
+/// Tells the operator if the steps of a plan are so short that the windows of the judge shrink.
+pub fn short_interval_warning(plan: &Plan) -> Option<String> {
+    (interval_seconds(plan) < INTERVAL_SECONDS_MAX).then(|| {
+        format!(
+            "--step-time is below {INTERVAL_SECONDS_MAX} s, so each minute in the rules of this \
+             rollout lasts only {}. A release has less time to warm up",
+            describe_time(plan, MINUTE)
+        )
+    })
 }
 
 pub(crate) fn interval_seconds(plan: &Plan) -> u32 {
@@ -84,7 +98,16 @@ pub(crate) fn intervals_of(plan: &Plan, seconds: u32) -> u32 {
     seconds.div_ceil(interval_seconds(plan))
 }
 
-/// The intervals that a step may wait beyond its time: 1.5 times the bake, and at most 15 minutes.
-pub(crate) fn patience(plan: &Plan) -> u32 {
+/// The length of some intervals, such as "60 s" or "3 min".
+pub(crate) fn describe_time(plan: &Plan, intervals: u32) -> String {
+    match intervals.saturating_mul(interval_seconds(plan)) {
+        seconds @ 120.. => format!("{} min", seconds / 60),
+        seconds => format!("{seconds} s"),
+    }
+}
+
+/// The intervals that a step may wait for calls or for an answer of a signal: 1.5 times the bake,
+/// and at most 15 minutes.
+pub(crate) fn wait_limit(plan: &Plan) -> u32 {
     intervals_of(plan, (plan.bake_seconds * 3).div_ceil(2).min(15 * 60))
 }

@@ -7,7 +7,7 @@ use trimtab_proto::v1::{self, RolloutTarget};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::rollout::{Canary, Cause, Rollout, State};
 use trimtab_registry::state::Registry;
-use trimtab_rollout::{Step, cause_to_wire, interval, stored_checkpoint};
+use trimtab_rollout::{Step, cause_to_wire, interval, short_interval_warning, stored_checkpoint};
 
 use crate::convert;
 
@@ -24,7 +24,7 @@ pub(crate) fn describe(
 ) -> v1::Rollout {
     let current = current.filter(|_| rollout.is_open());
     let mut checkpoint = current.unwrap_or_else(|| stored_checkpoint(rollout));
-    // An operator's end stores no checkpoint, so the figures could be a minute old.
+    // An operator's end stores no checkpoint, so the values could be a minute old.
     let is_ended_by_operator = !rollout.is_live() && rollout.finding.cause == Cause::Operator;
     if checkpoint.step != rollout.position() || is_ended_by_operator && rollout.state != State::Done
     {
@@ -36,7 +36,7 @@ pub(crate) fn describe(
         _ => service
             .analysis
             .clone()
-            .filter(|analysis| checkpoint.elapsed_intervals > 0 && !analysis.checks.is_empty()),
+            .filter(|analysis| checkpoint.elapsed_intervals > 0 && !analysis.signals.is_empty()),
     };
     let canaries = rollout.canaries.iter().enumerate();
     let canaries = canaries.filter(|(_, canary)| only.is_none_or(|only| *only == canary.service));
@@ -46,6 +46,7 @@ pub(crate) fn describe(
     });
     let warnings = canaries.filter_map(|(_, canary)| few_instances(registry, canary));
     let plan = &rollout.plan;
+    let warnings = warnings.chain(short_interval_warning(plan));
     let time = |intervals: u32| interval(plan).saturating_mul(intervals);
     let step_time = |step| convert::duration(time(Step::of(plan, step).intervals));
     let teardown_after = plan
@@ -75,6 +76,7 @@ pub(crate) fn describe(
             .step
             .map(|_| convert::timestamp(rollout.step_started_at_ms)),
         can_step_back: rollout.can_step_back,
+        stepped_back_from_basis_points: rollout.stepped_back_from.map(|step| plan.share(step)),
         check_output: rollout.check_output.clone(),
         route_revision: rollout.route_revision.0,
         teardown_in: teardown_in.map(convert::duration),
@@ -89,7 +91,7 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
         &rollout.finding.message,
     );
     let Some(waits_for) = &checkpoint.waits_for else {
-        // The reason for a step back is out of date when the new step has figures.
+        // The reason for a step back is out of date when the new step has values.
         if rollout.state == State::Progressing && checkpoint.elapsed_intervals > 0 {
             return (v1::RolloutCause::None, String::new());
         }
@@ -102,7 +104,11 @@ fn explanation(rollout: &Rollout, checkpoint: &RolloutCheckpoint) -> (v1::Rollou
             cause,
             format!("{message}. After a resume, the step would wait: {newer}"),
         ),
-        State::Done if rollout.can_step_back && waits_for.cause() == v1::RolloutCause::Analysis => {
+        State::Done if rollout.can_step_back && waits_for.cause() != v1::RolloutCause::None => {
+            // A hold replaces the verdict with its reason.
+            if cause == waits_for.cause() {
+                return (cause, newer.clone());
+            }
             (waits_for.cause(), format!("{message}. But {newer}"))
         }
         State::Done if rollout.awaits_teardown => {

@@ -1,10 +1,10 @@
-//! Refuses to shift traffic to a release that clearly fails more calls than the others, or returns
-//! clearly more client errors or redirects (pure).
+//! Refuses to shift traffic to a release that clearly fails more calls than the others, or has
+//! clearly more calls without a success (pure).
 
 use std::collections::BTreeMap;
 
-use trimtab_load::faulty_instances::Diagnosis;
 use trimtab_load::load::{Called, Load};
+use trimtab_load::outliers::Diagnosis;
 use trimtab_load::rate::{FAILED_MIN, Fault};
 use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_registry::history::RouteChange;
@@ -43,7 +43,7 @@ pub(crate) fn warnings(
     view: &ServiceView,
     load: &ServiceLoad,
 ) -> Vec<String> {
-    let faulty = alarms::faulty_instances::alarms(view, load).into_iter();
+    let faulty = alarms::outliers::alarms(view, load).into_iter();
     let gaining = faulty
         .filter(|alarm| GroupName::parse(&alarm.group).is_ok_and(|group| gain(change, &group) > 0));
     gaining.map(|alarm| alarm.to_string()).collect()

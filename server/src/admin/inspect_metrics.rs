@@ -1,11 +1,11 @@
 //! Scrapes one instance, and says what a rollout could judge by its metrics.
 
 use tonic::Status;
-use trimtab_load::scrape::names::{Figure, Peer};
+use trimtab_load::scrape::names::{Metric, Peer};
 use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
 use trimtab_proto::calls::method::OTHER;
-use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse, InspectedFigure};
+use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse, InspectedMetric};
 use trimtab_registry::instance;
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::printable::quoted;
@@ -67,16 +67,16 @@ impl Admin {
             instance_id: instance.id().to_string(),
             group: instance.group().to_string(),
             endpoint: endpoint.to_string(),
-            figures: [of_calls(&scrape), of_process(&scrape, &request.counters)].concat(),
+            metrics: [of_calls(&scrape), of_process(&scrape, &request.counters)].concat(),
         })
     }
 }
 
-fn of_calls(scrape: &Scrape) -> Vec<InspectedFigure> {
+fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
     let calls = &scrape.calls;
     let mut served = row(
         "served calls",
-        "failures statuses service",
+        "failures successes service",
         scrape.served.map(|_| calls.calls().to_string()),
         NO_CALLS,
     );
@@ -103,7 +103,7 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedFigure> {
         served,
         row(
             "routes",
-            "failures statuses latency",
+            "failures successes latency",
             (routes > 0).then(|| routes.to_string()),
             NO_ROUTES,
         ),
@@ -116,41 +116,41 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedFigure> {
     ]
 }
 
-fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedFigure> {
-    let value = |figure| {
-        scrape.figures.get(&figure).map(|value| match figure {
-            Figure::Cpu => format!("{value:.1} s"),
-            Figure::Memory => format!("{:.0} MB", value / 1e6),
+fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedMetric> {
+    let value = |metric| {
+        scrape.metrics.get(&metric).map(|value| match metric {
+            Metric::Cpu => format!("{value:.1} s"),
+            Metric::Memory => format!("{:.0} MB", value / 1e6),
             _ => format!("{value:.0}"),
         })
     };
-    let known = |figure: Figure, check| {
+    let known = |metric: Metric, signal| {
         let advice = format!(
             "turn on {}, if your exporter has it",
-            Vec::from_iter(figure.series()).join(" or ")
+            Vec::from_iter(metric.series()).join(" or ")
         );
-        row(figure.noun(), check, value(figure), &advice)
+        row(metric.noun(), signal, value(metric), &advice)
     };
-    let mut rows = vec![known(Figure::Cpu, "cost")];
-    if value(Figure::Compiler).and(value(Figure::Cpu)).is_some() {
+    let mut rows = vec![known(Metric::Cpu, "cpu")];
+    if value(Metric::Compiler).and(value(Metric::Cpu)).is_some() {
         "it is not judged while a new JVM compiles".clone_into(&mut rows[0].advice);
     }
     let outgoing = Peer::ALL
-        .map(Figure::Outgoing)
+        .map(Metric::Outgoing)
         .into_iter()
-        .filter(|figure| value(*figure).is_some());
-    rows.extend(outgoing.map(|figure| known(figure, "cost")));
+        .filter(|metric| value(*metric).is_some());
+    rows.extend(outgoing.map(|metric| known(metric, "outgoing-calls")));
     if rows.len() == 1 {
         let advice = "turn on the client metrics of Spring Boot, OpenTelemetry or gRPC, or name your own with --counter";
-        rows.push(row("outgoing calls", "cost", None, advice));
+        rows.push(row("outgoing calls", "outgoing-calls", None, advice));
     }
-    rows.extend(Figure::LEVELS.map(|figure| known(figure, "growth")));
+    rows.extend(Metric::LEVELS.map(|metric| known(metric, "growth")));
     let named = counters.iter().enumerate();
     rows.extend(named.map(|(index, name)| {
         let mut row = row(
             name,
             "counters",
-            value(Figure::Named(index)),
+            value(Metric::Named(index)),
             "no series has this name",
         );
         if row.found == "0" {
@@ -161,10 +161,10 @@ fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedFigure> {
     rows
 }
 
-fn row(name: &str, checks: &str, found: Option<String>, if_missing: &str) -> InspectedFigure {
-    InspectedFigure {
+fn row(name: &str, signals: &str, found: Option<String>, if_missing: &str) -> InspectedMetric {
+    InspectedMetric {
         name: name.to_owned(),
-        checks: checks.split(' ').map(str::to_owned).collect(),
+        signals: signals.split(' ').map(str::to_owned).collect(),
         advice: if found.is_none() {
             if_missing.to_owned()
         } else {

@@ -60,11 +60,16 @@ impl Admin {
         let outcome = self
             .decide_for(&client, Command::StartRollout(command), dry_run)
             .await?;
+        let signals = match &outcome {
+            Outcome::Rollout { rollout, .. } => trimtab_rollout::signal_rules(&rollout.plan),
+            _ => Vec::new(),
+        };
         let (mut rollout, joined, outcome) = self.describe_outcome(outcome).await?;
         self.warn_of_dns_callers(&mut rollout).await;
         Ok(StartRolloutResponse {
             rollout: Some(rollout),
             joined,
+            signals,
             changes: routed(&outcome).1,
             warnings: outcome.warnings,
             dry_run,
@@ -165,7 +170,7 @@ impl Admin {
         self.describe_rollouts(&registry, &listed, None).await
     }
 
-    /// The rollout in the description of a service, with the leader's newest figures.
+    /// The rollout in the description of a service, with the leader's newest values.
     pub(super) async fn live_rollout_of(
         &self,
         registry: &Registry,
@@ -252,7 +257,7 @@ impl Admin {
             let checkpoint = current.as_mut().and_then(|all| all.remove(&rollout.id.0));
             let mut described = describe(registry, rollout, checkpoint, only);
             if current.is_none() && rollout.is_live() {
-                let warning = "no leader answered, so these figures are from its last checkpoint";
+                let warning = "no leader answered, so these values are from its last checkpoint";
                 described.warnings.push(warning.to_owned());
             }
             described

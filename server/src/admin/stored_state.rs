@@ -27,6 +27,8 @@ pub(crate) struct StoredState {
     pub(crate) gone: BTreeMap<GroupName, Duration>,
     /// Groups that are being torn down. A view does not show this for a group that was rolled back.
     pub(crate) retiring: Vec<GroupName>,
+    /// The groups whose rollback would be accepted.
+    pub(crate) revocable: Vec<GroupName>,
     pub(crate) has_sources: bool,
     /// The groups that had a rolling update since the last change of the route.
     pub(crate) updated_groups: Vec<String>,
@@ -34,7 +36,7 @@ pub(crate) struct StoredState {
     pub(crate) has_recovered_split: bool,
     /// Instances drained by operators.
     pub(crate) drained: Vec<DrainedInstance>,
-    /// The newest rollout, unless the route has changed since it ended. Its figures are those of
+    /// The newest rollout, unless the route has changed since it ended. Its values are those of
     /// the last checkpoint.
     pub(crate) rollout: Option<Rollout>,
     /// The alarms of the live rollout. `None` without one.
@@ -77,6 +79,7 @@ impl StoredState {
                 .live(name)
                 .map(|rollout| alarms::rollout::alarms(rollout, service, now_ms)),
             bypass_alarm: newest.and_then(|rollout| alarms::rollout::bypass(rollout, service)),
+            revocable: registry.revocable_groups(name),
             has_sources: !registry.allowed_in(name).is_empty(),
             updated_groups: updates
                 .filter_map(|change| change.subject.clone())

@@ -1,5 +1,6 @@
 //! Converts requests about rollouts, and their plans.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use trimtab_load::scrape::series::Selector;
@@ -12,7 +13,7 @@ use trimtab_registry::rejection::Invalid;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::{Action, IfHeld, IfNoData, Plan, State};
 use trimtab_registry::text::Identity;
-use trimtab_rollout::check_names;
+use trimtab_rollout::check_options;
 
 use super::duration;
 use super::route::change_options;
@@ -83,33 +84,21 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         bake_seconds: seconds("bake", wire.bake)?.unwrap_or(default.bake_seconds),
         pause_at: wire.pause_at_basis_points,
         pause_for_checks: wire.pause_for_checks,
-        max_slowdown_percent: (wire.max_slowdown_percent).unwrap_or(default.max_slowdown_percent),
+        thresholds: wire.thresholds,
         if_held,
         if_no_data,
         report_only: wire.report_only,
         counters: Selector::parse_all(&wire.counters).map(|_| wire.counters)?,
         allow_bypass: wire.allow_bypass,
-        ignore: check_list(&wire.ignore)?,
+        // They are sorted, so that equal plans are equal.
+        ignore: Vec::from_iter(BTreeSet::from_iter(wire.ignore)),
         check_timeout_seconds: seconds("check_timeout", wire.check_timeout)?
             .unwrap_or(default.check_timeout_seconds),
         teardown_after_seconds: seconds("teardown_after", wire.teardown_after)?,
     };
     plan.check()?;
+    check_options(&plan)?;
     Ok(plan)
-}
-
-/// Sorts names of checks, so that equal plans are equal.
-fn check_list(names: &[String]) -> Result<Vec<String>, Invalid> {
-    let known = check_names();
-    if let Some(unknown) = names.iter().find(|name| !known.contains(&name.as_str())) {
-        return Err(Invalid::new(
-            "ignore",
-            unknown,
-            format!("must be one of {}", known.join(", ")),
-        ));
-    }
-    let all = known.into_iter().map(str::to_owned);
-    Ok(all.filter(|name| names.contains(name)).collect())
 }
 
 fn printable_end(text: &str) -> String {
@@ -157,7 +146,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         bake: Some(time(plan.bake_seconds)),
         pause_at_basis_points: plan.pause_at.clone(),
         pause_for_checks: plan.pause_for_checks,
-        max_slowdown_percent: Some(plan.max_slowdown_percent),
+        thresholds: plan.thresholds.clone(),
         if_held: if_held.into(),
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,

@@ -30,6 +30,7 @@ pub(crate) fn instance_load(reported: &v1::InstanceErrors) -> Load {
         errors: reported.errors,
         client_errors: reported.client_errors,
         redirects: reported.redirects,
+        latency_total: Duration::from_micros(reported.latency_micros),
         ..Load::default()
     }
 }

@@ -22,11 +22,11 @@ fn run(input: &[u8]) -> Option<()> {
     let whole = parse(input, usize::MAX)?;
     let parts = parse(input, 7).expect("the same input");
     assert_eq!(
-        (&whole.calls, &whole.figures),
-        (&parts.calls, &parts.figures)
+        (&whole.calls, &whole.metrics),
+        (&parts.calls, &parts.metrics)
     );
     assert!(whole.calls.methods().len() <= 2 * ROUTES_MAX + 1);
-    assert!(whole.figures.values().all(|value| value.is_finite()));
+    assert!(whole.metrics.values().all(|value| value.is_finite()));
     assert_eq!(
         whole.since(&parts).expect("no counter falls").calls.calls(),
         0

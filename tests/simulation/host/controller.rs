@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::LoadResponse;
@@ -19,6 +18,7 @@ use trimtab_server::raft::request::Input;
 use super::Host;
 use crate::packet::{Node, Request};
 use crate::planted::Planted;
+use crate::rollouts::baseline;
 
 /// How long a replica has to answer a poll in milliseconds, as in production.
 const POLL_TIMEOUT: u64 = 800;
@@ -70,7 +70,7 @@ impl Host {
             return;
         };
         let controller = controller.get_or_insert_with(|| Controller::new(term));
-        let services = controller.tick(&registry, &History::default());
+        let services = controller.tick(&registry, &baseline());
         if services.is_empty() {
             return;
         }

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use prost::Message as _;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::command::{Command, MoveRollout, Undo};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::name::GroupName;
@@ -130,6 +131,7 @@ impl RolloutLedger {
             if let Some(old) = before.rollouts().get(asked.id).filter(|_| is_accepted) {
                 ensure(is_in_term, "a move was applied in a later term")?;
                 self.check_move(old, asked, time)?;
+                check_promises(before, old, asked)?;
             }
         }
         if is_accepted {
@@ -162,12 +164,12 @@ impl RolloutLedger {
                     "a healthy service stepped back",
                 )
             }
-            // It undoes a step back.
-            Move::Advance if asked.finding.cause == Cause::Analysis => {
+            Move::Return => {
                 let is_control_bad = canaries.any(|canary| !self.has_healthy_controls(canary));
+                let is_calm = asked.finding.cause == Cause::None;
                 ensure(
-                    is_control_bad && step.highest > progress(old),
-                    "a step was cut short",
+                    is_calm || is_control_bad,
+                    "a healthy control ended a step back",
                 )
             }
             Move::Advance => {
@@ -291,13 +293,24 @@ impl RolloutLedger {
         let steps_max = match command {
             Command::StartRollout(_) if old.is_none() => 1,
             Command::MoveRollout(asked) if asked.to == Move::Advance => 1,
+            Command::MoveRollout(asked) if asked.to == Move::Return => {
+                let highest = self.steps.get(&new.id).map_or(0, |step| step.highest);
+                highest.saturating_sub(old.map_or(0, progress))
+            }
             Command::SteerRollout(asked) if asked.action == Action::Promote => 1,
             Command::SteerRollout(asked) if asked.action == Action::PromoteAll => usize::MAX,
             _ => 0,
         };
         let (from, to) = (old.map_or(0, progress), progress(new));
+        // A shipped release goes back to its last step, and from there to its bake.
+        let lowest = match old {
+            Some(old) if steps_back && old.state == State::Done => from - 1,
+            Some(old) if steps_back && old.has_shipped => old.plan.bake_step() as usize + 1,
+            _ if steps_back => 1,
+            _ => from,
+        };
         ensure(
-            to + usize::from(steps_back) >= from || !new.is_live(),
+            to >= lowest || !new.is_live(),
             "a rollout went too far back",
         )?;
         ensure(to.saturating_sub(from) <= steps_max, "a step was skipped")?;
@@ -354,6 +367,42 @@ impl RolloutLedger {
             }
         }
         Ok(())
+    }
+}
+
+/// Checks the two promises of the table of moves, by the verdict that the move has stored.
+fn check_promises(registry: &Registry, old: &Rollout, asked: &MoveRollout) -> Result<(), String> {
+    let checkpoint = RolloutCheckpoint::decode(asked.checkpoint.clone()).unwrap_or_default();
+    let verdicts = || {
+        checkpoint
+            .services
+            .iter()
+            .flat_map(|service| &service.analysis)
+    };
+    let is_control_worse = verdicts().any(|verdict| !verdict.control_problem.is_empty());
+    let mut signals = verdicts().flat_map(|verdict| &verdict.signals);
+    let is_canary_worse =
+        signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service");
+    match asked.to {
+        Move::StepBack | Move::RollBack => ensure(!is_control_worse, "a worse control got calls"),
+        Move::Advance | Move::Return => ensure(
+            !is_canary_worse || is_control_worse,
+            "a worse canary got calls",
+        ),
+        Move::Hold if !is_control_worse && !old.has_shipped => {
+            let can_step_back =
+                registry.check_step_back(old).is_ok() && !old.is_suspicion_overruled;
+            let is_suspected = asked.finding.cause == Cause::CanarySuspected;
+            ensure(
+                !(is_suspected && can_step_back),
+                "a suspected canary is held above its first step",
+            )?;
+            ensure(
+                !is_canary_worse || registry.check_roll_back(old).is_err(),
+                "a worse canary is held",
+            )
+        }
+        _ => Ok(()),
     }
 }
 

@@ -92,6 +92,7 @@ async fn report(requests: Sender<WatchRequest>, services: Vec<Service>) -> Resul
                 by_rule: false,
                 calls: 0,
                 redirects: 0,
+                latency_micros: 0,
             });
         }
         send(&requests, Kind::LoadReports(reports)).await?;

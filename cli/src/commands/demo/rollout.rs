@@ -60,8 +60,10 @@ fn plan(phase: Duration) -> Plan {
         steps_basis_points: if is_fast { vec![WHOLE / 2] } else { Vec::new() },
         step_time: Some(Duration::from_secs(if is_fast { 1 } else { 3 })),
         bake: Some(phase * 2),
-        // All processes compete for the cores of one machine, and these checks compare latencies.
-        ignore: vec!["latency".to_owned(), "service".to_owned()],
+        // All processes compete for the cores of one machine, and these signals compare latencies.
+        ignore: ["latency", "open-calls", "service"]
+            .map(str::to_owned)
+            .into(),
         ..Plan::default()
     }
 }

@@ -1,4 +1,4 @@
-//! `trimtab rollout metrics`: shows which figures the registry finds in the metrics of an instance.
+//! `trimtab rollout metrics`: shows what the registry finds in the metrics of an instance.
 
 use clap::Args;
 use trimtab_proto::v1::{InspectMetricsRequest, InspectMetricsResponse};
@@ -37,23 +37,23 @@ fn text(service: &str, found: &InspectMetricsResponse) -> String {
         "instance {} of {}, from {}",
         found.instance_id, found.group, found.endpoint
     );
-    let (mut table, mut advice) = (Table::new(&["FIGURE", "CHECKS", "FOUND"]), String::new());
-    for figure in &found.figures {
-        let value = if figure.found.is_empty() {
+    let (mut table, mut advice) = (Table::new(&["METRIC", "SIGNALS", "FOUND"]), String::new());
+    for metric in &found.metrics {
+        let value = if metric.found.is_empty() {
             Cell::styled("no: not judged", NOTICE)
         } else {
-            figure.found.clone().into()
+            metric.found.clone().into()
         };
         table.row([
-            figure.name.clone().into(),
-            figure.checks.join(", ").into(),
+            metric.name.clone().into(),
+            metric.signals.join(", ").into(),
             value,
         ]);
-        if !figure.advice.is_empty() {
+        if !metric.advice.is_empty() {
             advice += &wrapped(
                 "note:",
                 NOTICE,
-                &format!("{}: {}", figure.name, figure.advice),
+                &format!("{}: {}", metric.name, metric.advice),
             );
         }
     }

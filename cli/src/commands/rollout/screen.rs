@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use trimtab_admin::percent::{Percent, WHOLE};
-use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget};
+use trimtab_proto::v1::{Rollout, RolloutState, RolloutTarget, SignalAnswer};
 
 use crate::output::format::{author, format_age, format_seconds};
 use crate::output::rollout::{
@@ -11,7 +11,7 @@ use crate::output::rollout::{
 };
 use crate::output::table::{FAINT, NOTICE, PLAIN, wrapped};
 
-mod analysis;
+pub(super) mod analysis;
 
 /// The JSON has all the output that the rollout keeps.
 const OUTPUT_LINES_MAX: usize = 10;
@@ -104,6 +104,12 @@ fn safety(rollout: &Rollout) -> String {
             wrapped("rollback:", NOTICE, &unable)
         }
     };
+    // The evidence is that of the counts. It would contradict a signal that is worse in a mean.
+    let analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
+    let mut signals = analyses.flat_map(|analysis| &analysis.signals);
+    if signals.any(|signal| signal.answer() == SignalAnswer::Worse) {
+        return way_back;
+    }
     wrapped("evidence:", PLAIN, &evidence(rollout)) + &way_back
 }
 
@@ -118,7 +124,7 @@ fn evidence(rollout: &Rollout) -> String {
     match rollout.evidence_percent {
         // "0%" would read like a good result.
         0 if !has_calls => "unknown: no call to the release was judged in this step".to_owned(),
-        percent => format!("{percent}% against the release. At 100% it is {result}"),
+        percent => format!("{percent}% that the release fails more. At 100% it is {result}"),
     }
 }
 
@@ -210,13 +216,13 @@ mod tests {
 catalog: v42 at 25%, next 50% in 18 s
 rollout 8790: started 3 min ago by anna: release 42
 steps: 1% 5% [25%] 50% 90% 100%
-CHECK     ANSWER      AT 25%          v42    v41  LIMIT
-failures  passed      failed calls  0.12%  0.09%  0.20%
-latency   passed      mean          21 ms  20 ms  40 ms
-                      p95           58 ms  54 ms  81 ms
+SIGNAL    ANSWER      AT 25%          v42    v41  THRESHOLD
+failures  passes      failed calls  0.12%  0.09%      0.20%
+latency   passes      mean          21 ms  20 ms      40 ms
+                      p95           58 ms  54 ms      81 ms
 service   not judged
-service: the usual figures are not known
-evidence: 0% against the release. At 100% it is rolled back
+service: there is no baseline
+evidence: 0% that the release fails more. At 100% it is rolled back
 rollback: v41 can take all calls
   trimtab rollout pause catalog v42  to stay at this step
   trimtab rollout abort catalog v42  to go back
@@ -239,6 +245,17 @@ rollback: v41 cannot take all calls: too few instances are ready
   trimtab rollout abort catalog v42    to go back
 ";
         assert!(shown.ends_with(end), "{shown}");
+    }
+
+    #[test]
+    fn step_back_is_shown_as_one() {
+        let mut rollout = rollout();
+        (rollout.step, rollout.stepped_back_from_basis_points) = (Some(0), Some(5_000));
+        let shown = plain(&rollout);
+        assert!(
+            shown.starts_with("catalog: v42 STEPPED BACK to 1% from 50%\n"),
+            "{shown}"
+        );
     }
 
     #[test]

@@ -19,6 +19,7 @@ use crate::output::rollout::{has_ended, release};
 pub(super) const EXAMPLES: &str = "\
 The bake is the last step of at most 50%. It ends only with proof that the canary fails no more
 calls than tolerated, and is not too slow. After the last step the canary gets all calls.
+--dry-run lists the signals by which the canary is compared with its control, with their thresholds.
 
 If the same canaries have a rollout already, the command joins it, and that rollout keeps its plan.
 So a job can be repeated. `trimtab rollout wait --help` describes the wait and its exit codes.
@@ -27,6 +28,7 @@ Examples:
   trimtab rollout start catalog v42
   trimtab rollout start catalog=v42 cart=v17 --reason 'release 42' --wait --timeout 45m
   trimtab rollout start catalog v42 --steps 10%,50% --bake 5m --pause-at 10%
+  trimtab rollout start catalog v42 --threshold latency=1.5x --ignore 'successes:GET /old'
   trimtab rollout start catalog v42 --check ./smoke-test
   trimtab rollout start catalog v43 --replace      roll back the rollout of v42, and try v43";
 
@@ -90,11 +92,20 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
         for warning in &started.warnings {
             output.warn(warning);
         }
+        // Without a terminal, the screen of the rollout appears only at its end.
+        for warning in rollout.warnings.iter().filter(|_| !output.is_attended()) {
+            output.warn(warning);
+        }
         let check = args.check.runner(&options.actor);
         return wait::for_answer(context, RolloutKey::Id(rollout.id), None, check).await;
     }
     output.result(&started, |_| {
-        screen::of_change(rollout, started.dry_run, context.uses_tls)
+        let text = screen::of_change(rollout, started.dry_run, context.uses_tls);
+        if started.dry_run {
+            text + &screen::analysis::rules(&started.signals)
+        } else {
+            text
+        }
     })?;
     output.warnings(&started.warnings);
     if started.dry_run {

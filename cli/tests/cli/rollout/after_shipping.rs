@@ -12,8 +12,12 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
         registry.until(&status, |status| status["rollout"]["state"] == state);
     };
     let healthy = Caller::start(&releases, services, Faults::default());
-    let plan = "--steps 50%,90% --step-time 1s --bake 3s";
+    // The baseline needs three minutes, which last 36 s here.
+    let plan = "--steps 50%,90% --step-time 1s --bake 37s";
     releases.expect(0, &format!("rollout start catalog v2 {plan}"));
+    releases.registry.until(&status, |status| {
+        status["rollout"]["step_elapsed_ms"].as_u64() > Some(20_000)
+    });
     until("done");
 
     let faults = Faults {
@@ -26,4 +30,9 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
     assert_eq!(releases.weights("catalog"), only("v1"));
     let history = releases.json("history catalog").to_string();
     assert_says(&history, &["a step back: with v2 at 100%"]);
+
+    // An operator was only later than the rollout. v3 is dark, and must not be offered.
+    let repeated = releases.expect(0, "rollback catalog");
+    assert_says(&repeated.stderr, &["nothing to change"]);
+    assert!(!repeated.stderr.contains("v3"), "{}", repeated.stderr);
 }

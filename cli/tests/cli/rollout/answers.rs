@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use trimtab_tests::eventually::wait_until;
 use trimtab_tests::process::Signal;
 
 use super::caller::{Caller, Faults};
@@ -21,7 +22,7 @@ fn healthy_release_is_shipped_and_can_still_be_aborted() {
     let shown = [
         "catalog: v2 SHIPPED",
         "[100%]",
-        "failures passed failed calls 0.00%",
+        "failures passes failed calls 0.00%",
         "p95",
     ];
     assert_says(&shipped.stdout, &shown);
@@ -50,7 +51,7 @@ fn failures_of_one_service_roll_back_all_services() {
     let retry = "trimtab rollout start cart=v3 catalog=v2 --retry";
     let shown = [
         "cart=v3 catalog=v2 ROLLED BACK",
-        "failures REJECTS failed calls 30.00%",
+        "failures WORSE failed calls 30.00%",
         retry,
     ];
     assert_says(&ended.stdout, &shown);
@@ -71,20 +72,79 @@ fn failures_of_one_service_roll_back_all_services() {
 }
 
 #[test]
-fn slow_release_is_held() {
+fn slow_release_is_worse_and_the_message_says_how_to_accept_it() {
     let releases = Releases::of(CATALOG);
     let faults = Faults {
         added_latency: Duration::from_millis(800),
         ..Faults::default()
     };
     let _caller = Caller::start(&releases, CATALOG, faults);
-    let start =
-        "rollout start catalog v2 --steps 50% --step-time 1s --bake 3s --ignore service --wait";
-    let held = releases.expect(HELD, start);
+    let started = releases.expect(0, "rollout start catalog v2 --steps 50% --step-time 1s");
     assert_says(
-        &held.stdout,
-        &["v2 HELD at 50%", "latency waits mean 820 ms 20 ms 24 ms"],
+        &started.stdout,
+        &["each minute in the rules of this rollout lasts only 12 s"],
     );
+    releases
+        .registry
+        .until(&["rollout", "status", "catalog"], |status| {
+            status["rollout"]["targets"][0]["analysis"]["signals"][0]["answer"] == "worse"
+        });
+    let shown = releases.expect(0, "rollout status catalog").stdout;
+    let said = [
+        "the mean latency of catalog v2 is 820.0 ms",
+        "--threshold",
+        "latency WORSE mean 820 ms 20 ms 24 ms",
+        "failures passes",
+    ];
+    assert_says(&shown, &said);
+    assert!(!shown.contains("evidence"), "{shown}");
+}
+
+#[test]
+fn dry_run_lists_the_signals_with_their_thresholds() {
+    let releases = Releases::of(CATALOG);
+    let start = "rollout start catalog v2 --dry-run --threshold latency=1.5x,failures=+2% \
+                 --ignore size,successes:/shop.Cart/Get";
+    let said = [
+        "failures: failed calls",
+        "1.5x and +2%",
+        "successes:",
+        "without /shop.Cart/Get",
+        "latency:",
+        "1.5x and +1ms",
+        "size:",
+        "ignored",
+    ];
+    assert_says(&releases.expect(0, start).stdout, &said);
+}
+
+#[test]
+fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
+    let releases = Releases::of(CATALOG);
+    let faults = Faults {
+        control_failed_percent: 50,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    let alarm = |kind: &str| {
+        let find = |status: &Value| {
+            let mut alarms = status["alarms"].as_array()?.iter();
+            alarms.find(|alarm| alarm["kind"] == kind).cloned()
+        };
+        let status = releases
+            .registry
+            .until(&["status", "catalog"], |status| find(status).is_some());
+        find(&status).unwrap()
+    };
+    assert_eq!(alarm("calls_fail")["action"], Value::Null);
+    releases.expect(0, "rollout start catalog v2 --steps 50%");
+    let promote = "trimtab rollout promote catalog v2 --all";
+    wait_until("the advice to promote", || {
+        let action = alarm("release_fails")["action"].clone();
+        assert_eq!(action["rollback"], Value::Null);
+        (action["command"] == promote).then_some(())
+    });
+    assert_eq!(alarm("calls_fail")["severity"], "critical");
 }
 
 #[test]

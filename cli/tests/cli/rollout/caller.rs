@@ -29,6 +29,8 @@ const USUAL_LATENCY: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy, Default)]
 pub(super) struct Faults {
     pub(super) failed_percent: u32,
+    /// The same for v1.
+    pub(super) control_failed_percent: u32,
     pub(super) added_latency: Duration,
     pub(super) sends_no_acks: bool,
 }
@@ -96,7 +98,11 @@ fn loads(routes: &BTreeMap<String, Route>, faults: Faults) -> LoadReports {
     for (service, route) in routes {
         for weight in &route.weights {
             let is_faulty = service == "catalog" && weight.group == "v2";
-            let faults = if is_faulty { faults } else { Faults::default() };
+            let of_control = Faults {
+                failed_percent: faults.control_failed_percent,
+                ..Faults::default()
+            };
+            let faults = if is_faulty { faults } else { of_control };
             let calls = CALLS * weight.basis_points / 10_000;
             let latency = USUAL_LATENCY + faults.added_latency;
             let mut latency_buckets = vec![0; bucket(latency)];

@@ -67,8 +67,10 @@ fn wrong_plan_is_refused_with_its_flag() {
         (3, "--bake", "2d"),
         (3, "--step-time", "2d"),
         (3, "--teardown-after", "31d"),
-        (3, "--max-slowdown", "0%"),
-        (2, "--max-slowdown", "2"),
+        (3, "--threshold", "latency=2"),
+        (3, "--threshold", "latency=0.5x"),
+        (3, "--threshold", "restarts=2x"),
+        (3, "--ignore", "cpu:GET"),
         (2, "--check", "true --no-wait"),
     ] {
         let start = format!("rollout start catalog v2 {flag} {value}");
@@ -166,7 +168,7 @@ fn canary_whose_only_program_crashes_is_rolled_back_with_its_exit_code() {
     );
     let rollout = releases.rollout();
     assert_eq!(rollout["cause"], "canary_gone");
-    let checks = rollout["targets"][0]["analysis"]["checks"].to_string();
+    let checks = rollout["targets"][0]["analysis"]["signals"].to_string();
     assert_says(&checks, &["ended once without a drain"]);
 }
 

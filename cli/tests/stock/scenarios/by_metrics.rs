@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
-use trimtab_proto::v1::{CheckAnswer, RolloutState};
+use trimtab_proto::v1::{RolloutState, SignalAnswer};
 use trimtab_tests::address::{PORT, unused_address};
 use trimtab_tests::process::{Process, command};
 
@@ -55,7 +55,7 @@ pub(crate) fn with_dns_callers(installs: &Installs, directory: &Path) {
     assert!(reason.ends_with(FROM_METRICS), "{reason}");
 }
 
-/// gRPC clients report calls and failures, and the metrics add the statuses.
+/// gRPC clients report calls and failures, and the metrics add the latencies.
 pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
     let _shops = ["v1", "v2"].map(|group| start_shop(&stage, installs, group, ["grpc", "works"]));
@@ -68,13 +68,24 @@ pub(crate) fn healthy_with_grpcio(installs: &Installs, directory: &Path) {
     stage.call(&[Kind::Grpcio], installs);
     let rollout = roll_out(&stage, "10s");
     assert_eq!(rollout.state(), RolloutState::Done, "{rollout:?}");
-    let checks = &rollout.targets[0].analysis.as_ref().expect("checks").checks;
-    let check = |name| checks.iter().find(|check| check.name == name).expect(name);
-    for name in ["calls", "failures", "statuses"] {
-        assert_eq!(check(name).answer(), CheckAnswer::Passed, "{checks:?}");
+    let signals = &rollout.targets[0]
+        .analysis
+        .as_ref()
+        .expect("signals")
+        .signals;
+    let signal = |name| {
+        signals
+            .iter()
+            .find(|signal| signal.name == name)
+            .expect(name)
+    };
+    for name in ["calls", "failures", "successes"] {
+        assert_eq!(signal(name).answer(), SignalAnswer::Passes, "{signals:?}");
     }
-    let statuses = check("statuses");
-    assert!(statuses.message.ends_with(FROM_METRICS), "{statuses:?}");
+    // The plan ignores the latency, because it would measure the machine. Its values are there.
+    let latency = signal("latency");
+    let mean = latency.metrics.iter().find(|metric| metric.name == "mean");
+    assert!(mean.is_some_and(|mean| mean.canary() > 0.0), "{latency:?}");
 }
 
 /// Starts `shop.go` as the only instance of a group, and returns it with its address. Its id is the
@@ -105,13 +116,13 @@ fn start_shop(
 #[track_caller]
 fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
-    assert_becomes("the figures of v1", &expected, || {
+    assert_becomes("the metrics of v1", &expected, || {
         let inspect = ["rollout", "metrics", SERVICE, "v1"];
         let flags = ["--counter", COUNTER, "--output=json", "--timeout=1m"];
         let printed = stage.registry.print(&[inspect, flags].concat());
         let answer: Value = serde_json::from_str(&printed).expect("JSON");
-        let figures = answer["figures"].as_array().expect("figures");
-        let found = |name| figures.iter().find(|figure| figure["name"] == name);
+        let metrics = answer["metrics"].as_array().expect("metrics");
+        let found = |name| metrics.iter().find(|metric| metric["name"] == name);
         let names = expected.keys().copied();
         names
             .filter_map(|name| Some((name, found(name)?["found"].clone())))

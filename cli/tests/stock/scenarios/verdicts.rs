@@ -14,8 +14,8 @@ use crate::installs::Installs;
 use crate::instances::SERVICE;
 use crate::stage::Stage;
 
-/// These checks compare times or resources, and so would measure the machine.
-const IGNORED: &str = "--ignore=latency,service,cost,growth";
+/// These signals compare times or resources, and so would measure the machine.
+const IGNORED: &str = "--ignore=latency,open-calls,service,cpu,growth";
 
 /// Only a test that fails waits this long.
 const VERDICT_WITHIN: Duration = Duration::from_secs(120);
@@ -50,7 +50,16 @@ pub(super) fn assert_rolled_back(stage: &Stage) -> String {
         (RolloutState::RolledBack, RolloutCause::Analysis),
         "{rollout:?}"
     );
-    assert!(rollout.message.contains("v2 failed"), "{rollout:?}");
+    // The signal that has decided comes first.
+    let worse = rollout.targets[0]
+        .analysis
+        .iter()
+        .flat_map(|analysis| &analysis.signals)
+        .next();
+    assert!(
+        worse.is_some_and(|signal| signal.name == "failures"),
+        "{rollout:?}"
+    );
     rollout.message
 }
 

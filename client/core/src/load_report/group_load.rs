@@ -48,8 +48,16 @@ pub(crate) struct Counts {
     pub(crate) retried: u64,
     pub(crate) latency_total: Duration,
     pub(crate) latencies: Latencies,
-    /// `calls` and `errors` by instance id. Successful calls may be missing.
-    pub(crate) instances: BTreeMap<Arc<str>, (u64, Errors)>,
+    /// By instance id. Successful calls may be missing.
+    pub(crate) instances: BTreeMap<Arc<str>, InstanceCounts>,
+}
+
+/// As the fields of [`Counts`], for one instance.
+#[derive(Debug, Default)]
+pub(crate) struct InstanceCounts {
+    pub(crate) calls: u64,
+    pub(crate) errors: Errors,
+    pub(crate) latency_total: Duration,
 }
 
 /// Calls that did not succeed.
@@ -176,9 +184,8 @@ impl GroupLoad {
             state.last_call = Some(now);
         }
         if let Some(status) = state.end(instance, call, outcome, now) {
-            let latency = call
-                .latency
-                .unwrap_or_else(|| now.saturating_duration_since(call.started));
+            let whole = now.saturating_duration_since(call.started);
+            let latency = call.latency.unwrap_or(whole);
             let class = status.outcome();
             let is_named =
                 class != calls::Outcome::Success || self.counts_instances.load(Ordering::Relaxed);
@@ -186,9 +193,10 @@ impl GroupLoad {
                 .counts
                 .add(is_named.then_some(instance), class, latency);
             state.counts.retried += u64::from(call.is_retried && class == calls::Outcome::Failure);
-            state
-                .methods
-                .count(call.key, status, latency, call.response_bytes);
+            let count = state.methods.count(call.key, status);
+            count.latency_micros += latency.as_micros() as u64;
+            count.body_micros += whole.saturating_sub(latency).as_micros() as u64;
+            count.response_bytes += call.response_bytes;
         }
         state.methods.close(call.key);
     }
@@ -262,7 +270,7 @@ impl State {
     fn count_failure(&mut self, instance: Option<&Arc<str>>, key: Key, status: Status) {
         self.counts
             .add(instance, calls::Outcome::Failure, Duration::ZERO);
-        self.methods.count(key, status, Duration::ZERO, 0);
+        self.methods.count(key, status);
         self.has_changed = true;
     }
 
@@ -339,9 +347,12 @@ impl Counts {
         }
         self.calls += 1;
         if let Some(instance) = instance {
-            let (calls, errors) = self.instances.entry(Arc::clone(instance)).or_default();
-            *calls += 1;
-            errors.add(outcome);
+            let counts = self.instances.entry(Arc::clone(instance)).or_default();
+            counts.calls += 1;
+            counts.errors.add(outcome);
+            if outcome == calls::Outcome::Success {
+                counts.latency_total += latency;
+            }
         }
     }
 }

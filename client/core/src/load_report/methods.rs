@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use http::header::CONTENT_TYPE;
 use http::request;
@@ -67,7 +66,8 @@ impl Methods {
         self.methods[key.method].open -= 1;
     }
 
-    pub(super) fn count(&mut self, key: Key, status: Status, latency: Duration, bytes: u64) {
+    /// Counts a call. Returns its row, to which its time and its bytes are added.
+    pub(super) fn count(&mut self, key: Key, status: Status) -> &mut CallCount {
         let Method { counts, score, .. } = &mut self.methods[key.method];
         *score += u64::from(!status.is_unknown_method());
         let (status, bucket_set) = (status.number(), key.bucket_set.map(u32::from));
@@ -82,8 +82,7 @@ impl Methods {
         });
         let count = &mut counts[index];
         count.calls += 1;
-        count.latency_micros += latency.as_micros() as u64;
-        count.response_bytes += bytes;
+        count
     }
 
     /// Takes the counts since the last report.
@@ -128,7 +127,7 @@ mod tests {
         let call = |methods: &mut Methods, path: &str| {
             let (request, ()) = http::Request::get(path).body(()).unwrap().into_parts();
             let key = methods.open(Some(&request), None);
-            methods.count(key, Status::OK, Duration::ZERO, 0);
+            methods.count(key, Status::OK);
             methods.close(key);
         };
         call(&mut methods, "/users/7");

@@ -75,7 +75,7 @@ fn reports_have_the_calls_since_the_last_report() {
     let counts = &report.counts;
     assert_eq!((counts.calls, counts.latency_total), (3, ms(30)));
     assert_eq!((counts.errors.failed, counts.errors.client), (1, 1));
-    assert_eq!(counts.instances["v1"].1, counts.errors);
+    assert_eq!(counts.instances["v1"].errors, counts.errors);
     assert_eq!((report.in_flight, report.last_call_age), (1, Some(ms(500))));
     assert_eq!(caller.loads.in_flight(), [("v1".into(), 1)]);
     assert!(caller.loads.report(caller.now, false).is_empty());

@@ -1,24 +1,24 @@
-// The rollout of a service: its steps, its checks, and its buttons.
+// The rollout of a service: its steps, its signals, and its buttons.
 
 /** @import { Child } from '../dom.js' */
-/** @import { CheckFigure, CheckResult, Rollout } from 'trimtab-api' */
+/** @import { Metric, SignalResult, Rollout } from 'trimtab-api' */
 import { steering } from '../actions.js';
 import { actionButton, prose, warnings } from '../dialog.js';
 import { h } from '../dom.js';
 import { NOTHING, author, bytes, count, duration, label, latency, percent, share } from '../format.js';
 import { groupName } from '../groups.js';
 import { ago, badge, card, notice } from '../parts.js';
-import { isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
+import { hasWorseSignal, isLive, rolloutBadge, rolloutState, steps } from '../rollout.js';
 
 /** @type {Record<string, import('../parts.js').Tone>} */
-const TONES = { passed: 'good', waits: 'warn', rejects: 'bad' };
+const TONES = { passes: 'good', inconclusive: 'warn', worse: 'bad' };
 
 /** @type {Record<string, (value: number) => string>} */
 const UNITS = { bytes, count, ratio: percent, milliseconds: latency };
 
 /** @param {Rollout} rollout */
 export function rolloutCard(rollout) {
-  const [{ can_roll_back, controls }] = rollout.targets;
+  const [{ analysis, can_roll_back, controls }] = rollout.targets;
   const by = author(rollout);
   return card('Rollout', rolloutBadge(rollout), h('div.card-body', {},
     h('div', {},
@@ -29,8 +29,9 @@ export function rolloutCard(rollout) {
     // The buttons are above the texts that come and go, so that they stay in their place.
     h('div.actions', {}, buttons(rollout)),
     comparison(rollout),
-    isLive(rollout) && rollout.step !== null && evidence(rollout),
+    isLive(rollout) && rollout.step !== null && !hasWorseSignal(rollout) && evidence(rollout),
     rollout.message && h('p', {}, prose(rollout.message, rollout.targets)),
+    isLive(rollout) && analysis?.control_problem && notice('warn', `A rollback may do harm: ${analysis.control_problem}.`),
     isLive(rollout) && !can_roll_back &&
       notice('warn', `${controls.join(' + ')} cannot take all calls back: too few instances are ready.`),
     rollout.check_output && h('details', {}, h('summary', {}, 'Output of the last --check'), h('pre.output', {}, rollout.check_output)),
@@ -60,7 +61,7 @@ function evidence({ evidence_percent: against, targets, plan }) {
     return h('p.muted', {}, 'No evidence yet: no call to the canary was judged in this step.');
   }
   return h('div.evidence', {},
-    h('p', {}, h('span', {}, `Evidence against ${targets[0].canary}`), h('strong', {}, `${against}%`)),
+    h('p', {}, h('span', {}, `Evidence that ${targets[0].canary} fails more`), h('strong', {}, `${against}%`)),
     h('span.meter', { style: { '--filled': `${against}%` } }),
     h('p.muted', {}, `At 100% it is ${plan?.report_only ? 'held, because of --report-only' : 'rolled back'}.`));
 }
@@ -69,28 +70,27 @@ function evidence({ evidence_percent: against, targets, plan }) {
 function comparison({ targets: [{ service, canary, controls, analysis }], message }) {
   if (!analysis) return null;
   const releases = [groupName(service, canary), controls.map((name) => groupName(service, name))];
-  const headings = [`At ${share(analysis.basis_points)}`, ...releases, 'Limit'];
+  const headings = [`At ${share(analysis.basis_points)}`, ...releases, 'Threshold'];
   return h('table.comparison', { 'aria-label': 'Canary and control' },
     h('thead', {}, h('tr', {}, headings.map((heading) => h('th', { scope: 'col' }, heading)))),
-    analysis.checks.map((check) => checkRows(check, message)));
+    analysis.signals.map((signal) => signalRows(signal, message)));
 }
 
-/** @type {(check: CheckResult, shown: string) => Child} */
-function checkRows({ name, answer, message, figures }, shown) {
+/** @type {(signal: SignalResult, shown: string) => Child} */
+function signalRows({ name, answer, message, metrics }, shown) {
   return h('tbody', { key: name },
     h('tr.check', {},
       h('th', { scope: 'rowgroup' }, label(name)),
       h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
-    figures.map(figureRow),
+    metrics.map(metricRow),
     !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message, []))));
 }
 
-/** @param {CheckFigure} figure */
-function figureRow({ name, unit, canary, control, limit }) {
-  const isOver = canary !== null && limit !== null && canary > limit;
-  const [own, ...others] = [canary, control, limit].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(3)));
+/** @param {Metric} metric */
+function metricRow({ name, unit, canary, control, threshold, is_beyond: isOver }) {
+  const [own, ...others] = [canary, control, threshold].map((value) => (value === null ? NOTHING : UNITS[unit]?.(value) ?? value.toFixed(3)));
   return h('tr', { key: name },
-    h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' over limit')),
+    h('th', { scope: 'row' }, name, isOver && h('span.over', {}, ' beyond the threshold')),
     h('td', { class: isOver && 'over' }, own),
     others.map((value) => h('td', {}, value)));
 }

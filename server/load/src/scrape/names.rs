@@ -1,7 +1,7 @@
-//! The names that exporters give to the figures. A new exporter is a row here, and a file in
+//! The names that exporters give to the metrics. A new exporter is a row here, and a file in
 //! `server/load/tests/scrapes/`.
 
-use self::Figure::{Compiler, Cpu, Files, Memory, Outgoing, StartTime, Threads};
+use self::Metric::{Compiler, Cpu, Files, Memory, Outgoing, StartTime, Threads};
 use self::Peer::{Grpc, Http, Redis, Sql};
 
 /// The series of the calls that an instance serves.
@@ -15,7 +15,7 @@ pub struct Served {
 
 /// A number other than the served calls.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub enum Figure {
+pub enum Metric {
     /// The CPU time of the process, in seconds.
     Cpu,
     /// The time for which a JVM has compiled, in seconds. It is elapsed time, and no part of `Cpu`.
@@ -64,8 +64,8 @@ pub(super) static SERVED: [Served; 8] = [
     served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
 ];
 
-/// Each series, its figure, and the factor to the unit of that.
-pub(super) static FIGURES: &[(&str, Figure, f64)] = &[
+/// Each series, its metric, and the factor to the unit of that.
+pub(super) static METRICS: &[(&str, Metric, f64)] = &[
     ("process_cpu_seconds_total", Cpu, 1.0),
     ("process_cpu_time_ns_total", Cpu, 1e-9),
     ("jvm_compilation_time_ms_total", Compiler, 1e-3),
@@ -125,20 +125,20 @@ impl Served {
     }
 }
 
-impl Figure {
-    /// The figures that a leak raises.
-    pub const LEVELS: [Figure; 3] = [Files, Threads, Memory];
+impl Metric {
+    /// The metrics that a leak raises.
+    pub const LEVELS: [Metric; 3] = [Files, Threads, Memory];
 
     /// Whether it only grows.
     pub fn is_counter(self) -> bool {
-        self != StartTime && !Figure::LEVELS.contains(&self)
+        self != StartTime && !Metric::LEVELS.contains(&self)
     }
 
     /// The names of its series.
     pub fn series(self) -> impl Iterator<Item = &'static str> {
-        FIGURES
+        METRICS
             .iter()
-            .filter_map(move |&(name, figure, _)| (figure == self).then_some(name))
+            .filter_map(move |&(name, metric, _)| (metric == self).then_some(name))
     }
 
     /// Its name for people. Failed calls have that of all calls.
@@ -146,13 +146,13 @@ impl Figure {
         match self {
             Cpu => "CPU time",
             Compiler => "compile time",
-            Outgoing(peer) | Figure::Failed(peer) => match peer {
+            Outgoing(peer) | Metric::Failed(peer) => match peer {
                 Http => "outgoing HTTP calls",
                 Grpc => "outgoing gRPC calls",
                 Redis => "Redis calls",
                 Sql => "SQL connections",
             },
-            Figure::Named(_) => "counter",
+            Metric::Named(_) => "counter",
             StartTime => "start time",
             Files => "open files",
             Threads => "threads",

@@ -9,7 +9,7 @@ use trimtab_proto::calls::{Outcome, Status, method};
 
 use super::error::ScrapeError;
 use super::names::{
-    FIGURES, Figure, GRPC_METHOD, HTTP_METHOD, Peer, ROUTE, SERVED, STATUS, Served,
+    GRPC_METHOD, HTTP_METHOD, METRICS, Metric, Peer, ROUTE, SERVED, STATUS, Served,
 };
 use super::series::{Labels, Selector, split_name};
 use super::{Scrape, probes};
@@ -35,7 +35,7 @@ pub struct Parser {
     line: Vec<u8>,
     /// The calls by the index of their row in `SERVED`.
     served: BTreeMap<usize, Scrape>,
-    figures: BTreeMap<Figure, f64>,
+    metrics: BTreeMap<Metric, f64>,
 }
 
 impl Parser {
@@ -85,11 +85,11 @@ impl Parser {
         let first =
             [http, grpc].map(|rows| rows.into_iter().min_by_key(|row| row.calls.calls() == 0));
         let served = first.into_iter().flatten().reduce(Scrape::join);
-        if served.is_none() && self.figures.is_empty() {
+        if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
         Ok(Scrape {
-            figures: self.figures,
+            metrics: self.metrics,
             ..served.unwrap_or_default()
         })
     }
@@ -119,12 +119,12 @@ impl Parser {
                 );
             }
         }
-        if let Some(&(name, figure, factor)) = FIGURES.iter().find(|(known, ..)| *known == name)
+        if let Some(&(name, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
             && let Some((labels, value)) = sample()
         {
             match value {
-                Some(value) => self.add_figure(figure, &labels, value * factor),
-                None if figure.is_counter() => return Err(ScrapeError::BadValue(name)),
+                Some(value) => self.add_metric(metric, &labels, value * factor),
+                None if metric.is_counter() => return Err(ScrapeError::BadValue(name)),
                 None => {}
             }
         }
@@ -132,16 +132,16 @@ impl Parser {
             if counter.name == name
                 && let Some((labels, Some(value))) = sample()
             {
-                *self.figures.entry(Figure::Named(index)).or_default() +=
+                *self.metrics.entry(Metric::Named(index)).or_default() +=
                     if counter.matches(&labels) { value } else { 0.0 };
             }
         }
         Ok(())
     }
 
-    fn add_figure(&mut self, figure: Figure, labels: &Labels<'_>, value: f64) {
-        *self.figures.entry(figure).or_default() += value;
-        if let Figure::Outgoing(peer) = figure {
+    fn add_metric(&mut self, metric: Metric, labels: &Labels<'_>, value: f64) {
+        *self.metrics.entry(metric).or_default() += value;
+        if let Metric::Outgoing(peer) = metric {
             let has_failed = match peer {
                 // A call without a response has no status, or a word in its place.
                 Peer::Http | Peer::Grpc => {
@@ -152,7 +152,7 @@ impl Parser {
                     .is_some_and(|error| error != "none"),
                 Peer::Sql => return,
             };
-            *self.figures.entry(Figure::Failed(peer)).or_default() +=
+            *self.metrics.entry(Metric::Failed(peer)).or_default() +=
                 if has_failed { value } else { 0.0 };
         }
     }

@@ -13,12 +13,13 @@ use crate::guards::capacity::CapacityGuard;
 use crate::model::command::{RollbackTarget, Undo};
 use crate::model::group::{Group, GroupState, Tally};
 use crate::model::history::{ChangeKind, RouteChange};
-use crate::model::name::GroupName;
+use crate::model::name::{GroupName, ServiceName};
 use crate::model::rejection::{NoWayBack, Rejection};
 use crate::model::revision::Revision;
 use crate::model::route::{Route, shares};
 use crate::model::service::rollback_point::LastRaise;
 use crate::model::service::{NewRoute, Service};
+use crate::model::state::Registry;
 
 /// The maximum number of commands that a refusal lists.
 const CHOICES_MAX: usize = 10;
@@ -30,6 +31,28 @@ struct Earlier {
     origin: Option<Revision>,
     /// Warnings for the operator.
     warnings: Vec<String>,
+}
+
+impl Registry {
+    /// The groups of a service whose rollback would be accepted and would change something. The
+    /// only release of a service is not among them, and neither is one that a newer one replaces.
+    pub fn revocable_groups(&self, name: &ServiceName) -> Vec<GroupName> {
+        let found = self.current(name, None).ok();
+        let Some((service, current)) = found.filter(|(service, _)| service.groups().count() > 1)
+        else {
+            return Vec::new();
+        };
+        let is_revocable = |group: &GroupName| {
+            let asked = RollbackTarget {
+                service: name.clone(),
+                undo: Undo::Group(Some(group.clone())),
+                expected: None,
+            };
+            plan(service, current, &asked, false).is_ok_and(|planned| planned.new.is_some())
+        };
+        let groups = service.groups().map(|group| group.name.clone());
+        groups.filter(is_revocable).collect()
+    }
 }
 
 /// Plans a rollback of a service.

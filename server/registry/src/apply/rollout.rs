@@ -39,13 +39,13 @@ impl Registry {
         Ok(())
     }
 
-    /// Checks that a rollout can return to the step before its current one. Returns that step.
+    /// Checks that a rollout can step back. Returns the step to which that leads.
     ///
     /// # Errors
     /// There is none, or a control has too little ready capacity for it.
     pub fn check_step_back(&self, rollout: &Rollout) -> Result<u32, Rejection> {
         let may = rollout.is_live() || rollout.can_step_back && self.keeps_controls(rollout);
-        let step = rollout.position().and_then(|step| step.checked_sub(1));
+        let step = rollout.step_back_target();
         let step = step.filter(|_| may).ok_or(RolloutRefusal::Changed)?;
         for canary in &rollout.canaries {
             let planned = self.plan_share(canary, rollout.plan.share(step), &Change::default());
@@ -93,7 +93,10 @@ impl Registry {
         }
         let done = self.commit_plans(at, rollout, plans, change);
         rollout.resumed_from = Cause::None;
+        let higher = rollout.position().filter(|position| *position > step);
+        rollout.stepped_back_from = higher.map(|from| rollout.stepped_back_from.unwrap_or(from));
         if share == WHOLE {
+            rollout.has_shipped = true;
             rollout.awaits_teardown = rollout.plan.teardown_after_seconds.is_some();
             rollout.enter(State::Done, Finding::default(), change);
         } else {
@@ -276,6 +279,7 @@ impl Rollout {
         self.finding = finding;
         self.changed_at_ms = change.at_ms;
         self.can_step_back = false;
+        self.stepped_back_from = self.stepped_back_from.filter(|_| self.is_live());
         self.awaits_teardown &= state == State::Done;
     }
 }

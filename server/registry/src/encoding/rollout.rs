@@ -62,6 +62,8 @@ enumeration!(Move {
     6 EndTeardown,
     7 StepBack,
     8 Finalize,
+    9 Return,
+    10 Warn,
 });
 
 message!(Rollout {
@@ -84,6 +86,10 @@ message!(Rollout {
     17 step_started_at_ms: u64 = [uint64],
     18 check_output: String = [string],
     19 notifications: Vec<Wire<Notification>> = [message, repeated],
+    20 stepped_back_from: Option<u32> = [uint32, optional],
+    21 has_shipped: bool = [bool],
+    22 is_service_overruled: bool = [bool],
+    23 is_suspicion_overruled: bool = [bool],
 });
 
 message!(Notification {
@@ -100,6 +106,7 @@ enumeration!(NotificationKind {
     2 Held,
     3 RolledBack,
     4 Shipped,
+    5 ControlWorse,
 });
 
 message!(ConfirmNotification {
@@ -132,7 +139,7 @@ message!(Plan {
     3 bake_seconds: u32 = [uint32],
     4 pause_at: Vec<u32> = [uint32, repeated],
     5 pause_for_checks: bool = [bool],
-    6 max_slowdown_percent: u32 = [uint32],
+    6 thresholds: Vec<String> = [string, repeated],
     7 if_held: u32 = [uint32],
     8 if_no_data: u32 = [uint32],
     9 report_only: bool = [bool],
@@ -178,4 +185,7 @@ enumeration!(Cause {
     6 ControlTooSmall,
     7 CanaryGone,
     8 Restored,
+    9 ControlWorse,
+    10 ServiceWorse,
+    11 CanarySuspected,
 });

@@ -64,7 +64,14 @@ impl Registry {
     /// # Errors
     /// The first group that is too small.
     pub fn check_next_step(&self, rollout: &Rollout) -> Result<(), Finding> {
-        let step = rollout.next_step();
+        self.check_step(rollout, rollout.next_step())
+    }
+
+    /// As [`Self::check_next_step`], for the step with this index.
+    ///
+    /// # Errors
+    /// The first group that is too small.
+    pub fn check_step(&self, rollout: &Rollout, step: u32) -> Result<(), Finding> {
         let share = rollout.plan.share(step);
         for canary in &rollout.canaries {
             let Some(service) = self.service(&canary.service) else {

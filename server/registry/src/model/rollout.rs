@@ -55,6 +55,15 @@ pub struct Rollout {
     pub awaits_teardown: bool,
     /// Whether it is done, and still steps back if a service gets worse.
     pub can_step_back: bool,
+    /// The position from which it has stepped back, until the share of its canaries rises again.
+    pub stepped_back_from: Option<u32>,
+    /// Whether its canaries have had all calls.
+    pub has_shipped: bool,
+    /// Whether an operator has promoted it although it had stopped for a worse service, or for a
+    /// suspected canary. It steps back no more for that cause.
+    pub is_service_overruled: bool,
+    /// See `is_service_overruled`.
+    pub is_suspicion_overruled: bool,
     /// The start of the current step, in milliseconds since the Unix epoch.
     pub step_started_at_ms: u64,
     /// The end of the output of a deploy job's last check.
@@ -87,9 +96,9 @@ pub enum State {
     Starting,
     /// The leader makes the next step when this one has passed.
     Progressing,
-    /// It waits for an operator. Failures still roll it back.
+    /// It waits for an operator. A canary that is worse is still rolled back.
     Paused,
-    /// The step has not passed in time. Failures still roll it back.
+    /// The step has not passed in time. A canary that is worse is still rolled back.
     Held,
     /// The canaries got all calls.
     Done,
@@ -111,16 +120,22 @@ pub enum Cause {
     Check,
     /// The step has passed, and the plan pauses there.
     PauseAt,
-    /// A check of the analysis has not passed.
+    /// A signal is worse or inconclusive.
     Analysis,
     /// A canary has too little ready capacity for the next step.
     CanaryTooSmall,
     /// A control has too little ready capacity to take all calls back.
     ControlTooSmall,
-    /// A canary has lost all instances, or was torn down.
+    /// A canary has had no ready instance for a minute, or was torn down.
     CanaryGone,
     /// The registry was restored from a snapshot.
     Restored,
+    /// A control is worse than its canary.
+    ControlWorse,
+    /// A whole service is worse than its baseline, or was so a short time ago.
+    ServiceWorse,
+    /// A canary cannot be observed, serves too few calls, or has an instance that keeps failing.
+    CanarySuspected,
 }
 
 /// A cause with its explanation.
@@ -164,8 +179,12 @@ pub enum Move {
     RollBack,
     /// Record that the controls are torn down.
     EndTeardown,
-    /// Return to the step before. A rollout that is done returns to its last step.
+    /// Go to the step of [`Rollout::step_back_target`].
     StepBack,
+    /// Undo a step back. The step from which it was made begins again.
+    Return,
+    /// Keep the state, and tell people that a control is worse than its canary.
+    Warn,
     /// Record that a rollout that is done no longer steps back.
     Finalize,
 }
@@ -211,6 +230,20 @@ impl Rollout {
     /// The index of the next step. After the last step, it is the number of steps.
     pub fn next_step(&self) -> u32 {
         self.step.map_or(0, |step| step.saturating_add(1))
+    }
+
+    /// The step to which a step back leads. `None` if there is no such step.
+    ///
+    /// Before a rollout has shipped, that is its first step. Afterwards the old release may no
+    /// longer work, so the rollout goes only to its last step, and from there to the bake.
+    pub fn step_back_target(&self) -> Option<u32> {
+        let position = self.position()?;
+        let target = match self.state {
+            State::Done => position.saturating_sub(1),
+            _ if self.has_shipped => self.plan.bake_step(),
+            _ => 0,
+        };
+        (target < position).then_some(target)
     }
 
     /// Whether the next step gives the canaries all calls.

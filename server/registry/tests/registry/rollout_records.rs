@@ -1,6 +1,9 @@
 //! What a rollout records for its leader: restarts, notifications, and whether it can step back.
 
-use trimtab_registry::command::{Command, ConfirmNotification, ExpireLeases, SyncedInstance};
+use trimtab_registry::command::{
+    Change, Command, ConfirmNotification, ExpireLeases, Rollback, RollbackTarget, SyncedInstance,
+    Undo,
+};
 use trimtab_registry::instance::DeclaredStatus;
 use trimtab_registry::rollout::NotificationKind::{Shipped, Started, SteppedBack};
 use trimtab_registry::rollout::{Action, Exit, Move};
@@ -99,6 +102,44 @@ fn step_back_after_shipping_restores_the_proportions_of_the_controls() {
     assert_eq!(world.stage(), "progressing: v0=200 v1=800 v2=9000");
     world.moved(Move::RollBack);
     assert_eq!(world.stage(), "rolled back: v0=2000 v1=8000");
+}
+
+#[test]
+fn rollback_without_a_group_changes_nothing_after_the_rollout_has_rolled_back() {
+    let mut world = World::with(&[("v1", 4), ("v2", 4), ("v3", 4)]);
+    world.ask(&start(&[("s", "v2")])).unwrap();
+    world.ship();
+    world.moved(Move::StepBack);
+    world.moved(Move::RollBack);
+    let targets = vec![RollbackTarget {
+        service: "s".parse().unwrap(),
+        undo: Undo::Group(None),
+        expected: None,
+    }];
+    let change = Change::default();
+    world
+        .ask(&Command::Rollback(Rollback { targets, change }))
+        .unwrap();
+    assert_eq!(world.stage(), "rolled back: v1=10000");
+}
+
+#[test]
+fn step_back_leads_to_the_first_step_and_is_undone_in_one_move() {
+    let mut world = World::rolling_out();
+    (0..3).for_each(|_| world.moved(Move::Advance));
+    let bake = world.stage();
+    world.refused(&world.move_to(Move::Return));
+    world.moved(Move::StepBack);
+    assert_eq!(
+        (world.rollout().step, world.rollout().stepped_back_from),
+        (Some(0), Some(3))
+    );
+    world.refused(&world.move_to(Move::StepBack));
+    world.moved(Move::Return);
+    assert_eq!(
+        (world.stage(), world.rollout().stepped_back_from),
+        (bake, None)
+    );
 }
 
 #[test]

@@ -292,6 +292,8 @@ fn rollout_steps() -> impl Strategy<Value = Step> {
         Move::EndTeardown,
         Move::StepBack,
         Move::Finalize,
+        Move::Return,
+        Move::Warn,
     ];
     prop_oneof![
         (services(), select(&GROUPS), any::<bool>(), changes())

@@ -4,7 +4,9 @@ use trimtab_load::rate::clearly_exceeds;
 use trimtab_load::scrape::probes;
 use trimtab_registry::rollout::Canary;
 
-use super::{Metrics, groups};
+use super::Metrics;
+use crate::interval::groups;
+use crate::sides::{Side, Sides};
 
 /// Callers by DNS report nothing, and follow the weights only roughly. So the calls that no caller
 /// reports may be so many times the share, and so much more.
@@ -15,27 +17,28 @@ const MARGIN: f64 = 0.05;
 const LAG: usize = 3;
 
 impl Metrics {
-    /// The group that had clearly more calls than its share in the last minute, and the figures.
+    /// The group that had clearly more calls than its share in the last minute, and its numbers.
     pub(crate) fn bypass(&self, canary: &Canary) -> Option<(String, String)> {
         let minute = self.last_minute.is_full().then(|| self.traffic(LAG))?;
-        let served = [0, 1].map(|side| {
+        let served = Sides::from_fn(|side| {
             let traffic = &minute[side];
             probes::unexplained(&traffic.served, traffic.seconds) * self.scale(side)
         });
-        let all = served[0] + served[1];
-        let [a, b] =
-            [0, 1].map(|side| minute[side].seconds * self.scale(side) / self.ready[side] as f64);
+        let all = served.canary + served.control;
+        let seconds = Sides::from_fn(|side| {
+            minute[side].seconds * self.scale(side) / self.ready[side] as f64
+        });
         // Otherwise scrapes of one release are missing, or it has no series of its calls.
-        if !(1.0 / 1.5..1.5).contains(&(a / b)) {
+        if !(1.0 / 1.5..1.5).contains(&(seconds.canary / seconds.control)) {
             return None;
         }
-        let is_bypassed = |side: &usize| {
+        let is_bypassed = |side: &Side| {
             clearly_exceeds(
                 served[*side] - minute[*side].reported,
                 (FACTOR * minute[*side].share + MARGIN) * all,
             )
         };
-        let side = (0..2).find(is_bypassed)?;
+        let side = Side::BOTH.into_iter().find(is_bypassed)?;
         let names = Vec::from_iter(groups(canary)[side].iter().map(ToString::to_string));
         let message = format!(
             "{} serves {:.0}% of the calls by its own metrics, and its share was at most {:.0}%: {}",

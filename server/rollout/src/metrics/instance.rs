@@ -7,10 +7,11 @@ use std::time::Duration;
 use trimtab_load::methods::Methods;
 use trimtab_load::scrape::Scrape;
 use trimtab_load::scrape::error::ScrapeError;
-use trimtab_load::scrape::names::Figure;
+use trimtab_load::scrape::names::Metric;
 use trimtab_load::table::Table;
 use trimtab_load::window::Window;
 
+use crate::sides::Side;
 use crate::step::{LONG_WINDOW, MINUTE};
 
 /// After so many lower scrapes in a row, the process is taken to have restarted. Before that, they
@@ -28,8 +29,7 @@ const CALLS_MAX: u64 = 1 << 28;
 
 #[derive(Debug)]
 pub(super) struct Scraped {
-    /// 0 for the canary, 1 for the control.
-    pub(super) side: usize,
+    pub(super) side: Side,
     pub(super) is_chosen: bool,
     pub(super) is_pending: bool,
     pub(super) is_costly: bool,
@@ -56,11 +56,11 @@ pub(super) struct Entry {
     pub(super) seconds: f64,
     pub(super) calls: f64,
     /// The growth of the counters, and the values of the gauges.
-    pub(super) figures: BTreeMap<Figure, f64>,
+    pub(super) metrics: BTreeMap<Metric, f64>,
 }
 
 impl Scraped {
-    pub(super) fn new(side: usize) -> Self {
+    pub(super) fn new(side: Side) -> Self {
         Self {
             side,
             is_chosen: true,
@@ -99,11 +99,11 @@ impl Scraped {
         self.failed_in_a_row = 0;
         let entry = &mut self.current;
         entry.answered += 1;
-        entry.figures.extend(
+        entry.metrics.extend(
             scrape
-                .figures
+                .metrics
                 .iter()
-                .filter(|(figure, _)| !figure.is_counter()),
+                .filter(|(metric, _)| !metric.is_counter()),
         );
         if let Some((then, earlier)) = &self.last {
             let growth = scrape
@@ -114,8 +114,8 @@ impl Scraped {
                 entry.calls += growth
                     .served
                     .map_or(self.reported, |_| growth.calls.calls() as f64);
-                for (figure, value) in growth.figures {
-                    *entry.figures.entry(figure).or_default() += value;
+                for (metric, value) in growth.metrics {
+                    *entry.metrics.entry(metric).or_default() += value;
                 }
                 methods.count(at, &growth.calls);
                 self.calls
@@ -161,7 +161,7 @@ impl Scraped {
         self.window.iter().map(|entry| entry.dropped).sum::<u32>() > DROPPED_MAX
     }
 
-    pub(super) fn has_figures(&self) -> bool {
+    pub(super) fn has_metrics(&self) -> bool {
         self.is_pending
             || self
                 .window

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_load::scrape::names::Figure;
+use trimtab_load::scrape::names::Metric;
 use trimtab_load::summary::median;
 use trimtab_registry::name::InstanceId;
 
@@ -14,24 +14,38 @@ const COMPILER_PART_MAX: f64 = 0.1;
 
 #[derive(Debug, Default)]
 pub(crate) struct Release {
-    /// The length of the window.
-    pub(crate) intervals: u32,
     /// The instances that were scraped.
     pub(crate) instances: usize,
     /// Whether most scrapes have failed, or the last ones of an instance.
     is_silent: bool,
     /// What is wrong with one instance, such as "instance a cannot be read: ...".
     pub(crate) problem: Option<String>,
-    /// Whether the problems concern most instances, so that the figures cannot be used.
+    /// Whether the problems concern most instances, so that the metrics cannot be used.
     pub(crate) is_unusable: bool,
-    /// Sums over the instances.
-    pub(crate) calls: f64,
+    /// Sums over the instances: in the window, and in its last interval.
+    pub(crate) window: Usage,
+    pub(crate) latest: Usage,
+    /// The time that the scrapes of the window cover.
     pub(crate) seconds: f64,
-    pub(crate) counters: BTreeMap<Figure, f64>,
-    /// At the start and at the end of the window: the lowest value of a minute, on the median
-    /// instance.
-    pub(crate) levels: BTreeMap<Figure, [f64; 2]>,
+    /// Those of the median instance.
+    pub(crate) levels: BTreeMap<Metric, Level>,
     counts_calls: bool,
+}
+
+/// The calls that some instances have served, and the growth of their counters in that time.
+#[derive(Debug, Default)]
+pub(crate) struct Usage {
+    pub(crate) calls: f64,
+    pub(crate) counters: BTreeMap<Metric, f64>,
+}
+
+/// The lowest value of a gauge in three minutes of the window: the first one, the one before the
+/// last, and the last one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Level {
+    pub(crate) first: f64,
+    pub(crate) recent: f64,
+    pub(crate) now: f64,
 }
 
 impl Release {
@@ -39,10 +53,7 @@ impl Release {
         instances: impl Iterator<Item = (&'a InstanceId, &'a Scraped)> + Clone,
         intervals: u32,
     ) -> Release {
-        let mut release = Release {
-            intervals: intervals.min(LONG_WINDOW),
-            ..Release::default()
-        };
+        let mut release = Release::default();
         let (mut answered, mut failed, mut with_workers) = (0, 0, 0);
         for (id, instance) in instances.clone() {
             release.instances += 1;
@@ -55,14 +66,13 @@ impl Release {
                 ));
                 continue;
             }
-            for entry in instance
-                .window
-                .iter()
-                .rev()
-                .take(release.intervals as usize)
-            {
+            for (age, entry) in instance.window.last(intervals.min(LONG_WINDOW)).enumerate() {
                 (answered, failed) = (answered + entry.answered, failed + entry.failed);
-                release.add(entry);
+                release.seconds += entry.seconds;
+                release.window.add(entry);
+                if age == 0 {
+                    release.latest.add(entry);
+                }
             }
         }
         release.is_silent |= failed > answered;
@@ -76,16 +86,19 @@ impl Release {
         {
             release.problem = Some(format!("instance {id} cannot be read: {error}"));
         }
-        for figure in Figure::LEVELS {
+        for metric in Metric::LEVELS {
             let all = Vec::from_iter(
                 instances
                     .clone()
-                    .filter_map(|(_, instance)| levels(instance, figure, intervals)),
+                    .filter_map(|(_, instance)| levels(instance, metric, intervals)),
             );
-            if let [Some(before), Some(now)] =
-                [0, 1].map(|end| median(all.iter().map(|levels| levels[end])))
-            {
-                release.levels.insert(figure, [before, now]);
+            let median = |of: fn(&Level) -> f64| median(all.iter().map(of));
+            if let (Some(first), Some(recent), Some(now)) = (
+                median(|level| level.first),
+                median(|level| level.recent),
+                median(|level| level.now),
+            ) {
+                release.levels.insert(metric, Level { first, recent, now });
             }
         }
         release
@@ -93,14 +106,14 @@ impl Release {
 
     /// Whether it is a JVM that has not compiled its code yet.
     pub(crate) fn is_compiling(&self) -> bool {
-        let both = self
-            .counters
-            .get(&Figure::Compiler)
-            .zip(self.counters.get(&Figure::Cpu));
+        let counters = &self.window.counters;
+        let both = counters
+            .get(&Metric::Compiler)
+            .zip(counters.get(&Metric::Cpu));
         both.is_some_and(|(compiler, cpu)| *compiler > COMPILER_PART_MAX * cpu)
     }
 
-    /// The reason to wait, if this canary does not answer its scrapes and its control does.
+    /// The reason to suspect this canary, if it does not answer its scrapes and its control does.
     pub(crate) fn silence(&self, control: &Release) -> Option<String> {
         let problem = self
             .problem
@@ -122,26 +135,35 @@ impl Release {
             None => ". The metrics of the control have no known series of calls: see `trimtab rollout metrics`".to_owned(),
         }
     }
+}
+
+impl Usage {
+    /// The growth of a counter. Many exporters create a series only when it first counts.
+    pub(crate) fn count(&self, metric: Metric) -> f64 {
+        self.counters.get(&metric).copied().unwrap_or(0.0)
+    }
 
     fn add(&mut self, entry: &Entry) {
         self.calls += entry.calls;
-        self.seconds += entry.seconds;
-        for (figure, value) in entry
-            .figures
+        for (metric, value) in entry
+            .metrics
             .iter()
-            .filter(|(figure, _)| figure.is_counter())
+            .filter(|(metric, _)| metric.is_counter())
         {
-            *self.counters.entry(*figure).or_default() += value;
+            *self.counters.entry(*metric).or_default() += value;
         }
     }
 }
 
 /// In a short window, a fifth of it stands for the minute.
-fn levels(instance: &Scraped, figure: Figure, intervals: u32) -> Option<[f64; 2]> {
-    let entries = instance.window.iter().rev().take(intervals as usize);
-    let values = Vec::from_iter(entries.filter_map(|entry| entry.figures.get(&figure).copied()));
-    let mut minutes = values.windows((values.len() / 5).clamp(1, MINUTE as usize));
-    let [now, before] = [minutes.next()?, minutes.next_back()?]
-        .map(|minute| minute.iter().copied().fold(f64::MAX, f64::min));
-    Some([before, now])
+fn levels(instance: &Scraped, metric: Metric, intervals: u32) -> Option<Level> {
+    let entries = instance.window.last(intervals);
+    let values = Vec::from_iter(entries.filter_map(|entry| entry.metrics.get(&metric).copied()));
+    let length = (values.len() / 5).clamp(1, MINUTE as usize);
+    let lowest = |minute: &[f64]| minute.iter().copied().fold(f64::MAX, f64::min);
+    Some(Level {
+        first: values.windows(length).next_back().map(lowest)?,
+        recent: values.windows(length).nth(length).map(lowest)?,
+        now: values.windows(length).next().map(lowest)?,
+    })
 }

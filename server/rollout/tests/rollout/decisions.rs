@@ -1,8 +1,7 @@
 //! The answer of a rollout for each kind of release, and the options that change it.
 
-use trimtab_proto::v1::CheckAnswer;
+use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::command::Adjustment;
-use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::rollout::{Action, Cause, IfHeld, IfNoData, Plan};
 
 use crate::world::{HEALTHY, Release, World, failing, taking};
@@ -20,8 +19,8 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    world.assert_says("NOT judged: cost, growth. No check failed");
-    assert_eq!(world.check("calls").figures[0].canary, Some(30_000.0));
+    world.assert_says("it has passed in failures, successes, restarts, latency, open-calls, size, calls and service. To compare CPU");
+    assert_eq!(world.signal("calls").metrics[0].canary, Some(30_000.0));
 }
 
 #[test]
@@ -41,7 +40,7 @@ fn failing_release_is_rolled_back_early() {
         let answer = world.answer();
         assert!(answer.starts_with("rolled back"), "{fails}: {answer}");
         assert!(world.seconds <= seconds_max, "{fails}: {}", world.seconds);
-        assert_eq!(world.check("failures").answer(), CheckAnswer::Rejects);
+        assert_eq!(world.signal("failures").answer(), SignalAnswer::Worse);
     }
 }
 
@@ -55,8 +54,8 @@ fn dead_old_instance_does_not_hide_a_canary_that_fails_less() {
         control,
         ..with(failing(0.08), Plan::default())
     };
-    assert_eq!(world.answer(), "rolled back at 100");
-    world.assert_says("of 10 instances");
+    assert_eq!(world.answer(), "rolled back at 500");
+    world.assert_says("s v2 failed");
 }
 
 #[test]
@@ -102,30 +101,34 @@ fn client_errors_count_only_beyond_those_of_the_control() {
     };
     let answer = |canary, ignores: bool| {
         let plan = Plan {
-            ignore: Vec::from_iter(ignores.then(|| "statuses".into())),
+            ignore: Vec::from_iter(ignores.then(|| "successes".into())),
             ..Plan::default()
         };
         let mut world = World {
             control: not_found(0.1),
             ..with(not_found(canary), plan)
         };
-        (world.answer(), world.check("statuses").answer())
+        (world.answer(), world.signal("successes").answer())
     };
     assert_eq!(answer(0.1, false).0, "done at 9000");
     assert_eq!(
         answer(1.0, false),
-        ("rolled back at 100".into(), CheckAnswer::Rejects)
+        ("rolled back at 100".into(), SignalAnswer::Worse)
     );
     assert_eq!(answer(1.0, true).0, "done at 9000");
 }
 
 #[test]
-fn slower_release_is_held_and_finishes_when_it_is_fast() {
+fn slower_release_is_rolled_back_unless_it_gets_fast_in_time() {
     let mut world = with(taking(30.0), Plan::default());
-    assert_eq!(world.answer(), "held at 5000");
+    assert_eq!(world.answer(), "rolled back at 5000");
     world.assert_says("the mean latency of s v2 is 30.0 ms");
+    world.assert_says("The threshold is 24.0 ms");
+
+    let mut world = with(taking(30.0), Plan::default());
+    world.run_to("progressing at 5000");
+    world.run(200);
     world.canary = HEALTHY;
-    world.run_to_next_stage();
     assert_eq!(world.answer(), "done at 9000");
 }
 
@@ -136,21 +139,25 @@ fn slow_release_is_found_without_reported_latencies() {
         reports_latencies: false,
         ..with(taking(800.0), Plan::default())
     };
-    assert_eq!(world.answer(), "held at 2500");
+    assert_eq!(world.answer(), "held at 100");
     world.assert_says("estimated mean latency of s v2 is 800.0 ms");
 }
 
 #[test]
-fn slower_release_can_be_rolled_back_or_shipped_instead() {
-    let mut world = with(
-        taking(30.0),
-        Plan {
+fn if_held_rollback_ends_a_rollout_that_would_be_held() {
+    let mut world = World {
+        calls_per_second: 0.5,
+        ..World::new(Plan {
             if_held: IfHeld::RollBack,
             ..Plan::default()
-        },
-    );
+        })
+    };
     assert_eq!(world.answer(), "rolled back at 5000");
-    world.assert_says("and the limit 24.0 ms");
+    world.assert_says("the bake needs at least 600");
+}
+
+#[test]
+fn ignored_signal_keeps_its_metrics_and_is_named() {
     let mut world = with(
         taking(30.0),
         Plan {
@@ -159,8 +166,8 @@ fn slower_release_can_be_rolled_back_or_shipped_instead() {
         },
     );
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged: latency, cost, growth.");
-    assert!(world.check("latency").figures[0].canary() > 29.0);
+    world.assert_says("The plan ignores latency");
+    assert!(world.signal("latency").metrics[0].canary() > 29.0);
 }
 
 #[test]
@@ -196,14 +203,14 @@ fn few_calls_are_no_proof() {
 }
 
 #[test]
-fn canary_that_callers_do_not_reach_is_held_after_a_minute() {
+fn canary_that_callers_do_not_reach_is_held_after_three_minutes() {
     let canary = Release {
         is_reached: false,
         ..HEALTHY
     };
     let mut world = with(canary, Plan::default());
     assert_eq!(world.answer(), "held at 100");
-    assert_eq!(world.seconds, 66);
+    assert_eq!(world.seconds, 201);
     world.assert_says("callers do not reach its instances");
 }
 
@@ -220,12 +227,13 @@ fn bad_release_is_held_until_the_control_can_take_its_calls() {
     let mut world = with(failing(1.0), Plan::default());
     world.log.empty("v1");
     assert_eq!(world.answer(), "held at 100");
-    world.assert_says("as soon as that is possible");
+    world.assert_says("It is not rolled back, because the calls of service s would go to v1");
     world.canary = HEALTHY;
     world.run(600);
     world.elect();
     world.log.grow("s", "v1");
-    world.run(1);
+    // A new leader first judges one interval, because the control may be the worse release.
+    world.run(6);
     assert_eq!(world.stage(), "rolled back at 100");
 }
 
@@ -299,14 +307,15 @@ fn one_bad_service_rolls_back_all_services() {
 }
 
 #[test]
-fn calls_that_hang_only_under_full_load_hold_the_rollout() {
+fn calls_that_hang_only_under_full_load_roll_the_release_back() {
     let mut world = World {
         reports_latencies: false,
         ..World::new(Plan::default())
     };
     world.run_until(|world| world.stage() == "progressing at 9000");
     world.canary = taking(15_000.0);
-    assert_eq!(world.answer(), "held at 9000");
+    assert_eq!(world.answer(), "rolled back at 9000");
+    world.assert_says("open calls");
 }
 
 #[test]
@@ -320,25 +329,7 @@ fn canary_with_only_client_errors_is_held_even_if_the_control_has_mostly_such() 
         ..with(not_found(1.0), Plan::default())
     };
     assert!(world.answer().starts_with("held"), "{}", world.stage());
-    world.assert_says("returned a client error");
-}
-
-#[test]
-fn usual_failures_of_a_control_count_in_full_if_callers_use_few_of_its_instances() {
-    // A tenth of the calls to both releases fails. Those of the control go to one instance.
-    let control = Release {
-        has_dead_instance: true,
-        ..HEALTHY
-    };
-    let mut world = World {
-        control,
-        ..with(failing(0.1), Plan::default())
-    };
-    world.log.set_policy(RoutePolicy {
-        prefer_zone: true,
-        ..RoutePolicy::default()
-    });
-    assert_eq!(world.answer(), "done at 9000");
+    world.assert_says("s v2 had no success");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! What counts as evidence for a release, and against it.
 
-use trimtab_proto::v1::CheckAnswer;
+use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::command::Adjustment;
 
 use crate::world::{HEALTHY, Release, World, failing, taking};
@@ -36,7 +36,7 @@ fn release_that_fails_and_is_then_not_reported_does_not_ship() {
         } else {
             "are usual"
         });
-        assert_eq!(world.check("calls").answer(), CheckAnswer::Waits);
+        assert_eq!(world.signal("calls").answer(), SignalAnswer::Inconclusive);
     }
 }
 
@@ -87,9 +87,9 @@ fn first_failures_of_new_instances_are_excused_and_named() {
     assert_eq!(world.answer(), "done at 9000");
     assert!(
         world
-            .check("failures")
+            .signal("failures")
             .message
-            .contains("excused: 9 failures")
+            .contains("9 failures among the first calls")
     );
 }
 
@@ -150,15 +150,15 @@ fn calls_during_a_drain_and_the_next_connect_are_no_failures() {
     world.run(3);
     world.canary = HEALTHY;
     assert_eq!(world.answer(), "done at 9000");
-    assert_eq!(world.check("failures").figures[0].canary, Some(0.0));
+    assert_eq!(world.signal("failures").metrics[0].canary, Some(0.0));
 }
 
 #[test]
 fn steady_latencies_are_compared_exactly_wherever_their_buckets_end() {
     for control in (95..120).step_by(4).map(f64::from) {
         for (factor, answer) in [
-            (1.4, "held at 5000"),
-            (1.25, "held at 5000"),
+            (1.4, "rolled back at 5000"),
+            (1.25, "rolled back at 5000"),
             (101.0 / 95.0, "done at 9000"),
             (1.15, "done at 9000"),
         ] {
@@ -199,15 +199,15 @@ fn latency_that_open_streams_hide_is_not_judged() {
         ..with(taking(200.0))
     };
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged: latency, responses, cost, growth.");
-    assert!(world.check("latency").message.contains("open streams"));
+    world.assert_says("It has no result in latency and size");
+    assert!(world.signal("latency").message.contains("open streams"));
 }
 
 #[test]
-fn reason_to_wait_has_the_limit_that_the_canary_misses() {
+fn reason_to_wait_has_the_threshold_that_the_canary_misses() {
     for (fails, reason) in [
-        (0.24, "and the bake allows 21."),
-        (0.217, "its true rate may be"),
+        (0.24, "The bake allows 22."),
+        (0.217, "Its true rate may be"),
     ] {
         let mut world = World {
             canary: failing(fails),
@@ -225,4 +225,14 @@ fn hold_for_capacity_names_the_missing_instances_and_the_autoscaler() {
     world.log.remove("v2-2", None);
     assert_eq!(world.answer(), "held at 2500");
     world.assert_says("2 ready instances are missing. An autoscaler");
+}
+
+/// The canary had calls in an earlier rollout, and still has their WebSockets.
+#[test]
+fn streams_from_before_the_rollout_do_not_count_against_the_canary() {
+    let mut world = with(Release {
+        streams: 500.0,
+        ..HEALTHY
+    });
+    assert_eq!(world.answer(), "done at 9000");
 }

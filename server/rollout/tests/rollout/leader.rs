@@ -3,7 +3,7 @@
 use trimtab_registry::command::{Change, Command, Teardown};
 use trimtab_registry::rollout::{Action, Plan};
 
-use crate::world::{HEALTHY, Release, World};
+use crate::world::{HEALTHY, Release, World, taking};
 
 /// The calls to the canary that the current step has judged.
 fn judged_calls(world: &World) -> u64 {
@@ -62,13 +62,12 @@ fn new_leader_keeps_the_evidence_and_the_hold() {
     world.run(1);
     assert!(before > 0 && evidence(&world) >= before, "{before}");
 
-    let canary = Release {
-        latency_ms: 30.0,
-        ..HEALTHY
-    };
     let mut world = World {
-        canary,
-        ..World::new(Plan::default())
+        canary: taking(30.0),
+        ..World::new(Plan {
+            report_only: true,
+            ..Plan::default()
+        })
     };
     assert_eq!(world.answer(), "held at 5000");
     world.elect();

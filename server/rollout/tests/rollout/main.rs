@@ -5,6 +5,10 @@
     clippy::panic,
     reason = "what a test sets up must succeed; clippy knows test functions only"
 )]
+#![allow(
+    clippy::print_stdout,
+    reason = "with --nocapture, the simulations print their times"
+)]
 
 mod cases;
 mod decisions;
@@ -12,11 +16,13 @@ mod evidence;
 mod leader;
 mod metrics;
 mod noisy_service;
+mod promises;
+mod recorded_calls;
 mod recordings;
 mod registry;
 mod releases;
 mod restarts;
+mod run;
 mod simulated;
 mod step_back;
-mod vectors;
 mod world;

@@ -3,16 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
 use trimtab_load::history::History;
 use trimtab_load::load::Load;
+use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::parser::Parser;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::CheckAnswer::{self, NotJudged, Passed, Rejects, Waits};
+use trimtab_proto::v1::SignalAnswer::{self, Inconclusive, NotJudged, Passes, Worse};
 use trimtab_registry::instance::Metadata;
-use trimtab_registry::rollout::Plan;
+use trimtab_registry::rollout::{Plan, State};
 use trimtab_rollout::Judge;
 
 use crate::registry::Log;
+use crate::run::{End, Run};
 
 /// What an instance counts in one interval.
 #[derive(Clone, Copy)]
@@ -46,14 +50,18 @@ struct Bake {
     reported: ServiceLoad,
 }
 
+/// A registry in which each instance of v1 and v2 names an endpoint.
+fn with_metrics(instances: usize) -> Log {
+    let mut log = Log::new(&[], instances);
+    log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
+    log.grow("s", "v1");
+    log.grow("s", "v2");
+    log
+}
+
 impl Bake {
     fn start() -> Bake {
-        let mut log = Log::new(&[], 2);
-        log.metadata =
-            Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
-        ["v1", "v2"]
-            .into_iter()
-            .for_each(|group| log.grow("s", group));
+        let mut log = with_metrics(2);
         log.start(Plan {
             steps: vec![5_000],
             bake_seconds: 100,
@@ -136,19 +144,19 @@ impl Bake {
     }
 
     #[track_caller]
-    fn assert(&mut self, name: &str, answer: CheckAnswer, text: &str) -> &mut Bake {
-        let checks = self
+    fn assert(&mut self, name: &str, answer: SignalAnswer, text: &str) -> &mut Bake {
+        let signals = self
             .judge
             .checkpoint()
             .services
             .remove(0)
             .analysis
             .unwrap()
-            .checks;
-        let check = checks.iter().find(|check| check.name == name).unwrap();
+            .signals;
+        let signal = signals.iter().find(|signal| signal.name == name).unwrap();
         assert!(
-            check.answer() == answer && check.message.contains(text),
-            "{check:?}"
+            signal.answer() == answer && signal.message.contains(text),
+            "{signal:?}"
         );
         self
     }
@@ -163,7 +171,7 @@ fn failures_that_only_a_few_callers_see_still_roll_back() {
     Bake::start()
         .with_callers(10, [0, 5])
         .run(20, canary(USUAL))
-        .assert("failures", Rejects, "50.00%");
+        .assert("failures", Worse, "50.00%");
 }
 
 #[test]
@@ -175,8 +183,8 @@ fn failures_that_no_caller_reports_roll_back() {
     };
     Bake::start()
         .run(20, canary(fails))
-        .assert("failures", Rejects, "20.00%")
-        .assert("failures", Rejects, "from the metrics of the instances");
+        .assert("failures", Worse, "500 for /b")
+        .assert("failures", Worse, "from the metrics of the instances");
 }
 
 #[test]
@@ -185,7 +193,7 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
         seconds: 2.0,
         ..USUAL
     };
-    for (work, answer) in [(USUAL, Passed), (slow, Waits)] {
+    for (work, answer) in [(USUAL, Passes), (slow, Worse)] {
         Bake::start()
             .with_callers(200, [0, 0])
             .run(25, canary(work))
@@ -199,29 +207,28 @@ fn metrics_add_latencies_and_methods_to_the_reports_of_grpc_clients() {
     Bake::start()
         .with_callers(200, [0, 2])
         .run(25, canary(one_route_fails))
-        .assert("failures", Rejects, "/b");
+        .assert("failures", Worse, "/b");
 }
 
 #[test]
 fn calls_of_only_one_release_are_not_compared() {
     Bake::start()
         .run(25, [Some(USUAL), Some(USUAL), None, None])
-        .assert("failures", Waits, "v2 had 0 calls")
-        .assert("calls", Waits, "v1-1 cannot be read");
+        .assert("failures", Inconclusive, "v2 had 0 calls")
+        .assert("calls", Inconclusive, "v1-1 cannot be read");
 }
 
 #[test]
 fn instance_that_stops_answering_makes_the_step_wait() {
     let mut bake = Bake::start();
     bake.run(25, canary(USUAL))
-        .assert("cost", Passed, "")
+        .assert("cpu", Passes, "")
         .run(3, [None, Some(USUAL), Some(USUAL), Some(USUAL)]);
-    bake.assert("calls", Waits, "v2-0 cannot be read")
-        .assert("cost", Waits, "v2-0 cannot be read");
+    bake.assert("calls", Inconclusive, "v2-0 cannot be read");
 }
 
 #[test]
-fn wait_does_not_end_because_the_figure_cannot_be_compared() {
+fn wait_does_not_end_because_the_metric_cannot_be_compared() {
     let mut bake = Bake::start();
     bake.run(25, canary(COSTLY))
         .run(
@@ -231,8 +238,8 @@ fn wait_does_not_end_because_the_figure_cannot_be_compared() {
                 ..COSTLY
             }),
         )
-        .assert("cost", Waits, "cannot be compared now");
-    bake.run(25, canary(USUAL)).assert("cost", Passed, "");
+        .assert("cpu", Inconclusive, "cannot be compared now");
+    bake.run(65, canary(USUAL)).assert("cpu", Passes, "");
 }
 
 #[test]
@@ -242,7 +249,7 @@ fn one_instance_whose_counters_fall_is_left_out() {
             25,
             [COSTLY, COSTLY, USUAL, Work { cpu: -1.0, ..USUAL }].map(Some),
         )
-        .assert("cost", Waits, "CPU time");
+        .assert("cpu", Worse, "CPU time");
 }
 
 #[test]
@@ -254,17 +261,17 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
     Bake::start()
         .run(15, canary(USUAL))
         .run(10, full)
-        .assert("growth", Waits, "threads")
+        .assert("growth", Inconclusive, "threads")
         .run(15, full)
-        .assert("growth", Passed, "");
+        .assert("growth", Passes, "");
 }
 
 #[test]
 fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
     for (compiler, seconds, answer, text) in [
         (0.2, 1.4, NotJudged, "still compiles"),
-        (0.2, 2.0, Waits, "the limit 15.0 ms"),
-        (0.0, 1.4, Waits, "the limit 12.0 ms"),
+        (0.2, 2.0, Worse, "The threshold is 15.0 ms"),
+        (0.0, 1.4, Worse, "The threshold is 12.0 ms"),
     ] {
         Bake::start()
             .run(
@@ -276,5 +283,58 @@ fn compiling_jvm_may_be_slower_only_by_its_extra_cpu_time() {
                 }),
             )
             .assert("latency", answer, text);
+    }
+}
+
+/// A rollout with 20 calls a second that no caller reports. The canary counts the part `counted` of
+/// its calls. Without that part, its scrapes fail.
+fn without_reports(counted: Option<f64>, seed: u64) -> End {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut served = BTreeMap::<String, u64>::new();
+    let run = Run::start(with_metrics(3), Plan::default(), 0, |_, _| {
+        ServiceLoad::default()
+    });
+    run.finish(0.0, |run, at| {
+        for _ in 0..100 {
+            let is_canary = random.random_bool(at.share);
+            let id = format!("v{}-{}", 1 + u8::from(is_canary), random.random_range(0..3));
+            let is_counted = !is_canary || random.random_bool(counted.unwrap_or(0.0));
+            *served.entry(id).or_default() += u64::from(is_counted);
+        }
+        for target in run
+            .judge
+            .scrape_targets(&run.log.registry, &run.log.rollout())
+        {
+            let (id, mut parser) = (target.instance.id().as_str(), Parser::default());
+            let calls = served.get(id).map_or(1, |calls| calls + 1);
+            let text = format!("http_requests_total{{handler=\"/a\",code=\"200\"}} {calls}\n");
+            parser.feed(text.as_bytes()).unwrap();
+            let result = match counted {
+                None if id.starts_with("v2") => Err(ScrapeError::Timeout),
+                _ => parser.finish(),
+            };
+            (run.judge).add_scrape(&target, Duration::from_millis(run.log.now_ms), result);
+        }
+        ServiceLoad::default()
+    })
+}
+
+#[test]
+fn canary_that_cannot_be_observed_or_loses_calls_is_held_at_its_first_step() {
+    for seed in 0..10 {
+        for (counted, reason) in [(Some(0.7), "where its share was"), (None, "cannot be read")] {
+            let end = without_reports(counted, seed);
+            assert_eq!(
+                (end.state, end.shares.last()),
+                (State::Held, Some(&1)),
+                "{end:?}"
+            );
+            assert!(
+                end.message.contains(reason) && !end.message.contains("--if-no-data"),
+                "{end:?}"
+            );
+        }
+        let end = without_reports(Some(1.0), seed);
+        assert!(end.state == State::Done && !end.was_held(), "{end:?}");
     }
 }

@@ -3,22 +3,19 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
-use trimtab_load::history::History;
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums, Table};
 use trimtab_proto::calls::Status;
 use trimtab_proto::latency::{BUCKETS, Latencies, bucket};
-use trimtab_registry::command::{Command, MoveRollout};
 use trimtab_registry::name::GroupName;
-use trimtab_registry::rollout::{Move, Plan, State};
-use trimtab_rollout::Judge;
+use trimtab_registry::rollout::Plan;
 
 use crate::cases::normal;
 use crate::registry::Log;
+use crate::run::{End, Moment, Run};
 
 const INTERVALS_PER_HOUR: f64 = 720.0;
 const INSTANCES: usize = 10;
@@ -49,15 +46,6 @@ pub(crate) const IDENTICAL: Case = Case {
     names_instances: true,
     watched_until: 45.0,
 };
-
-/// The first hold or rollback of a rollout, or else that it has shipped.
-pub(crate) struct End {
-    pub(crate) state: State,
-    pub(crate) message: String,
-    pub(crate) minute: f64,
-    /// The calls that failed because of the release.
-    pub(crate) failed: f64,
-}
 
 /// About 0.1 % of its calls fail. Twice an hour a dependency fails, and each instance hangs every
 /// two hours. It has 20 methods of 10 to 200 ms, and the slow ones are rare. Their latencies are
@@ -158,6 +146,7 @@ impl Service {
                 methods[method] = methods[method].merge(Sums {
                     calls,
                     micros,
+                    body_micros: 0,
                     bytes: micros / 10,
                 });
                 if status == Status::OK {
@@ -197,8 +186,9 @@ fn binomial(random: &mut SmallRng, calls: u64, probability: f64) -> u64 {
     calls
 }
 
-/// Runs a rollout with the default plan.
-pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> End {
+/// Runs a rollout with the default plan. Also returns the calls that the release has made fail or
+/// slower, until the minute `watched_until`.
+pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> (End, f64) {
     let mut service = Service {
         random: SmallRng::seed_from_u64(seed),
         case,
@@ -206,58 +196,21 @@ pub(crate) fn run(case: Case, calls_per_second: f64, seed: u64) -> End {
         outage: Episode::default(),
         hangs: Default::default(),
     };
-    let mut failed = 0.0;
-    let end = judge(INSTANCES, case.watched_until, |log, share, minute| {
+    let mut harmed = 0.0;
+    let mut interval = |log: &Log, Moment { share, minute, .. }| {
         let calls = [share, 1.0 - share].map(|share| 5.0 * calls_per_second * share);
         let fails = (case.fails)(share, minute);
-        failed += calls[0] * fails[0] + calls[1] * fails[1];
+        if minute < case.watched_until {
+            harmed += calls[0] * fails[0].max((case.slowdown > 1.0).into()) + calls[1] * fails[1];
+        }
         service.interval(log, calls, fails)
-    });
-    End { failed, ..end }
-}
-
-/// Runs a rollout with the default plan. `calls` returns an interval, by the share and the minute.
-pub(crate) fn judge(
-    instances: usize,
-    watched_until: f64,
-    mut calls: impl FnMut(&Log, f64, f64) -> ServiceLoad,
-) -> End {
-    let mut log = Log::new(&["s"], instances);
-    log.start(Plan::default());
-    let mut rollout = log.rollout();
-    let mut judge = Judge::new(&rollout, &History::default());
-    for now_ms in (5_000..3 * 3_600_000).step_by(5_000) {
-        let minute = now_ms as f64 / 60e3;
-        let share = f64::from(log.registry.canary_weight(&rollout.canaries[0])) / 10_000.0;
-        judge.add(
-            &log.registry,
-            &rollout,
-            &[calls(&log, share, minute)],
-            now_ms,
-        );
-        let (to, finding) = judge.decide(&log.registry, &rollout);
-        if to != Move::Stay {
-            log.apply(&Command::MoveRollout(MoveRollout {
-                term: log.term,
-                id: rollout.id,
-                from: rollout.revision,
-                to,
-                finding,
-                checkpoint: judge.checkpoint().encode_to_vec().into(),
-                at_ms: now_ms,
-            }));
-            rollout = log.rollout();
-            judge.follow(&rollout);
-        }
-        let state = rollout.state;
-        if state != State::Progressing && (state != State::Done || minute >= watched_until) {
-            return End {
-                state,
-                minute: rollout.changed_at_ms as f64 / 60e3,
-                failed: 0.0,
-                message: rollout.finding.message.clone(),
-            };
-        }
-    }
-    panic!("no answer in three hours");
+    };
+    let end = Run::start(
+        Log::new(&["s"], INSTANCES),
+        Plan::default(),
+        240,
+        &mut interval,
+    )
+    .finish(case.watched_until, |run, at| interval(&run.log, at));
+    (end, harmed)
 }

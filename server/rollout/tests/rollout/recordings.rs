@@ -2,8 +2,11 @@
 //!
 //! Each file in `tests/recordings/` has one instance: a column for each series, and a row for each
 //! scrape. An empty row is a failed scrape. The name has the exporter, the rate and the fault.
-//! `cases.tsv` names canary and control, and the rule that must stop the canary. The rules cannot
-//! see the faults of the cases with `either`. The JVMs were slow because their machine was busy.
+//! `cases.tsv` names canary and control, and the metric that must stop the canary. A case with
+//! `known limit` has a fault that no signal can see, and its column `rule` says why. Such a canary
+//! ships, so the list shrinks when a signal improves. The JVMs were slow because their machine was
+//! busy. Where one recording stands for three instances, the calls of the releases are not
+//! those of equal shares. The column `ignore` then names the signal that depends on that.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,7 +18,7 @@ use trimtab_load::history::History;
 use trimtab_load::scrape::error::ScrapeError;
 use trimtab_load::scrape::parser::Parser;
 use trimtab_load::service_load::ServiceLoad;
-use trimtab_proto::v1::{CheckAnswer, CheckResult};
+use trimtab_proto::v1::{SignalAnswer, SignalResult};
 use trimtab_registry::instance::{Capacity, Metadata};
 use trimtab_registry::rollout::{IfNoData, Plan};
 use trimtab_rollout::Judge;
@@ -37,19 +40,21 @@ fn each_recorded_release_gets_its_verdict() {
             let [case, required, rule, ignored, canary, control] =
                 Vec::from_iter(line.split('\t')).try_into().unwrap();
             let mut stopping = bake([canary, control]);
-            stopping.retain(|check| {
-                matches!(check.answer(), CheckAnswer::Waits | CheckAnswer::Rejects)
-                    && check.name != ignored
+            stopping.retain(|signal| {
+                matches!(
+                    signal.answer(),
+                    SignalAnswer::Inconclusive | SignalAnswer::Worse
+                ) && signal.name != ignored
             });
             let is_right = match required {
-                "shipped" => stopping.is_empty(),
-                "stopped" => stopping.iter().any(|check| is_of_rule(check, rule)),
-                _ => true,
+                "shipped" | "known limit" => stopping.is_empty(),
+                "stopped" => stopping.iter().any(|signal| is_of_rule(signal, rule)),
+                other => panic!("{other} is no verdict"),
             };
             (!is_right).then(|| {
                 format!(
                     "{case}: {:?}",
-                    Vec::from_iter(stopping.iter().map(|check| &check.message))
+                    Vec::from_iter(stopping.iter().map(|signal| &signal.message))
                 )
             })
         })
@@ -62,7 +67,7 @@ fn verdict_says_why_the_cpu_is_not_judged() {
     for (recordings, reason) in [
         (
             ["j-spring-H-cpu-1", "j-spring-H-control-0"],
-            "the JVM still compiles",
+            "JVM still compiles",
         ),
         (
             ["d-prom-M-cpu-3", "d-prom-H-control-0"],
@@ -73,36 +78,37 @@ fn verdict_says_why_the_cpu_is_not_judged() {
             "several workers on one port",
         ),
     ] {
-        let cost = bake(recordings)
+        let cpu = bake(recordings)
             .into_iter()
-            .find(|check| check.name == "cost")
+            .find(|signal| signal.name == "cpu")
             .unwrap();
         assert!(
-            cost.answer() == CheckAnswer::NotJudged && cost.message.contains(reason),
-            "{cost:?}"
+            cpu.answer() == SignalAnswer::NotJudged && cpu.message.contains(reason),
+            "{cpu:?}"
         );
     }
 }
 
-fn is_of_rule(check: &CheckResult, rule: &str) -> bool {
+fn is_of_rule(signal: &SignalResult, rule: &str) -> bool {
     let is_over = |name: &str| {
-        check
-            .figures
+        signal
+            .metrics
             .iter()
-            .any(|figure| figure.name.contains(name) && figure.canary > figure.limit)
+            .any(|metric| metric.name.contains(name) && metric.is_beyond)
     };
     match rule {
-        "failures" | "latency" => check.name == rule,
+        "failures" | "latency" => signal.name == rule,
         "cpu" => is_over("CPU"),
         "outgoing failed" => is_over("failed outgoing"),
         "counter" => is_over("orders_total"),
-        "scrape" => check.message.contains("cannot be read"),
+        "share" => signal.message.contains("where its share was"),
+        "scrape" => signal.message.contains("cannot be read"),
         name => is_over(name),
     }
 }
 
 /// The verdict at the end of the recordings. No caller reports a call.
-fn bake(names: [&str; 2]) -> Vec<CheckResult> {
+fn bake(names: [&str; 2]) -> Vec<SignalResult> {
     let recordings = names.map(|names| Vec::from_iter(names.split(' ').map(scrapes)));
     let mut log = Log::new(&[], 0);
     log.metadata = Metadata::new([("trimtab.metrics".into(), "/metrics".into())].into()).unwrap();
@@ -142,10 +148,6 @@ fn bake(names: [&str; 2]) -> Vec<CheckResult> {
             &[ServiceLoad::default()],
             at.as_millis() as u64,
         );
-        let checkpoint = judge.checkpoint();
-        if checkpoint.rejection.is_some() {
-            break;
-        }
     }
     judge
         .checkpoint()
@@ -153,7 +155,7 @@ fn bake(names: [&str; 2]) -> Vec<CheckResult> {
         .remove(0)
         .analysis
         .unwrap()
-        .checks
+        .signals
 }
 
 fn scrapes(name: &str) -> Vec<String> {

@@ -6,11 +6,13 @@ use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, NewCanary, Register, ServiceShift,
     Shift, StartRollout, SteerRollout, Target,
 };
-use trimtab_registry::instance::{Capacity, DeclaredStatus, InstanceSpec, Metadata};
+use trimtab_registry::instance::{Capacity, DeclaredStatus, Instance, InstanceSpec, Metadata};
 use trimtab_registry::policy::RoutePolicy;
 use trimtab_registry::revision::Position;
 use trimtab_registry::rollout::{Action, Plan, Rollout};
 use trimtab_registry::state::Registry;
+
+use crate::promises;
 
 #[derive(Clone)]
 pub(crate) struct Log {
@@ -22,6 +24,7 @@ pub(crate) struct Log {
     /// Of the instances that register next.
     pub(crate) capacity: Capacity,
     pub(crate) metadata: Metadata,
+    pub(crate) status: DeclaredStatus,
 }
 
 impl Log {
@@ -34,6 +37,7 @@ impl Log {
             now_ms: 0,
             capacity: Capacity::default(),
             metadata: Metadata::default(),
+            status: DeclaredStatus::Ready,
         };
         for service in services {
             log.grow(service, "v1");
@@ -62,8 +66,23 @@ impl Log {
 
     pub(crate) fn apply(&mut self, command: &Command) {
         let (index, term) = (self.registry.applied().index + 1, self.term);
+        let before = matches!(command, Command::MoveRollout(_)).then(|| self.rollout());
         let applied = self.registry.apply(Position { index, term }, command);
         applied.outcome.unwrap();
+        if let Some(before) = before {
+            promises::check(&self.registry, &before, &self.rollout());
+        }
+    }
+
+    /// The instances of a group of "s".
+    pub(crate) fn group(&self, name: &str) -> Vec<&Instance> {
+        let instances = self
+            .registry
+            .service(&"s".parse().unwrap())
+            .unwrap()
+            .instances();
+        let own = instances.filter(|instance| instance.group().as_str() == name);
+        own.map(|instance| &**instance).collect()
     }
 
     pub(crate) fn grow(&mut self, service: &str, group: &str) {
@@ -81,7 +100,7 @@ impl Log {
             zone: format!("z{}", number % 3).parse().unwrap(),
             capacity: self.capacity,
             metadata: self.metadata.clone(),
-            status: DeclaredStatus::Ready,
+            status: self.status,
             process_id: (self.registry.applied().index as u32 + 1).try_into().ok(),
             first_lease: None,
             tls_identity: None,

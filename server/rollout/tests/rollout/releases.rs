@@ -1,5 +1,6 @@
-//! The verdicts of bad and healthy releases with the default plan: 3 instances each, 20 calls/s.
+//! Simulates the calls of each case, and checks its verdict with several seeds.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::rngs::SmallRng;
@@ -7,132 +8,192 @@ use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::calls::Status;
 use trimtab_registry::instance::Instance;
-use trimtab_registry::rollout::State;
+use trimtab_registry::rollout::{Plan, State};
 
-use crate::cases::{Answer, CASES, Call, Case, Fault, Verdict};
-use crate::noisy_service::{End, judge};
+use crate::cases::{Call, Case, MEDIAN_MS, Verdict, bad, healthy, normal, shared};
+use crate::registry::Log;
+use crate::run::{End, Moment, Run};
 
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 5;
 
 #[test]
-fn each_release_gets_its_verdict() {
-    let mut wrong = Vec::new();
-    for case in CASES {
-        let is_wrong = |end: &End| match case.verdict {
-            Verdict::Shipped => end.state != State::Done,
-            Verdict::Stopped(text) => end.state == State::Done || !end.message.contains(text),
-            Verdict::RolledBack(text) => {
-                end.state != State::RolledBack || !end.message.contains(text)
-            }
-        };
-        let ends: Vec<End> = (0..SEEDS)
+fn each_bad_release_gets_its_verdict() {
+    check(bad::CASES, SEEDS);
+}
+
+#[test]
+fn each_healthy_release_gets_its_verdict() {
+    check(healthy::CASES, SEEDS);
+}
+
+#[test]
+fn each_fault_of_the_whole_service_or_the_control_gets_its_verdict() {
+    check(shared::CASES, SEEDS);
+}
+
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn each_release_gets_its_verdict_with_20_seeds() {
+    for cases in [bad::CASES, healthy::CASES, shared::CASES] {
+        check(cases, 20);
+    }
+}
+
+/// With `--nocapture`, it prints the median time of each case.
+fn check(cases: &[Case], seeds: u64) {
+    let mut problems = Vec::new();
+    for case in cases {
+        let ends: Vec<End> = (0..seeds)
             .into_par_iter()
             .map(|seed| run(case, seed))
-            .filter(is_wrong)
             .collect();
-        // This method has about 12 calls to each release in the bake.
-        let allowed = if case.name == "rare-method-fails" {
-            SEEDS / 10
+        let minutes = median(ends.iter().map(|end| end.minute)).unwrap();
+        println!("{minutes:5.1} min  {}", case.name);
+        let wrong = Vec::from_iter(ends.iter().filter(|end| !is_right(case, end)));
+        // This method has only about 12 calls to each release in the bake.
+        let allowed = if case.name.contains("0.2% of the calls") {
+            seeds.div_ceil(10) as usize
         } else {
             0
         };
-        if ends.len() as u64 > allowed {
-            wrong.push(format!(
-                "{}, {} times: {}: {}",
+        if wrong.len() > allowed {
+            problems.push(format!(
+                "{}, {} times: {:?}",
                 case.name,
-                ends.len(),
-                ends[0].state,
-                ends[0].message
+                wrong.len(),
+                wrong[0]
             ));
         }
+        if matches!(case.verdict, Verdict::RolledBack(most) if minutes > most) {
+            problems.push(format!("{} took {minutes:.1} min", case.name));
+        }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(problems.is_empty(), "{problems:#?}");
+}
+
+fn is_right(case: &Case, end: &End) -> bool {
+    let has_state = match case.verdict {
+        Verdict::Shipped => end.state == State::Done && !end.is_held_before_shipping(),
+        Verdict::Held(share) => end.state == State::Held && end.shares.last() == Some(&share),
+        Verdict::RolledBack(_) => end.state == State::RolledBack,
+    };
+    has_state && end.message.contains(case.says) && (case.also)(end)
 }
 
 fn run(case: &Case, seed: u64) -> End {
-    // Ten old streams stay open on the control.
-    let (mut random, mut open) = (SmallRng::seed_from_u64(seed), [0, 10]);
-    judge(3, 0.0, |log, share, _| {
-        let instances = ["v2", "v1"].map(|group| {
-            let all = log
-                .registry
-                .services()
-                .flat_map(|service| service.instances());
-            Vec::from_iter(all.filter(|instance| instance.group().as_str() == group))
-        });
-        let mut service = ServiceLoad::default();
-        for _ in 0..100 {
-            let call = case.call(&mut random);
-            let side = usize::from(
-                call.bucket
-                    .map_or(random.random(), |bucket| f64::from(bucket) / 1e4)
-                    >= share,
-            );
-            if call.answers[side].fault == Some(Fault::Stalls) {
-                open[side] += 1;
-            } else {
-                count(
-                    &mut service,
-                    instances[side][random.random_range(0..3)],
-                    &call,
-                    call.answers[side],
-                );
-            }
-        }
-        for (instances, open) in instances.iter().zip(open) {
-            let load = service
-                .groups
-                .entry(Some(instances[0].group().clone()))
-                .or_default();
-            load.time_in_flight = Duration::from_secs(5 * open);
-        }
-        service
+    let mut service = Service {
+        case,
+        random: SmallRng::seed_from_u64(seed),
+        earlier_calls: BTreeMap::new(),
+        // Ten old streams stay open on the control.
+        open: BTreeMap::from([(false, 10)]),
+    };
+    let mut plan = Plan::default();
+    (case.plan)(&mut plan);
+    let log = Log::new(&["s"], case.instances);
+    Run::start(log, plan, case.seconds_before, |log, at| {
+        service.interval(log, at)
     })
+    .finish(case.watched_until, |run, at| service.interval(&run.log, at))
 }
 
-fn count(service: &mut ServiceLoad, instance: &Instance, call: &Call, answer: Answer) {
-    let status = match answer.fault {
-        None => Status::http(answer.status),
-        Some(Fault::Hangs) => Status::TIMEOUT,
-        Some(Fault::GrpcWeb) => Status::grpc(13),
-        Some(_) => Status::BROKEN,
-    };
-    let sums = Sums {
-        calls: 1,
-        micros: answer.latency.as_micros() as u64,
-        bytes: answer.bytes as u64,
-    };
-    let row = Row {
-        status,
-        set: call.bucket.map(|bucket| (bucket % 10) as u8),
-        sums,
-    };
-    let group = instance.group().clone();
+/// The keys begin with whether they are about the canary.
+struct Service<'a> {
+    case: &'a Case,
+    random: SmallRng,
+    earlier_calls: BTreeMap<(bool, usize), u64>,
+    /// The responses that have not ended.
+    open: BTreeMap<bool, u64>,
+}
+
+impl Service<'_> {
+    fn interval(&mut self, log: &Log, at: Moment) -> ServiceLoad {
+        let (case, mut load) = (self.case, ServiceLoad::default());
+        let (rate, instances) = (
+            (case.calls_per_second)(at),
+            [log.group("v1"), log.group("v2")],
+        );
+        self.earlier_calls
+            .retain(|(is_canary, _), _| *is_canary || at.share < 1.0);
+        for _ in 0..(5.0 * rate) as u32 {
+            let [draw, other]: [f64; 2] = self.random.random();
+            let bucket = (case.bucket)(draw, other);
+            let is_canary = bucket.map_or(other, |bucket| f64::from(bucket) / 1e4) < at.share;
+            let instance = self.random.random_range(0..case.instances);
+            let earlier_calls = self.earlier_calls.entry((is_canary, instance)).or_default();
+            let mut call = Call {
+                at,
+                draw,
+                is_canary,
+                instance,
+                earlier_calls: *earlier_calls,
+                load: rate * if is_canary { at.share } else { 1.0 - at.share }
+                    / case.instances as f64,
+                method: 0,
+                bucket,
+                status: Some(Status::OK),
+                ms: MEDIAN_MS * (0.5 * normal(&mut self.random)).exp(),
+                body_ms: 0.1,
+                bytes: 300,
+            };
+            *earlier_calls += 1;
+            (case.change)(&mut call);
+            let is_canary = call.is_canary;
+            let Some(status) = call.status else {
+                *self.open.entry(is_canary).or_default() += 1;
+                continue;
+            };
+            let sums = Sums {
+                calls: 1,
+                micros: (1e3 * call.ms) as u64,
+                body_micros: (1e3 * call.body_ms) as u64,
+                bytes: call.bytes,
+            };
+            let set = call.bucket.map(|bucket| (bucket % 10) as u8);
+            let instance = instances[usize::from(is_canary)][call.instance];
+            count(
+                &mut load,
+                instance,
+                &format!("GET /m{}", call.method),
+                Row { status, set, sums },
+            );
+        }
+        for (is_canary, open) in &self.open {
+            let group = instances[usize::from(*is_canary)][0].group().clone();
+            load.groups.entry(Some(group)).or_default().time_in_flight =
+                Duration::from_secs(5 * open);
+        }
+        load
+    }
+}
+
+/// Adds one call, as the client crate and Envoy report it.
+pub(crate) fn count(service: &mut ServiceLoad, instance: &Instance, method: &str, row: Row) {
+    let (group, latency) = (instance.group(), Duration::from_micros(row.sums.micros));
     service
         .tables
         .entry(Some(group.clone()))
         .or_default()
-        .add(&format!("GET /m{}", call.method), row);
-    let mut load = Load {
-        sticky_calls: row.set.is_some().into(),
-        ..Load::of_status(status, 1)
-    };
+        .add(method, row);
+    let of_group = service.groups.entry(Some(group.clone())).or_default();
+    of_group.sticky_calls += u64::from(row.set.is_some());
     if row.is_success() {
-        load.latencies.count(answer.latency);
-        load.latency_total = answer.latency;
+        of_group.latencies.count(latency);
     }
-    let of_instance = service
-        .instances
-        .entry(group.clone())
-        .or_default()
-        .entry(instance.id().clone());
+    let instances = service.instances.entry(group.clone()).or_default();
+    let call = Load::of_status(row.status, 1);
     for sum in [
-        of_instance.or_default(),
-        service.groups.entry(Some(group)).or_default(),
+        instances.entry(instance.id().clone()).or_default(),
+        of_group,
     ] {
-        *sum = sum.merge(load);
+        sum.calls += call.calls;
+        sum.errors += call.errors;
+        sum.client_errors += call.client_errors;
+        sum.redirects += call.redirects;
+        sum.latency_total += latency * u32::from(row.is_success());
     }
 }

@@ -1,6 +1,7 @@
 //! Instances that end without a drain.
 
-use trimtab_proto::v1::CheckAnswer;
+use trimtab_proto::v1::SignalAnswer;
+use trimtab_registry::instance::DeclaredStatus;
 
 use crate::world::{HEALTHY, World};
 
@@ -30,11 +31,11 @@ fn crash_loop_is_rolled_back_with_its_count_and_exit_code() {
             "{a}: {}",
             world.stage()
         );
-        let check = world.check("restarts");
-        assert_eq!(check.answer(), CheckAnswer::Rejects);
+        let signal = world.signal("restarts");
+        assert_eq!(signal.answer(), SignalAnswer::Worse);
         world.assert_says(&format!(
             "3 instances of s v2 ended {} times",
-            check.figures[0].canary()
+            signal.metrics[0].canary()
         ));
         world.assert_says("The last exit code was 137");
     }
@@ -63,4 +64,31 @@ fn one_event_is_no_bad_release_however_many_instances_it_ends() {
         (0..ended).for_each(|number| world.log.register("s", "v2", number));
         assert_eq!(world.answer(), "done at 9000", "{}", world.message());
     }
+}
+
+/// Kubernetes keeps a Pod that has ended, and restarts it after 10 s, then 20 s, and so on.
+#[test]
+fn pods_that_end_after_60_calls_and_restart_later_each_time_are_rolled_back() {
+    let mut world = World::small(2, HEALTHY);
+    for round in 0..6 {
+        let mut calls = 0.0;
+        while calls < 120.0 && world.log.rollout().is_live() {
+            calls += 20.0 * f64::from(world.log.rollout().share()) / 1e4;
+            world.run(1);
+        }
+        for (status, seconds) in [
+            (DeclaredStatus::Starting, 10 << round),
+            (DeclaredStatus::Ready, 0),
+        ] {
+            world.log.status = status;
+            (0..2).for_each(|number| world.log.register("s", "v2", number));
+            world.run(seconds);
+        }
+    }
+    assert!(
+        world.stage().starts_with("rolled back"),
+        "{}",
+        world.stage()
+    );
+    world.assert_says("s v2 has had no ready instance for 60 s");
 }

@@ -6,14 +6,12 @@ use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
 use trimtab_load::summary::median;
 use trimtab_registry::rollout::State;
 
-use crate::noisy_service::{Case, End, IDENTICAL, run};
+use crate::noisy_service::{Case, IDENTICAL, run};
+use crate::run::End;
 
-const PAGE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../docs/concepts/rollouts.md"
-);
-const HEAD: &str =
-    "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s |\n|---|---|---|---|\n";
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/judge.md");
+const HEAD: &str = "| new release | 10 calls/s | 100 calls/s | 3,000 calls/s | harmed calls |\n\
+                    |---|---|---|---|---|\n";
 const RATES: [f64; 3] = [10.0, 100.0, 3_000.0];
 
 const BAD_RELEASES: [(&str, Case); 7] = [
@@ -49,11 +47,18 @@ const fn failing(fails: fn(f64, f64) -> [f64; 2]) -> Case {
     Case { fails, ..IDENTICAL }
 }
 
-fn runs(case: Case, rate: f64, count: u64) -> Vec<End> {
-    (0..count)
-        .into_par_iter()
-        .map(|seed| run(case, rate, seed))
-        .collect()
+/// The ends of so many rollouts, and the median of the calls that they have harmed.
+fn runs(case: Case, rate: f64, count: u64) -> (Vec<End>, f64) {
+    let seeds = (0..count).into_par_iter();
+    let (ends, harmed): (_, Vec<f64>) = seeds.map(|seed| run(case, rate, seed)).unzip();
+    (ends, median(harmed.into_iter()).unwrap())
+}
+
+fn stopped(ends: &[End]) -> Vec<&End> {
+    let stopped = ends
+        .iter()
+        .filter(|end| end.state != State::Done || end.was_held());
+    stopped.collect()
 }
 
 fn count(ends: &[End], state: State) -> usize {
@@ -67,14 +72,17 @@ fn at_most_15_of_1000_identical_releases_are_stopped() {
         reports_latencies: false,
         ..IDENTICAL
     };
-    let ends = runs(case, 100.0, 1_000);
-    let counts = [State::Done, State::RolledBack].map(|state| count(&ends, state));
-    assert!(counts[0] >= 985 && counts[1] <= 10, "{counts:?}");
+    let (ends, _) = runs(case, 100.0, 1_000);
+    let stopped = stopped(&ends);
+    assert!(
+        stopped.len() <= 15 && count(&ends, State::RolledBack) <= 10,
+        "{stopped:#?}"
+    );
 }
 
 #[test]
 fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
-    let ends = runs(
+    let (ends, _) = runs(
         Case {
             watched_until: 0.0,
             ..IDENTICAL
@@ -82,11 +90,7 @@ fn at_most_3_of_100_identical_releases_with_20_methods_are_stopped() {
         10.0,
         100,
     );
-    let stopped = Vec::from_iter(
-        ends.iter()
-            .filter(|end| end.state != State::Done)
-            .map(|end| &end.message),
-    );
+    let stopped = stopped(&ends);
     assert!(stopped.len() <= 3, "{stopped:#?}");
 }
 
@@ -98,25 +102,32 @@ fn identical_releases_are_rolled_back_if_callers_do_not_name_instances() {
         watched_until: 0.0,
         ..IDENTICAL
     };
-    assert!((0..1_000).any(|seed| run(case, 100.0, seed).state == State::RolledBack));
+    assert!((0..1_000).any(|seed| run(case, 100.0, seed).0.state == State::RolledBack));
 }
 
 /// With `TRIMTAB_BLESS=1`, it writes the table.
 #[test]
 #[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn table_in_the_docs_is_that_of_the_simulation() {
-    let identical = RATES.map(|rate| {
-        let ends = runs(IDENTICAL, rate, 1_000);
-        let is_kept = count(&ends, State::RolledBack) <= 10 && count(&ends, State::Held) <= 30;
-        assert!(is_kept, "{rate}: {}", cell(&ends));
-        cell(&ends)
-    });
-    let bad =
-        BAD_RELEASES.map(|(name, case)| (name, RATES.map(|rate| cell(&runs(case, rate, 100)))));
-    let rows = [("identical", identical)].into_iter().chain(bad);
-    let table =
-        Vec::from_iter(rows.map(|(name, cells)| format!("| {name} | {} |", cells.join(" | "))))
-            .join("\n");
+    let row = |name: &str, case, count| {
+        let all = RATES.map(|rate| runs(case, rate, count));
+        let cells = all.each_ref().map(|(ends, _)| cell(ends)).join(" | ");
+        let harmed = all
+            .each_ref()
+            .map(|(_, harmed)| format!("{harmed:.0}"))
+            .join(" / ");
+        (format!("| {name} | {cells} | {harmed} |"), all)
+    };
+    let (identical, all) = row("identical", IDENTICAL, 1_000);
+    for (ends, _) in all {
+        let stopped = stopped(&ends);
+        assert!(
+            count(&ends, State::RolledBack) <= 10 && stopped.len() <= 30,
+            "{stopped:#?}"
+        );
+    }
+    let bad = BAD_RELEASES.map(|(name, case)| row(name, case, 100).0);
+    let table = format!("{identical}\n{}", bad.join("\n"));
 
     let page = fs::read_to_string(PAGE).unwrap();
     let (printed, _) = page.split_once(HEAD).unwrap().1.split_once("\n\n").unwrap();
@@ -138,12 +149,5 @@ fn cell(ends: &[End]) -> String {
         (percent > 0.0).then(|| format!("{percent}% {name}"))
     });
     let minute = median(ends.iter().map(|end| end.minute)).unwrap();
-    let failed = median(ends.iter().map(|end| end.failed)).filter(|failed| *failed > 0.0);
-    let failed = failed
-        .map(|failed| format!("; {failed:.0} calls fail"))
-        .unwrap_or_default();
-    format!(
-        "{}; {minute:.1} min{failed}",
-        Vec::from_iter(parts).join(", ")
-    )
+    format!("{}; {minute:.1} min", Vec::from_iter(parts).join(", "))
 }

@@ -1,7 +1,7 @@
 //! A rollout steps back while the whole service is worse, also after it has shipped.
 
 use trimtab_registry::policy::{FallbackPolicy, RoutePolicy};
-use trimtab_registry::rollout::{Action, NotificationKind, Plan};
+use trimtab_registry::rollout::{Action, IfHeld, NotificationKind, Plan};
 
 use crate::world::{HEALTHY, Release, World, failing, taking};
 
@@ -28,7 +28,7 @@ fn steps_back(world: &World) -> Vec<u32> {
 }
 
 #[test]
-fn release_that_overloads_a_shared_database_is_held_where_that_ends() {
+fn release_that_overloads_a_shared_database_is_held_at_its_first_step_whichever_replica_leads() {
     let mut world = with_shared_database();
     for _ in 0..18 {
         world.run(100);
@@ -36,23 +36,41 @@ fn release_that_overloads_a_shared_database_is_held_where_that_ends() {
     }
     assert_eq!(
         (world.stage(), steps_back(&world)),
-        ("held at 2500".into(), vec![2_500, 2_500])
+        ("held at 100".into(), vec![100; 3])
     );
     world.assert_says("with v2 at 50%, the failure rate of all calls to s was 5.");
 
     // An operator's decision stands.
     world.log.steer(Action::Promote);
     assert_eq!(world.answer(), "done at 9000");
-    world.assert_says("NOT judged: service");
+    world.assert_says("It has no result in service");
 }
 
 #[test]
-fn release_that_breaks_its_control_is_held_and_the_control_gets_no_more_calls() {
+fn release_that_breaks_its_control_goes_on_and_people_are_told_once() {
     let mut world = World::small(3, HEALTHY);
     world.run_to("progressing at 2500");
     world.control = failing(0.1);
-    assert_eq!(world.answer(), "held at 2500");
-    world.assert_says("v2 can still be the cause");
+    assert_eq!(
+        (world.answer(), steps_back(&world)),
+        ("done at 9000".into(), vec![])
+    );
+    world.assert_says("A rollback may do harm, because s v1 has no success in 10.");
+    assert_eq!(count(&world, NotificationKind::ControlWorse), 1);
+}
+
+#[test]
+fn worse_control_of_one_service_and_worse_canary_of_another_hold_the_rollout_in_place() {
+    let mut world = World::of(&["s", "t"], Plan::default());
+    world.run_to("progressing at 5000");
+    world.control = failing(1.0);
+    world.run(10);
+    for _ in 0..20 {
+        (0..10).for_each(|number| world.log.register("t", "v2", number));
+        world.run(10);
+    }
+    assert_eq!(world.stage(), "held at 5000");
+    world.assert_says("It is not rolled back, because s v1 has no success");
 }
 
 /// Both releases are like `burst` for a third of each minute.
@@ -63,10 +81,9 @@ fn run_with_bursts(world: &mut World, burst: Release, minutes: u32) {
     }
 }
 
-fn holds(world: &World) -> usize {
+fn count(world: &World, kind: NotificationKind) -> usize {
     let all = world.log.rollout().notifications.clone().into_iter();
-    all.filter(|change| change.kind == NotificationKind::Held)
-        .count()
+    all.filter(|change| change.kind == kind).count()
 }
 
 #[test]
@@ -74,8 +91,11 @@ fn bursts_in_each_minute_step_back_and_hold_once() {
     for burst in [failing(0.5), taking(600.0)] {
         let mut world = shipped();
         run_with_bursts(&mut world, burst, 60);
-        assert_eq!((world.stage(), holds(&world)), ("held at 100".into(), 1));
-        world.assert_says("There is no lower step");
+        assert_eq!(
+            (world.stage(), count(&world, NotificationKind::Held)),
+            ("held at 9000".into(), 1)
+        );
+        world.assert_says("of all calls to s was");
     }
 }
 
@@ -121,7 +141,7 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
         assert!(world.teardowns.is_empty());
         !world.log.rollout().is_open()
     });
-    assert_eq!(holds(&world), 1);
+    assert_eq!(count(&world, NotificationKind::Held), 1);
     world.assert_says("It does not step back");
 }
 
@@ -150,7 +170,7 @@ fn one_outage_costs_only_time() {
         (world.canary, world.control) = (HEALTHY, HEALTHY);
         assert_eq!(
             (world.answer(), steps_back(&world)),
-            ("done at 9000".into(), vec![9_000, 5_000])
+            ("done at 9000".into(), vec![9_000])
         );
     }
 }
@@ -181,10 +201,10 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
         (
             failing(0.05),
             failing(1.0),
-            "v1 returned an error for 100.00%",
+            "s v1 has no success in 100.00%",
         ),
-        (failing(0.2), not_found, "v1 returned an error for 100.00%"),
-        (taking(100.0), taking(1_000.0), "the mean latency of v1"),
+        (failing(0.2), not_found, "s v1 has no success in 100.00%"),
+        (taking(100.0), taking(1_000.0), "the mean latency of s v1"),
     ] {
         let mut world = shipped();
         (world.canary, world.control) = (canary, control);
@@ -193,8 +213,13 @@ fn shipped_release_returns_to_all_calls_if_the_old_one_is_worse() {
             (world.stage(), steps_back(&world)),
             ("done at 9000".into(), vec![9_000])
         );
-        world.assert_says(reason);
-        assert!(!world.log.rollout().is_open());
+        let notifications = world.log.rollout().notifications.clone().into_iter();
+        let warnings = notifications.filter(|change| change.kind == NotificationKind::ControlWorse);
+        let warnings = Vec::from_iter(warnings.map(|change| change.message));
+        assert!(
+            warnings.len() == 1 && warnings[0].contains(reason),
+            "{warnings:?}"
+        );
     }
 }
 
@@ -226,7 +251,7 @@ fn rollout_is_held_if_the_control_is_too_small_for_a_step_back() {
     world.run_to("progressing at 5000");
     world.log.remove("v1-0", None);
     assert_eq!(world.answer(), "held at 5000");
-    world.assert_says("It cannot step back");
+    world.assert_says("It does not step back, because group v1");
 }
 
 #[test]
@@ -251,4 +276,28 @@ fn teardown_waits_while_the_service_gets_worse() {
         assert!(world.teardowns.is_empty());
         world.stage().starts_with("rolled back")
     });
+}
+
+#[test]
+fn outages_do_not_prolong_the_hour_after_shipping() {
+    let mut world = shipped();
+    for _ in 0..3 {
+        (world.canary, world.control) = (failing(0.2), failing(0.2));
+        world.run(100);
+        (world.canary, world.control) = (HEALTHY, HEALTHY);
+        world.run(1_400);
+    }
+    assert_eq!(steps_back(&world), [9_000; 3]);
+    assert!(!world.log.rollout().is_open());
+}
+
+#[test]
+fn if_held_rollback_gives_no_calls_to_a_control_that_is_too_small() {
+    let mut world = World::new(Plan {
+        if_held: IfHeld::RollBack,
+        ..Plan::default()
+    });
+    (0..5).for_each(|number| world.log.remove(&format!("v1-{number}"), None));
+    assert_eq!(world.answer(), "held at 2500");
+    world.assert_says("cannot take all calls back");
 }

@@ -7,7 +7,7 @@ use trimtab_load::history::History;
 use trimtab_load::poll::Poll;
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 use trimtab_proto::latency::{BUCKETS, bucket};
-use trimtab_proto::v1::{CallCount, CheckResult, MethodCalls};
+use trimtab_proto::v1::{CallCount, MethodCalls, SignalResult};
 use trimtab_registry::command::Command;
 use trimtab_registry::instance::Status;
 use trimtab_registry::rollout::{Plan, State};
@@ -161,8 +161,8 @@ impl World {
         assert!(self.message().contains(text), "{}", self.message());
     }
 
-    /// The stored result of a check of "s". When the rollout is done, that of the bake.
-    pub(crate) fn check(&self, name: &str) -> CheckResult {
+    /// The stored result of a signal of "s". When the rollout is done, that of the bake.
+    pub(crate) fn signal(&self, name: &str) -> SignalResult {
         let rollout = self.log.rollout();
         let service = stored_checkpoint(&rollout).services.remove(0);
         let analysis = if rollout.state == State::Done {
@@ -172,9 +172,9 @@ impl World {
         };
         analysis
             .unwrap()
-            .checks
+            .signals
             .into_iter()
-            .find(|check| check.name == name)
+            .find(|signal| signal.name == name)
             .unwrap()
     }
 

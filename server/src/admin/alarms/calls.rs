@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use trimtab_load::faulty_instances::Diagnosis;
 use trimtab_load::load::{Called, Load};
+use trimtab_load::outliers::Diagnosis;
 use trimtab_load::rate::{
     FAILED_MIN, Fault, Rate, may_be_chance, misses_share, much_faster, slow_estimate,
 };
@@ -19,7 +19,7 @@ use trimtab_registry::route::WHOLE;
 use trimtab_registry::rule::Condition;
 use trimtab_registry::view::ServiceView;
 
-use super::{alarm, faulty_instances, group_ref};
+use super::{alarm, group_ref, outliers};
 
 /// A service that fails at least this part of its calls has an alarm, also without another release
 /// to compare with.
@@ -58,26 +58,26 @@ impl<'a> Calls<'a> {
         }
     }
 
-    /// Alarms about faulty instances, and about releases that are clearly worse than another
-    /// release without them. If no release fails more calls: an alarm if the whole service fails.
+    /// Alarms about outliers, about releases that are clearly worse than another release without
+    /// them, and about a service that fails many of its calls. The last one does not depend on the
+    /// others, so that more harm never gives a less severe alarm.
     pub(super) fn failures(view: &ServiceView, load: &ServiceLoad) -> Vec<Alarm> {
         let findings = |fault, check: &dyn Fn(&Calls<'_>) -> Vec<Alarm>| {
             let check = |loads: &_| check(&Calls::of(view, load, loads));
             load.findings(fault, check, |alarm| &mut alarm.message)
         };
-        let [failures, statuses @ ..] = Fault::ALL.map(|fault| Diagnosis::of(view, load, fault));
-        let mut alarms = findings(Fault::Failure, &|calls| calls.worse_groups(&failures));
-        if alarms.is_empty() {
-            alarms = findings(Fault::Failure, &|calls| {
-                Vec::from_iter(calls.failure_of_all(&failures, load.earlier))
-            });
+        let mut alarms: Vec<Alarm> = Vec::new();
+        for fault in Fault::ALL {
+            let diagnosis = Diagnosis::of(view, load, fault);
+            let mut worse = findings(fault, &|calls| calls.worse_groups(&diagnosis));
+            worse.retain(|new| alarms.iter().all(|known| known.group != new.group));
+            alarms.extend(worse);
         }
-        for diagnosis in statuses {
-            alarms.extend(findings(diagnosis.fault, &|calls| {
-                calls.worse_groups(&diagnosis)
-            }));
-        }
-        alarms.extend(faulty_instances::alarms(view, load));
+        alarms.extend(outliers::alarms(view, load));
+        let is_explained = !alarms.is_empty();
+        alarms.extend(findings(Fault::Failure, &|calls| {
+            Vec::from_iter(calls.failure_of_all(load.earlier, is_explained))
+        }));
         alarms
     }
 
@@ -107,7 +107,9 @@ impl<'a> Calls<'a> {
                     message += &format!("; {} found it unreachable", load.unreachable);
                 }
                 let table = self.tables.get(&Some(group.clone()));
-                if table.is_some_and(|table| table.is_of_one_set(diagnosis.fault.outcome())) {
+                if table.is_some_and(|table| {
+                    table.is_of_one_set(|status| diagnosis.fault.includes(status))
+                }) {
                     // Any visitor can ask for a missing page. Failures are always shown.
                     if diagnosis.fault != Fault::Failure {
                         return None;
@@ -236,8 +238,9 @@ impl<'a> Calls<'a> {
             })
     }
 
-    /// `earlier` has the failures of the service before the window.
-    fn failure_of_all(&self, diagnosis: &Diagnosis<'_>, earlier: Rate) -> Option<Alarm> {
+    /// `earlier` has the failures of the service before the window. If another alarm has
+    /// `explained` the failures, the advice is left to that one.
+    fn failure_of_all(&self, earlier: Rate, is_explained: bool) -> Option<Alarm> {
         let weighted: Vec<_> = self
             .in_use()
             .filter(|(group, load)| self.is_in_route(group) && load.calls > 0)
@@ -254,19 +257,12 @@ impl<'a> Calls<'a> {
             faults: self.no_instance,
         };
         let mut certain = all;
-        for (group, load) in groups {
+        for (_, load) in groups {
             // A call that found its group unreachable went to another group, or found no instance.
-            let excused = load
-                .errors
-                .saturating_sub(diagnosis.rate(group, load).faults);
-            let Rate {
-                calls,
-                faults: failed,
-            } = Rate::of_requests(load);
-            let faults = failed.saturating_sub(excused);
-            all = all.merge(Rate { calls, faults });
-            let faults = faults.min(failed.saturating_sub(load.ambiguous_errors));
-            certain = certain.merge(Rate { calls, faults });
+            let requests = Rate::of_requests(load);
+            all = all.merge(requests);
+            let faults = requests.faults.saturating_sub(load.ambiguous_errors);
+            certain = certain.merge(Rate { faults, ..requests });
         }
         let is_much = |rate: Rate| rate.faults >= FAILED_MIN && rate.part() >= FAILED_PART_ALARM;
         let is_unusual = all.part() > FAILED_PART_NORMAL_MAX || all.is_clearly_above(earlier);
@@ -288,6 +284,7 @@ impl<'a> Calls<'a> {
             format!("{how_many} to {service} fail{without}"),
         );
         Some(match weighted[..] {
+            _ if is_explained => raised,
             [(group, _)] if self.no_instance == 0 && self.view.route.weights.only().is_some() => {
                 self.with_rollback(group, raised)
             }
@@ -295,11 +292,12 @@ impl<'a> Calls<'a> {
         })
     }
 
-    /// Names the group that fails, and proposes its rollback.
+    /// Names the group that fails, and proposes its rollback. `rollout::correct_advice` removes that
+    /// where the registry knows better.
     fn with_rollback(&self, group: &GroupName, alarm: Alarm) -> Alarm {
         Alarm {
             group: group.to_string(),
-            advice: format!("If {group} is the new release"),
+            advice: format!("If {group} is the cause"),
             action: Some(Action::Rollback(group_ref(&self.view.service, group))),
             ..alarm
         }

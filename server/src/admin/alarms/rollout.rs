@@ -1,12 +1,14 @@
 //! Alarms about a live rollout (pure).
 
-use trimtab_proto::v1::{Alarm, AlarmKind};
+use trimtab_proto::v1::alarm::Action;
+use trimtab_proto::v1::{Alarm, AlarmKind, CanaryAnalysis, GroupRef, SignalAnswer};
 use trimtab_registry::rejection::percent;
 use trimtab_registry::rollout::{Cause, Rollout, SAFE_SHARE_MAX, State};
 use trimtab_registry::service::Service;
 use trimtab_rollout::stored_checkpoint;
 
 use super::{alarm, command};
+use crate::admin::stored_state::StoredState;
 use crate::convert;
 
 /// The time in which a job begins a check and reports its result, besides the check itself.
@@ -25,7 +27,7 @@ pub(in crate::admin) fn alarms(rollout: &Rollout, service: &Service, now_ms: u64
         alarms.push(Alarm {
             group: group.to_string(),
             since: Some(convert::timestamp(rollout.changed_at_ms)),
-            advice: "To see the figures, and then promote or abort it".to_owned(),
+            advice: "To see its signals, and then promote or abort it".to_owned(),
             action: command(format!("trimtab rollout status {name}")),
             ..alarm(AlarmKind::RolloutHeld, message)
         });
@@ -77,8 +79,45 @@ pub(in crate::admin) fn bypass(rollout: &Rollout, service: &Service) -> Option<A
     })
 }
 
+/// Corrects the advice to roll back a failing group, if that group is not a new release.
+pub(super) fn correct_advice(alarm: &mut Alarm, stored: &StoredState) {
+    let Some(Action::Rollback(GroupRef { service, group })) = alarm.action.clone() else {
+        return;
+    };
+    let mut targets = stored.rollout.iter().flat_map(|rollout| &rollout.targets);
+    let as_control = targets.find(|target| target.controls.contains(&group));
+    (alarm.advice, alarm.action) = match as_control {
+        Some(target) if stored.rollout_alarms.is_some() => {
+            let canary = &target.canary;
+            let role = format!("{group} is the control in the rollout of {canary}");
+            if target.analysis.as_ref().is_some_and(is_only_control_worse) {
+                let line = format!("trimtab rollout promote {service} {canary} --all");
+                (
+                    format!("{role}. To give {canary} all calls now"),
+                    command(line),
+                )
+            } else {
+                let line = format!("trimtab rollout status {service}");
+                (format!("{role}. To compare the two"), command(line))
+            }
+        }
+        None if stored.revocable.iter().any(|name| name.as_str() == group) => return,
+        _ => Default::default(),
+    };
+}
+
+fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {
+    // The signal `service` is about both releases together.
+    let mut of_canary = verdict
+        .signals
+        .iter()
+        .filter(|signal| signal.name != "service");
+    !verdict.control_problem.is_empty()
+        && of_canary.all(|signal| signal.answer() != SignalAnswer::Worse)
+}
+
 /// Whether a live rollout says the same by its own rule. `release_fails` and `release_slow` stay,
-/// because a rollout may be unable to act, and its first steps have no limit of latency.
+/// because a rollout may be unable to act, and it waits some minutes for a slow canary.
 pub(super) fn is_replaced_by_rollout(alarm: &Alarm) -> bool {
     alarm.kind() == AlarmKind::ShareMissed
 }

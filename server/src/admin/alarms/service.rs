@@ -53,6 +53,9 @@ pub(in crate::admin) fn alarms(
             .filter_map(|group| instances::suspect(view, group)),
     );
     alarms.extend(instances::lost_capacity(groups, details.loss, now_ms));
+    for alarm in &mut alarms {
+        rollout::correct_advice(alarm, stored);
+    }
     if let Some(of_rollout) = &stored.rollout_alarms {
         alarms.retain(|alarm| !rollout::is_replaced_by_rollout(alarm));
         alarms.extend_from_slice(of_rollout);

@@ -75,7 +75,6 @@ impl LoadReader {
             calls,
             errors,
             ambiguous_errors: if self == LoadReader::Grpc { errors } else { 0 },
-            calls_without_status: calls,
             ..activity
         }
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use trimtab_load::load::{Called, Load};
 use trimtab_load::table::Row;
@@ -56,6 +57,22 @@ impl Target {
         &self.subject.service
     }
 
+    /// The subject of an instance of the group, and whether its successful calls are counted too.
+    fn instance(&self, sub_zone: &str) -> Option<(Subject, bool)> {
+        let (view, id) = (&self.latest.present()?.view, names::instance(sub_zone)?);
+        let instance = view.instances.get(&id);
+        instance.filter(|instance| *instance.group() == self.group)?;
+        let is_split = view.effective_route().weights.only().is_none();
+        let subject = Subject {
+            instance: Some(id),
+            ..self.subject(Some(self.group.clone()))
+        };
+        Some((
+            subject,
+            is_split && view.instances.len() <= COUNTED_INSTANCES_MAX,
+        ))
+    }
+
     fn subject(&self, called: Called) -> Subject {
         Subject {
             called,
@@ -67,16 +84,7 @@ impl Target {
 impl Report {
     /// Adds calls that reached a locality.
     pub(super) fn add_calls(&mut self, target: &Target, sub_zone: &str, load: Load) {
-        let subject = target.subject(Some(target.group.clone()));
-        if let Some(view) = target.latest.present().map(|present| &present.view)
-            && let Some(id) = names::instance(sub_zone)
-            && view
-                .instances
-                .get(&id)
-                .is_some_and(|instance| *instance.group() == target.group)
-        {
-            let is_split = view.effective_route().weights.only().is_none();
-            let has_all = is_split && view.instances.len() <= COUNTED_INSTANCES_MAX;
+        if let Some((subject, has_all)) = target.instance(sub_zone) {
             let of_instance = Load {
                 calls: if has_all { load.calls } else { load.faults() },
                 errors: load.errors,
@@ -84,17 +92,27 @@ impl Report {
                 redirects: load.redirects,
                 ..Load::default()
             };
-            self.add(
-                Subject {
-                    instance: Some(id),
-                    ..subject.clone()
-                },
-                of_instance,
-            );
+            self.add(subject, of_instance);
         }
-        self.add(subject, load);
+        self.add(target.subject(Some(target.group.clone())), load);
         if target.routed.as_ref() != Some(&target.group) {
             self.add_unreachable(target, load.calls);
+        }
+    }
+
+    /// Adds the time of successful calls to an instance. That of its group comes from a histogram.
+    pub(super) fn add_instance_latency(
+        &mut self,
+        target: &Target,
+        sub_zone: &str,
+        total: Duration,
+    ) {
+        if let Some((subject, true)) = target.instance(sub_zone) {
+            let load = Load {
+                latency_total: total,
+                ..Load::default()
+            };
+            self.add(subject, load);
         }
     }
 

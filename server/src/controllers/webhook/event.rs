@@ -52,6 +52,10 @@ impl Event {
                 format!("was rolled back at {share}%"),
             ),
             NotificationKind::Shipped => ("rollout.shipped", "has shipped".to_owned()),
+            NotificationKind::ControlWorse => (
+                "rollout.control_worse",
+                "has found that the old release is worse, so a rollback may do harm".to_owned(),
+            ),
         };
         let canaries = rollout
             .canaries
@@ -110,21 +114,6 @@ impl Alarms {
             )
         });
         let before = std::mem::replace(&mut self.0, now.collect());
-        // `release_fails` replaces `calls_fail` when the cause is known. The calls still fail.
-        let still_fails = |name: &Option<String>| {
-            let services = survey.services.iter();
-            let named = services.filter(|service| Some(&service.service) == name.as_ref());
-            named
-                .flat_map(|service| &service.alarms)
-                .any(|alarm| alarm.kind() == AlarmKind::ReleaseFails)
-        };
-        for (subject, entry @ (service, alarm)) in &before {
-            if alarm.kind() == AlarmKind::CallsFail && still_fails(service) {
-                self.0
-                    .entry(subject.clone())
-                    .or_insert_with(|| entry.clone());
-            }
-        }
         let began = self
             .0
             .iter()

@@ -1,18 +1,40 @@
-//! Shows the checks of one service: their answers, their figures and their reasons.
+//! Shows the signals of one service: their answers, their metrics and their reasons.
 
 use std::time::Duration;
 
 use anstyle::Style;
 use trimtab_admin::percent::Percent;
 use trimtab_proto::v1::{
-    CheckAnswer, CheckFigure, CheckResult, FigureUnit, Rollout, RolloutTarget,
+    Metric, MetricUnit, Rollout, RolloutTarget, SignalAnswer, SignalResult, SignalRule,
 };
 
 use crate::output::format::{format_count, format_duration};
-use crate::output::table::{BAD, Cell, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
+use crate::output::table::{BAD, Cell, FAINT, GOOD, NOTHING, NOTICE, PLAIN, Table, wrapped};
 
 /// Longer names of groups do not fit into the heading of a column.
 const HEADING_CHARS_MAX: usize = 10;
+
+/// Lists the signals of a plan, each with what it compares and its threshold.
+pub(in crate::commands::rollout) fn rules(signals: &[SignalRule]) -> String {
+    let mut text = wrapped(
+        "signals:",
+        FAINT,
+        "a canary is worse if it exceeds both the ratio to its control and the margin",
+    );
+    for SignalRule {
+        name,
+        compares,
+        threshold,
+    } in signals
+    {
+        text += &wrapped(
+            &format!("{name}:"),
+            PLAIN,
+            &format!("{compares}. Threshold: {threshold}"),
+        );
+    }
+    text
+}
 
 /// The text is empty before the first interval is judged.
 pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
@@ -30,66 +52,78 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
         [">CANARY".to_owned(), ">CONTROL".to_owned()]
     };
     let step = format!("AT {}", Percent::from_basis_points(analysis.basis_points));
-    let mut table = Table::new(&["CHECK", "ANSWER", &step, &canary, &control, ">LIMIT"]);
+    let mut table = Table::new(&["SIGNAL", "ANSWER", &step, &canary, &control, ">THRESHOLD"]);
     let mut reasons: Vec<(String, Style, &str)> = Vec::new();
-    for check in &analysis.checks {
-        let (answer, style) = answer(check);
-        let mut figures = check.figures.iter().map(cells);
-        let first = [check.name.as_str().into(), Cell::styled(answer, style)];
+    for signal in &analysis.signals {
+        let (answer, style) = answer(signal);
+        let mut metrics = signal.metrics.iter().map(cells);
+        let first = [signal.name.as_str().into(), Cell::styled(answer, style)];
         table.row_of(
             first
                 .into_iter()
-                .chain(figures.next().into_iter().flatten())
+                .chain(metrics.next().into_iter().flatten())
                 .collect(),
         );
-        for figure in figures {
-            table.row_of(["".into(), "".into()].into_iter().chain(figure).collect());
+        for metric in metrics {
+            table.row_of(["".into(), "".into()].into_iter().chain(metric).collect());
         }
         // The headline has the reason that decides.
-        if !rollout.message.contains(&check.message) {
+        if !rollout.message.contains(&signal.message) {
             match reasons
                 .iter_mut()
-                .find(|(.., message)| *message == check.message)
+                .find(|(.., message)| *message == signal.message)
             {
-                Some((names, ..)) => names.extend([", ", &check.name]),
-                None => reasons.push((check.name.clone(), style, &check.message)),
+                Some((names, ..)) => names.extend([", ", &signal.name]),
+                None => reasons.push((signal.name.clone(), style, &signal.message)),
             }
         }
     }
-    table.fit(2, 16);
+    table.fit(2, 14);
+    if !rollout.message.contains(&analysis.control_problem) {
+        reasons.insert(
+            0,
+            (
+                "the control is worse".to_owned(),
+                BAD,
+                &analysis.control_problem,
+            ),
+        );
+    }
     let reasons = reasons
         .iter()
         .map(|(names, style, message)| wrapped(&format!("{names}:"), *style, message));
     text + &table.render() + &String::from_iter(reasons)
 }
 
-fn answer(check: &CheckResult) -> (&'static str, Style) {
-    match check.answer() {
-        CheckAnswer::Passed => ("passed", GOOD),
-        CheckAnswer::Waits => ("waits", NOTICE),
-        CheckAnswer::Rejects => ("REJECTS", BAD),
-        CheckAnswer::NotJudged => ("not judged", NOTICE),
-        CheckAnswer::Unspecified => ("unknown", NOTICE),
+fn answer(signal: &SignalResult) -> (&'static str, Style) {
+    match signal.answer() {
+        SignalAnswer::Passes => ("passes", GOOD),
+        SignalAnswer::Inconclusive => ("inconclusive", NOTICE),
+        SignalAnswer::Worse => ("WORSE", BAD),
+        SignalAnswer::NotJudged => ("not judged", FAINT),
+        SignalAnswer::Unspecified => ("unknown", NOTICE),
     }
 }
 
-fn cells(figure: &CheckFigure) -> [Cell; 4] {
-    let shown = |value: Option<f64>| match (value, figure.unit()) {
+fn cells(metric: &Metric) -> [Cell; 4] {
+    let shown = |value: Option<f64>| match (value, metric.unit()) {
         (None, _) => NOTHING.to_owned(),
-        (Some(count), FigureUnit::Count) => format_count(count as u64),
-        (Some(part), FigureUnit::Ratio) => format!("{:.2}%", part * 100.0),
-        (Some(millis), FigureUnit::Milliseconds) => {
+        (Some(count), MetricUnit::Count) => format_count(count as u64),
+        (Some(part), MetricUnit::Ratio) => format!("{:.2}%", part * 100.0),
+        (Some(millis), MetricUnit::Milliseconds) => {
             format_duration(Duration::from_micros((millis * 1e3) as u64))
         }
-        (Some(bytes @ 1e6..), FigureUnit::Bytes) => format!("{:.0} MB", bytes / 1e6),
-        (Some(bytes), FigureUnit::Bytes) => format!("{} B", format_count(bytes as u64)),
-        (Some(value), FigureUnit::Unspecified) => format!("{value:.3}"),
+        (Some(bytes @ 1e6..), MetricUnit::Bytes) => format!("{:.0} MB", bytes / 1e6),
+        (Some(bytes), MetricUnit::Bytes) => format!("{} B", format_count(bytes as u64)),
+        (Some(value), MetricUnit::Unspecified) => format!("{value:.3}"),
     };
-    let is_over = figure.limit.is_some() && figure.canary > figure.limit;
     [
-        figure.name.as_str().into(),
-        Cell::styled(shown(figure.canary), if is_over { NOTICE } else { PLAIN }),
-        shown(figure.control).into(),
-        shown(figure.limit).into(),
+        metric.name.as_str().into(),
+        Cell::styled(
+            shown(metric.canary),
+            if metric.is_beyond { NOTICE } else { PLAIN },
+        ),
+        shown(metric.control).into(),
+        shown(metric.threshold).into(),
     ]
 }

@@ -86,13 +86,14 @@ fn take_reports<'a>(
         let service = of_service.service();
         for report in of_service.report(now, all) {
             let instances = report.counts.instances.iter();
-            instance_errors.extend(instances.map(|(id, (calls, errors))| wire::InstanceErrors {
+            instance_errors.extend(instances.map(|(id, counts)| wire::InstanceErrors {
                 service: service.to_string(),
                 instance_id: id.to_string(),
-                calls: *calls,
-                errors: errors.failed,
-                client_errors: errors.client,
-                redirects: errors.redirects,
+                calls: counts.calls,
+                errors: counts.errors.failed,
+                client_errors: counts.errors.client,
+                redirects: counts.errors.redirects,
+                latency_micros: counts.latency_total.as_micros() as u64,
                 by_rule: report.by_rule,
             }));
             loads.push(load_to_wire(service, report));

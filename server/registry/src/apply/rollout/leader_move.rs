@@ -1,7 +1,7 @@
 //! Applies a decision of the leader about a rollout, if the decision is still current.
 
 use crate::model::command::{Change, MoveRollout};
-use crate::model::outcome::Done;
+use crate::model::outcome::{Done, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::Position;
 use crate::model::rollout::{Cause, Finding, Move, NotificationKind, Rollout, State};
@@ -25,17 +25,17 @@ impl Registry {
         let finding = asked.finding.clone();
         let change = &rollout.own_change(&reason(&rollout, asked), asked.at_ms);
         let is_running = rollout.is_live() && rollout.state != State::Paused;
-        // If the analysis ends with a finding, an operator must decide about the controls.
-        let has_passed = finding.cause == Cause::None;
         let done = match asked.to {
             Move::Stay if rollout.is_open() => self.no_change(at),
+            Move::Warn if rollout.is_judged() => self.no_change(at),
             Move::Hold if is_running => {
                 self.set_state(at, &mut rollout, State::Held, finding, change)
             }
             Move::Hold if rollout.can_step_back => {
                 let before = std::mem::replace(&mut rollout.finding, finding);
                 if before.cause != rollout.finding.cause {
-                    rollout.add_notification(NotificationKind::Held, at.revision(), asked.at_ms);
+                    let (kind, message) = (NotificationKind::Held, &asked.finding.message);
+                    rollout.add_notification(kind, message, at.revision(), asked.at_ms);
                 }
                 self.no_change(at)
             }
@@ -47,16 +47,12 @@ impl Registry {
                 self.set_state(at, &mut rollout, State::Paused, finding, change)
             }
             Move::Advance if is_running => {
-                let checked = self.check_next_step(&rollout);
-                checked.map_err(|finding| RolloutRefusal::NotReady(finding.message))?;
                 let step = rollout.next_step();
-                let done = self.go_to_step(at, &mut rollout, step, change)?;
-                rollout.finding = finding;
-                // Not after a promotion: that overrules the analysis.
-                rollout.can_step_back =
-                    has_passed && rollout.state == State::Done && self.keeps_controls(&rollout);
-                rollout.awaits_teardown &= has_passed;
-                done
+                self.raise_share(at, &mut rollout, step, finding, change)?
+            }
+            Move::Return if is_running => {
+                let step = rollout.stepped_back_from.ok_or(RolloutRefusal::Changed)?;
+                self.raise_share(at, &mut rollout, step, finding, change)?
             }
             Move::StepBack if rollout.state != State::Paused => {
                 let step = self.check_step_back(&rollout)?;
@@ -66,7 +62,8 @@ impl Registry {
             }
             Move::Finalize if rollout.can_step_back => {
                 rollout.can_step_back = false;
-                rollout.awaits_teardown &= has_passed;
+                // If the analysis ends with a finding, an operator must decide about the controls.
+                rollout.awaits_teardown &= finding.cause == Cause::None;
                 self.no_change(at)
             }
             Move::RollBack if rollout.is_live() => {
@@ -79,8 +76,29 @@ impl Registry {
             }
             _ => return Err(RolloutRefusal::Changed.into()),
         };
+        if asked.to == Move::Warn {
+            let (kind, message) = (NotificationKind::ControlWorse, &asked.finding.message);
+            rollout.add_notification(kind, message, at.revision(), asked.at_ms);
+        }
         rollout.checkpoint = asked.checkpoint.clone();
         Ok(self.finish(at, rollout, done))
+    }
+
+    fn raise_share(
+        &mut self,
+        at: Position,
+        rollout: &mut Rollout,
+        step: u32,
+        finding: Finding,
+        change: &Change,
+    ) -> Result<Done<Routed>, Rejection> {
+        let checked = self.check_step(rollout, step);
+        checked.map_err(|finding| RolloutRefusal::NotReady(finding.message))?;
+        let done = self.go_to_step(at, rollout, step, change)?;
+        rollout.finding = finding;
+        // A promotion does not set this, because it overrules the analysis.
+        rollout.can_step_back = rollout.state == State::Done && self.keeps_controls(rollout);
+        Ok(done)
     }
 }
 
@@ -107,10 +125,11 @@ impl Rollout {
 fn reason(rollout: &Rollout, asked: &MoveRollout) -> String {
     match (asked.to, rollout.step) {
         (Move::Advance, None) => "the first step".to_owned(),
-        (Move::Advance, Some(_)) if asked.finding.cause == Cause::None => {
+        (Move::Advance, Some(_)) => {
             format!("the step at {}% passed", percent(rollout.share()))
         }
         (Move::StepBack, _) => format!("a step back: {}", asked.finding.message),
+        (Move::Return, _) => format!("the end of a step back: {}", asked.finding.message),
         _ => asked.finding.message.clone(),
     }
 }

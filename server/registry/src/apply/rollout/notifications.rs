@@ -50,13 +50,15 @@ impl Rollout {
             (_, State::Done) => NotificationKind::Shipped,
             _ => return,
         };
-        self.add_notification(kind, self.revision, self.changed_at_ms);
+        let message = self.finding.message.clone();
+        self.add_notification(kind, &message, self.revision, self.changed_at_ms);
     }
 
-    /// Adds a notification with the current share and finding.
+    /// Adds a notification with the current share.
     pub(super) fn add_notification(
         &mut self,
         kind: NotificationKind,
+        message: &str,
         revision: Revision,
         at_ms: u64,
     ) {
@@ -68,7 +70,7 @@ impl Rollout {
             at_ms,
             kind,
             share: self.position().map_or(0, |step| self.plan.share(step)),
-            message: shortened(&self.finding.message, MESSAGE_BYTES_MAX),
+            message: shortened(message, MESSAGE_BYTES_MAX),
         });
     }
 }

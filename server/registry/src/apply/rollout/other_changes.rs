@@ -15,10 +15,18 @@ use crate::model::route::shares;
 use crate::model::state::Registry;
 
 impl Registry {
-    /// During a rollout, a rollback without a group means the canary. Before the first step it
-    /// would otherwise undo the release before.
+    /// A rollback without a group means the canary of a live rollout. Before the first step it
+    /// would otherwise undo the release before. The same holds after the rollout was rolled back,
+    /// until the route changes again: the operator was only later than the rollout.
     pub(crate) fn rollback_target<'a>(&self, asked: &'a RollbackTarget) -> Cow<'a, RollbackTarget> {
-        match (self.live_canary(&asked.service), &asked.undo) {
+        let newest = self.rollouts.of(&asked.service).next();
+        let meant = newest.filter(|rollout| {
+            rollout.is_live()
+                || rollout.state == State::RolledBack
+                    && self.newest_route([&asked.service]) <= rollout.revision
+        });
+        let canary = meant.and_then(|rollout| rollout.canary(&asked.service));
+        match (canary, &asked.undo) {
             (Some(canary), Undo::Group(None)) => Cow::Owned(RollbackTarget {
                 undo: Undo::Group(Some(canary.group.clone())),
                 ..asked.clone()

@@ -109,7 +109,8 @@ impl Registry {
                 let done = self.set_state(at, rollout, State::Paused, finding, change);
                 // A check had no answer. No person has asked for this pause.
                 if asked.checked_step.is_some() {
-                    rollout.add_notification(NotificationKind::Held, at.revision(), change.at_ms);
+                    let (kind, message) = (NotificationKind::Held, rollout.finding.message.clone());
+                    rollout.add_notification(kind, &message, at.revision(), change.at_ms);
                 }
                 Ok(done)
             }
@@ -138,6 +139,11 @@ impl Registry {
         change: &Change,
     ) -> Result<Done<Routed>, Rejection> {
         let from = percent(rollout.share());
+        // Otherwise the leader would undo the promotion at once.
+        if rollout.state == State::Held || rollout.stepped_back_from.is_some() {
+            rollout.is_service_overruled |= rollout.finding.cause == Cause::ServiceWorse;
+            rollout.is_suspicion_overruled |= rollout.finding.cause == Cause::CanarySuspected;
+        }
         let done = self.go_to_step(at, rollout, step, change);
         let done = done.map_err(without_min_ready)?;
         if rollout.state == State::Done {

@@ -31,4 +31,6 @@ pub enum NotificationKind {
     RolledBack,
     /// Its canaries have got all calls.
     Shipped,
+    /// A control is worse than its canary, so a rollback may do harm.
+    ControlWorse,
 }

@@ -26,15 +26,15 @@ pub struct Plan {
     pub pause_for_checks: bool,
     /// The time limit of that check.
     pub check_timeout_seconds: u32,
-    /// How much slower than its control a canary may be in the bake.
-    pub max_slowdown_percent: u32,
+    /// Changes of the thresholds of signals, such as `latency=1.5x`.
+    pub thresholds: Vec<String>,
     /// What happens if a step has not passed in time.
     pub if_held: IfHeld,
     /// What happens if too few calls are reported.
     pub if_no_data: IfNoData,
     /// Whether a bad canary is held instead of rolled back.
     pub report_only: bool,
-    /// The names of the checks that do not count.
+    /// The signals that do not count, or single methods of them, such as `successes:GET /items`.
     pub ignore: Vec<String>,
     /// Selectors of the instances' counters that must not rise.
     pub counters: Vec<String>,
@@ -72,7 +72,7 @@ impl Default for Plan {
             bake_seconds: 600,
             pause_at: Vec::new(),
             pause_for_checks: false,
-            max_slowdown_percent: 20,
+            thresholds: Vec::new(),
             check_timeout_seconds: 300,
             if_held: IfHeld::Hold,
             if_no_data: IfNoData::Hold,
@@ -98,11 +98,6 @@ impl Plan {
         bake.unwrap_or_default() as u32
     }
 
-    /// Whether the check with this name does not count.
-    pub fn ignores(&self, check: &str) -> bool {
-        self.ignore.iter().any(|name| name == check)
-    }
-
     /// Checks the bounds.
     ///
     /// # Errors
@@ -125,10 +120,6 @@ impl Plan {
         check_time("check_timeout", self.check_timeout_seconds, 1)?;
         if let Some(seconds) = self.teardown_after_seconds {
             check_time("teardown_after", seconds, 30)?;
-        }
-        if !(1..=10_000).contains(&self.max_slowdown_percent) {
-            let value = format_args!("{}%", self.max_slowdown_percent);
-            return Err(Invalid::new("max_slowdown", value, "must be 1% to 10000%"));
         }
         Ok(())
     }

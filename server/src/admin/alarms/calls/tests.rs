@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trimtab_load::table::{Row, Sums};
 use trimtab_proto::latency::Latencies;
+use trimtab_proto::v1::Severity;
 use trimtab_registry::name::InstanceId;
 
 use super::*;
@@ -53,9 +54,13 @@ fn assert_failures(loads: [(&str, Load); 2], alarms: &[&str]) {
 
 #[test]
 fn failing_release_is_named_with_its_numbers() {
-    let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the new release: \
+    let alarm = "v44 fails 29.9% of its 609 calls, v41 0.0%. If v44 is the cause: \
                  trimtab rollback catalog v44";
-    assert_failures([("v41", load(600, 0)), ("v44", load(609, 182))], &[alarm]);
+    let of_all = "15.1% of the 1209 calls to catalog fail";
+    assert_failures(
+        [("v41", load(600, 0)), ("v44", load(609, 182))],
+        &[alarm, of_all],
+    );
     assert_failures([("v41", load(600, 30)), ("v44", load(609, 29))], &[]);
 }
 
@@ -114,7 +119,7 @@ fn release_that_fails_after_a_switch_names_the_way_back() {
     let view = Catalog::with(&[("v44", 1)]).view();
     let group = GroupName::parse("v44").expect("valid");
     let loads = [(Some(group), load(600, 60))].into();
-    let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the new release: trimtab \
+    let alarm = "10.0% of the 600 calls to catalog fail. If v44 is the cause: trimtab \
                  rollback catalog v44";
     assert_eq!(
         texts(Calls::failures(&view, &observed(&[("", &loads)]))),
@@ -169,8 +174,7 @@ fn client_errors_count_only_in_comparison() {
         ..load(600, 0)
     };
     assert_failures([("v41", refused(400)), ("v44", refused(420))], &[]);
-    let alarm = "v44 returns client errors for 100.0% of its 600 calls, v41 10.0%. If v44 is the \
-                 new release: trimtab rollback catalog v44";
+    let alarm = "v44 has no success in 100.0% of its 600 calls, v41 10.0%. If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", refused(60)), ("v44", refused(600))], &[alarm]);
 }
 
@@ -180,8 +184,7 @@ fn unreachable_calls_are_failures_of_their_group() {
         unreachable: 300,
         ..Load::default()
     };
-    let alarm = "v44 fails 100.0% of its 300 calls, v41 0.0%; 300 found it unreachable. If v44 is \
-                 the new release: trimtab rollback catalog v44";
+    let alarm = "v44 fails 100.0% of its 300 calls, v41 0.0%; 300 found it unreachable. If v44 is the cause: trimtab rollback catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", unreachable)], &[alarm]);
 }
 
@@ -231,13 +234,44 @@ fn faulty_instance_is_named_and_its_release_is_not() {
     let alarm = "instance v44-1 has 200 of the 201 failed calls of v44. The other instances do \
                  better, so drain it: trimtab instance drain catalog v44-1";
     let alarms = with_failing_instances(&[("v44-1", 200), ("v44-2", 1)], &[]);
-    assert_eq!(alarms, [alarm]);
+    assert_eq!(alarms, [alarm, "16.8% of the 1200 calls to catalog fail"]);
+}
+
+#[test]
+fn more_harm_never_gives_a_less_severe_alarm() {
+    for (calls, is_critical) in [(40, false), (100, true), (900, true), (1_000, true)] {
+        let (view, loads) =
+            half_and_half([("v41", load(1_000 - calls, 0)), ("v44", load(calls, calls))]);
+        let alarms = Calls::failures(&view, &observed(&[("", &loads)]));
+        let has_critical = alarms
+            .iter()
+            .any(|alarm| alarm.severity() == Severity::Critical);
+        assert_eq!(has_critical, is_critical, "{alarms:?}");
+    }
+}
+
+/// Callers have ejected one of the two instances during an outage of a dependency.
+#[test]
+fn instance_without_calls_does_not_make_the_other_one_an_outlier() {
+    let group = GroupName::parse("v41").expect("valid");
+    let mut service = observed(&[("", &[(Some(group.clone()), load(600, 180))].into())]);
+    let id = InstanceId::parse("v41-0").expect("valid");
+    service
+        .instances
+        .insert(group, [(id, load(180, 180))].into());
+    let alarms = Calls::failures(&Catalog::with(&[("v41", 2)]).view(), &service);
+    let kinds = Vec::from_iter(alarms.iter().map(Alarm::kind));
+    assert_eq!(kinds, [AlarmKind::CallsFail]);
 }
 
 #[test]
 fn bad_release_is_hidden_neither_by_a_faulty_instance_nor_by_a_false_report() {
     let bad = [("v44-0", 20), ("v44-1", 16), ("v44-2", 24)];
-    assert_eq!(with_failing_instances(&bad, &[]).len(), 1);
+    assert!(
+        with_failing_instances(&bad, &[])
+            .iter()
+            .all(|alarm| !alarm.contains("drain"))
+    );
     let with_faulty_control = [&bad[..], &[("v41-0", 200)]].concat();
     for alarms in [
         with_failing_instances(&with_faulty_control, &[]),
@@ -266,7 +300,7 @@ fn redirects_count_only_in_place_of_successes() {
         redirects: 300,
         ..load(600, 0)
     };
-    let alarm = "v44 redirects 50.0% of its 600 calls, v41 0.0%. If v44 is the new release: \
+    let alarm = "v44 has no success in 50.0% of its 600 calls, v41 0.0%. If v44 is the cause: \
                  trimtab rollback catalog v44";
     assert_failures([("v41", load(600, 0)), ("v44", redirects)], &[alarm]);
     let not_found = Load {

@@ -106,13 +106,15 @@ pub(in crate::api::xds) fn loggers() -> Vec<Value> {
         json!({ "counters": [stat(name, &key, None)] })
     };
     let latency = latency();
+    let by_instance = format!("||{INSTANCE}||{STATUS}|{TARGET}");
     let calls = json!({
-        "counters": [stat("calls", &format!("||{INSTANCE}||{STATUS}|{TARGET}"), None)],
+        "counters": [stat("calls", &by_instance, None), stat("micros", &by_instance, Some(&latency))],
         "histograms": [stat("latency", &format!("||||{STATUS}|{TARGET}"), Some(&latency))],
     });
     let methods = json!({ "counters": [
         stat("method_calls", &by_method, None),
         stat("method_micros", &by_method, Some(&latency)),
+        stat("method_body_micros", &by_method, Some(&body_time())),
         stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
     ] });
     let long_calls = json!({ "counters": [stat("open", &format!("|||||||{TARGET}"), None)] });
@@ -141,6 +143,13 @@ fn latency() -> String {
         |start| json!({ "command": "COMMON_DURATION", "param": format!("{start}:DS_TX_BEG:us") });
     let operators = json!({ "operators": [since("US_TX_END"), since("US_TX_BEG"), "DURATION"] });
     format!("%COALESCE({operators})%")
+}
+
+/// The microseconds from the final response headers to the end of the response. A response that has
+/// no end from an instance has broken or was closed, and then any number serves.
+fn body_time() -> String {
+    let body = json!({ "command": "COMMON_DURATION", "param": "DS_TX_BEG:US_RX_END:us" });
+    format!("%COALESCE({})%", json!({ "operators": [body, "DURATION"] }))
 }
 
 fn cancel_wait() -> String {

@@ -139,12 +139,16 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         "trimtab.calls" => {
             return report.add_calls(target, key.sub_zone, load(status.is_overload()));
         }
+        "trimtab.micros" if status.outcome() == Outcome::Success => {
+            return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
+        }
         "trimtab.cancelled" | "trimtab.waiting" => {
             report.add_calls(target, key.sub_zone, load(true));
             sums.calls = value;
         }
         "trimtab.method_calls" => sums.calls = value,
         "trimtab.method_micros" => sums.micros = value,
+        "trimtab.method_body_micros" => sums.body_micros = value,
         "trimtab.method_bytes" => sums.bytes = value,
         _ => return,
     }

@@ -1,0 +1,50 @@
+//! Fisher's exact test (1935): whether one of two rates is too high for chance.
+
+use crate::rate::Rate;
+
+/// Bounds the time for huge counts. It is many standard deviations for any real count.
+const TERMS_MAX: usize = 100_000;
+
+/// The one-sided probability that `higher` has at least so many of the faults of both, if their
+/// true rates are equal. It is 1 unless `higher` is the higher rate.
+pub fn chance(higher: Rate, lower: Rate) -> f64 {
+    if higher.part() <= lower.part() {
+        return 1.0;
+    }
+    let [[a, b], [c, d]] = [higher, lower].map(|rate| {
+        [rate.faults, rate.calls.saturating_sub(rate.faults)].map(|count| count as f64)
+    });
+    let as_bad = 1.0 + tail([a, d], [b, c]);
+    as_bad / (as_bad + tail([b, c], [a, d]))
+}
+
+/// The probability of all tables in which two cells are higher and two lower, relative to that of
+/// this table. It can be infinite.
+fn tail([a, d]: [f64; 2], [b, c]: [f64; 2]) -> f64 {
+    let (mut term, mut sum) = (1.0, 0.0_f64);
+    for moved in (0..TERMS_MAX).map(|moved| moved as f64) {
+        term *= (b - moved) * (c - moved) / ((a + moved + 1.0) * (d + moved + 1.0));
+        sum += term;
+        if term <= sum * 1e-9 {
+            break;
+        }
+    }
+    sum
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn critical_values_are_those_of_the_hypergeometric_distribution() {
+        let is_worse = |rates: [(u64, u64); 2]| {
+            let [higher, lower] = rates.map(|(faults, calls)| Rate { calls, faults });
+            chance(higher, lower) < 0.001
+        };
+        // 1/924 and 1/1716; about 2^-9 and 2^-10.
+        assert!(!is_worse([(6, 6), (0, 6)]) && is_worse([(7, 7), (0, 6)]));
+        assert!(!is_worse([(9, 9_000), (0, 9_000)]) && is_worse([(10, 9_000), (0, 9_000)]));
+        assert!(is_worse([(1 << 39, 1 << 40), (1 << 38, 1 << 40)]));
+    }
+}

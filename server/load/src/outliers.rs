@@ -1,0 +1,162 @@
+//! Tells a faulty instance from a bad release, for alarms and guards.
+//!
+//! An instance is an *outlier* if it is among the worst tenth of its group, and clearly has more
+//! faults than the next worst instance. Instances are compared by their rates. An instance without
+//! calls is not compared, because callers may have ejected it.
+
+use std::collections::BTreeMap;
+
+use trimtab_registry::instance::{Instance, Status};
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::view::ServiceView;
+
+use crate::load::Load;
+use crate::rate::{FAILED_MIN, Fault, Rate};
+use crate::service_load::ServiceLoad;
+
+/// Callers may not name the instances of successful calls. An instance without named calls can
+/// then be a healthy one, or an ejected one. Callers eject at most half of the instances by
+/// default, so the next worst instance has had calls only if there are at least so many.
+const UNNAMED_INSTANCES_MIN: usize = 3;
+
+/// The outliers of a service, for one kind of fault.
+#[derive(Debug)]
+pub struct Diagnosis<'a> {
+    /// The kind of fault.
+    pub fault: Fault,
+    /// The outliers of all groups.
+    pub outliers: Vec<Outlier<'a>>,
+    /// For each group with an outlier: the faults that still count against the release.
+    unexcused: BTreeMap<&'a GroupName, u64>,
+}
+
+/// An instance with far more faults than the others of its group.
+#[derive(Debug)]
+pub struct Outlier<'a> {
+    /// Its group.
+    pub group: &'a GroupName,
+    /// Its id.
+    pub id: InstanceId,
+    /// Its faults.
+    pub faults: u64,
+    /// The faults of all instances of the group.
+    pub faults_of_group: u64,
+}
+
+impl<'a> Diagnosis<'a> {
+    /// Finds the outliers.
+    pub fn of(view: &'a ServiceView, load: &'a ServiceLoad, fault: Fault) -> Diagnosis<'a> {
+        let (mut outliers, mut unexcused) = (Vec::new(), BTreeMap::new());
+        for (group, reported) in &load.instances {
+            let of_group = load.groups.get(&Some(group.clone()));
+            let of_group = of_group.map(|load| fault.rate(load)).unwrap_or_default();
+            if of_group.faults < FAILED_MIN {
+                continue;
+            }
+            let rates: BTreeMap<_, _> = reported
+                .iter()
+                .map(|(id, load)| (id.clone(), fault.rate(load)))
+                .collect();
+            let faults_of_group = rates
+                .values()
+                .copied()
+                .sum::<Rate>()
+                .faults
+                .max(of_group.faults);
+            let instances = view
+                .instances
+                .iter()
+                .filter(|instance| instance.group() == group);
+            let instances: Vec<&Instance> = instances.map(|instance| &**instance).collect();
+            for (id, rate, next) in find(&rates, of_group.calls, &instances) {
+                let expected = (next.part() * rate.calls as f64) as u64;
+                let left = unexcused.entry(group).or_insert(faults_of_group);
+                *left = left.saturating_sub(rate.faults.saturating_sub(expected));
+                outliers.push(Outlier {
+                    group,
+                    id,
+                    faults: rate.faults,
+                    faults_of_group,
+                });
+            }
+        }
+        Diagnosis {
+            fault,
+            outliers,
+            unexcused,
+        }
+    }
+
+    /// The rate that counts against a release. `load` is from all callers, or from one identity.
+    ///
+    /// This limits the faults instead of subtracting those of the outliers. So a false
+    /// report about an instance cannot hide the faults that another caller reports.
+    pub fn rate(&self, group: &GroupName, load: &Load) -> Rate {
+        let rate = self.fault.rate(load);
+        let limit = self.unexcused.get(group).copied().unwrap_or(u64::MAX);
+        Rate {
+            faults: rate.faults.min(limit),
+            ..rate
+        }
+    }
+
+    /// The best of the `others` with clearly fewer faults than `group`, and its rate.
+    pub fn clearly_better<'l>(
+        &self,
+        (group, load): (&GroupName, &Load),
+        others: impl Iterator<Item = (&'l GroupName, &'l Load)>,
+    ) -> Option<(&'l GroupName, Rate)> {
+        let rates = others.map(|(name, other)| (name, self.rate(name, other)));
+        self.rate(group, load).clearly_lower(rates)
+    }
+}
+
+/// The outliers of one release, each with its rate and that of the next worst instance.
+///
+/// `calls` are all calls to the release. Callers may not name the instance of a successful call.
+/// Such calls are divided by capacity among the `instances` that are ready or had faults.
+fn find(
+    reported: &BTreeMap<InstanceId, Rate>,
+    calls: u64,
+    instances: &[&Instance],
+) -> Vec<(InstanceId, Rate, Rate)> {
+    // An instance may have left since its faults.
+    let largest = instances.iter().map(|instance| instance.capacity()).max();
+    let mut capacities: BTreeMap<_, _> = reported
+        .keys()
+        .map(|id| (id, largest.unwrap_or(1)))
+        .collect();
+    for instance in instances {
+        if instance.status() == Status::Ready || reported.contains_key(instance.id()) {
+            capacities.insert(instance.id(), instance.capacity());
+        }
+    }
+    let unnamed = calls.saturating_sub(reported.values().copied().sum::<Rate>().calls) as f64;
+    // The reports of a group and of its instances can arrive at different times, so a few calls
+    // are often unnamed.
+    let successes = calls.saturating_sub(reported.values().copied().sum::<Rate>().faults) as f64;
+    let unnamed = if unnamed > successes / 2.0 {
+        unnamed
+    } else {
+        0.0
+    };
+    if unnamed > 0.0 && capacities.len() < UNNAMED_INSTANCES_MIN {
+        return Vec::new();
+    }
+    let total: f64 = capacities.values().copied().map(f64::from).sum();
+    let rates = capacities.into_iter().map(|(id, capacity)| {
+        let calls = (unnamed * f64::from(capacity) / total).round() as u64;
+        let named = reported.get(id).copied().unwrap_or_default();
+        (id, named.merge(Rate { calls, faults: 0 }))
+    });
+    let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
+    ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
+    let Some((worst, &[(_, next), ..])) = ranked.split_at_checked((ranked.len() / 10).max(1))
+    else {
+        return Vec::new();
+    };
+    let outliers = worst.iter().filter(|(_, rate)| rate.is_clearly_above(next));
+    outliers
+        .map(|&(id, rate)| (id.clone(), rate, next))
+        .collect()
+}

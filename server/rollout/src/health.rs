@@ -1,0 +1,310 @@
+//! Compares a whole service with its baseline, and the control with the canary.
+//!
+//! The signals ask whether the canary is worse than the control. That misses two cases. A canary
+//! can overload a database that both releases use, so that both fail alike. And the control can be
+//! the worse release, for example after a migration, so that a rollback would cause an outage.
+
+mod baseline;
+mod control;
+
+use prost::Message;
+use trimtab_load::rate::{Fault, LATENCY_ALARM, clearly_exceeds};
+use trimtab_load::summary::Summary;
+use trimtab_load::table::Row;
+use trimtab_load::threshold::Threshold;
+use trimtab_load::window::Window;
+use trimtab_proto::v1::{Metric, MetricUnit};
+use trimtab_registry::rejection;
+
+use self::baseline::{Baseline, CALLS_MIN};
+use crate::assessment::{Assessment, Context, Standing, format_value, metric};
+use crate::interval::Interval;
+use crate::settings::Settings;
+use crate::sides::{Side, Sides};
+use crate::statistics::outliers::Outliers;
+use crate::statistics::tally::{Breakdown, Tally};
+use crate::step::{DECAY, MINUTE, Phase, SETTLING, describe_time};
+
+/// The failure rate of the whole service, against its baseline.
+const SERVICE_FAILURES: Threshold = Threshold::new(2.0, 0.01);
+
+/// The service is worse if it is beyond a threshold in each quarter of the last minute, or in each
+/// of the last three minutes.
+const QUARTER: u32 = MINUTE / 4;
+
+#[derive(Debug)]
+pub(crate) struct Health {
+    pub(crate) state: State,
+    settings: HealthSettings,
+    outliers: Sides<Outliers>,
+    window: Window<Period>,
+}
+
+/// What the plan says about the signals whose values the whole service has too.
+#[derive(Debug)]
+pub(crate) struct HealthSettings {
+    pub(crate) failures: Settings,
+    pub(crate) successes: Settings,
+    pub(crate) latency: Settings,
+}
+
+/// What a new leader gets.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct State {
+    #[prost(message, required, tag = "1")]
+    baseline: Baseline,
+    /// The recent successes and client errors of the service. Their `calls` are intervals.
+    #[prost(message, required, tag = "2")]
+    successes: Tally,
+    #[prost(message, required, tag = "3")]
+    client_errors: Tally,
+    /// While the control is worse in its calls without a success: their part, and the message.
+    #[prost(double, tag = "4")]
+    control_faults: f64,
+    #[prost(string, tag = "5")]
+    control_problem: String,
+}
+
+/// One interval.
+#[derive(Debug)]
+struct Period {
+    all: Values,
+    sides: Sides<Values>,
+    unsuccessful: Sides<Breakdown>,
+}
+
+/// The values that a baseline has too.
+#[derive(Clone, Copy, Debug, Default)]
+struct Values {
+    failures: Tally,
+    latency: Tally,
+}
+
+impl Health {
+    /// Continues from the state of an earlier leader, or else begins with the minutes `before` the
+    /// rollout.
+    pub(crate) fn new(
+        stored: Option<State>,
+        (before, interval_seconds): (&[Summary], u32),
+        settings: HealthSettings,
+    ) -> Self {
+        let state = stored.unwrap_or_else(|| State {
+            baseline: Baseline::of(before, interval_seconds, SERVICE_FAILURES),
+            ..State::default()
+        });
+        Self {
+            state,
+            settings,
+            outliers: Sides::default(),
+            window: Window::new(SETTLING),
+        }
+    }
+
+    pub(crate) fn begin_step(&mut self) {
+        self.window.clear();
+    }
+
+    pub(crate) fn add(&mut self, context: &Context<'_>, interval: &Interval) {
+        if interval.calls() == 0 {
+            return;
+        }
+        // A visitor can cause any number of 429s, as of 404s. So they are no failures here.
+        let faults = |side, fault, settings: &Settings| {
+            let is_left_out =
+                |method: &str, row: &Row| settings.ignores(method) || row.status.is_overload();
+            interval.sides[side].faults(fault, context.ready[side].len() > 1, is_left_out)
+        };
+        let failures = Sides::from_fn(|side| {
+            let (sample, outliers) = (&interval.sides[side], &mut self.outliers[side]);
+            let failures = faults(side, Fault::Failure, &self.settings.failures);
+            outliers.add(&failures, sample.unnamed_calls(), &context.ready[side]);
+            // A call that found its release unreachable went to the other one.
+            let unreachable = Tally::new(1.0, 1.0) * sample.load.unreachable as f64;
+            failures.all - outliers.part_of(&failures) - unreachable
+        });
+        let unsuccessful =
+            Sides::from_fn(|side| faults(side, Fault::NoSuccess, &self.settings.successes));
+        // From the bake on, harm that the canary does to the control would become the baseline.
+        let baseline = &mut self.state.baseline;
+        if context.step.phase == Phase::BeforeBake || context.step.index == 0 {
+            let control = &interval.sides.control;
+            baseline.add_first_calls(context.clock.added, failures.control, &control.table);
+        }
+        let sides = Sides::from_fn(|side| Values {
+            failures: failures[side],
+            latency: baseline.latency_of(&interval.sides[side].table, &self.settings.latency),
+        });
+        let mut all = Values::sum([sides.canary, sides.control].into_iter());
+        all.failures += Tally::new(1.0, 1.0) * interval.no_instance as f64;
+        all.failures.total += self.replaced_successes(interval);
+        self.window.push(Period {
+            all,
+            sides,
+            unsuccessful,
+        });
+        if self.window.is_full() {
+            let minutes = self.last(SETTLING).failures;
+            (self.state.baseline).forget_outage(minutes, SERVICE_FAILURES);
+        }
+        if !context.is_after_step_back() {
+            self.compare_control(context);
+        }
+    }
+
+    /// The answer of the signal `service`.
+    pub(crate) fn assess(&self, context: &Context<'_>) -> Assessment {
+        if self.state.baseline.failed.is_none() {
+            let message = format!(
+                "there is no baseline, because the control did not have {CALLS_MIN} calls over {} \
+                 before the bake",
+                describe_time(&context.rollout.plan, SETTLING)
+            );
+            return Assessment::new(Standing::NotJudged, message);
+        }
+        if context.rollout.is_service_overruled {
+            let message = "an operator has promoted the rollout, so it steps back no more";
+            return Assessment::new(Standing::NotJudged, message);
+        }
+        let beyond = |all, part| self.describe_excess(context, all, part);
+        let lasts =
+            |all, part| beyond(all, part).filter(|_| self.window.last(all).len() == all as usize);
+        // The release may have crashed its callers, and no step is left that could wait for them.
+        let has_fallen_silent =
+            context.step.phase == Phase::Shipped && context.clock.silent >= MINUTE;
+        let worse = lasts(MINUTE, QUARTER)
+            .or_else(|| lasts(SETTLING, MINUTE))
+            .or_else(|| beyond(QUARTER, QUARTER).filter(|_| has_fallen_silent));
+        let recently = || beyond(QUARTER, QUARTER).or_else(|| beyond(MINUTE, MINUTE));
+        let (standing, message) = match worse {
+            Some(worse) => (Standing::ServiceWorse, worse),
+            None => recently()
+                .map(|recently| (Standing::ServiceUnsettled, recently))
+                .unwrap_or_default(),
+        };
+        Assessment {
+            metrics: self.metrics(self.last(MINUTE)),
+            ..Assessment::new(standing, message)
+        }
+    }
+
+    /// The release that was beyond the thresholds of the baseline in a whole last minute, if the
+    /// other one had calls and was within them.
+    pub(crate) fn only_side_beyond(&self, context: &Context<'_>) -> Option<Side> {
+        // The first minute after a step back cannot be compared.
+        let is_comparable =
+            context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
+        let minute = self.last_minute().filter(|_| is_comparable)?;
+        let is_beyond =
+            minute.map(|values| self.metrics(values).iter().any(|metric| metric.is_beyond));
+        let side = Side::BOTH.into_iter().find(|side| is_beyond[*side])?;
+        let have_calls = minute
+            .canary
+            .failures
+            .calls
+            .min(minute.control.failures.calls)
+            > 0.0;
+        (have_calls && is_beyond.canary != is_beyond.control).then_some(side)
+    }
+
+    /// The client errors that have taken the place of successes. Visitors cause most client errors,
+    /// so they count only while the service has less than half of its usual successes.
+    fn replaced_successes(&mut self, interval: &Interval) -> f64 {
+        let (mut successes, mut client_errors) = (0.0, 0.0);
+        for sample in Side::BOTH.map(|side| &interval.sides[side]) {
+            let faults = |fault, settings: &Settings, counts_overload: bool| {
+                let is_left_out = |method: &str, row: &Row| {
+                    settings.ignores(method) || !counts_overload && row.status.is_overload()
+                };
+                sample.faults(fault, false, is_left_out).all.total
+            };
+            let settings = &self.settings.successes;
+            successes += sample.load.successes() as f64;
+            client_errors +=
+                faults(Fault::NoSuccess, settings, true) - faults(Fault::Failure, settings, false);
+        }
+        let state = &mut self.state;
+        let have_halved = Some(2.0 * successes) < state.successes.mean();
+        let more = client_errors - state.client_errors.mean().unwrap_or(0.0);
+        state.successes = state.successes * DECAY + Tally::new(successes, 1.0);
+        state.client_errors = state.client_errors * DECAY + Tally::new(client_errors, 1.0);
+        if have_halved && !self.settings.successes.is_ignored {
+            more.max(0.0)
+        } else {
+            0.0
+        }
+    }
+
+    /// Describes a value that is beyond its threshold in the last `count` intervals, and in each
+    /// part of them. A part has `length` intervals.
+    fn describe_excess(&self, context: &Context<'_>, count: u32, length: u32) -> Option<String> {
+        let periods = Vec::from_iter(self.window.last(count).map(|period| period.all));
+        let parts = periods.chunks(length as usize);
+        let parts =
+            Vec::from_iter(parts.map(|part| self.metrics(Values::sum(part.iter().copied()))));
+        let all = self.last(count);
+        let (_, metric) = self
+            .metrics(all)
+            .into_iter()
+            .enumerate()
+            .find(|(index, metric)| {
+                let is_clear = metric.unit() != MetricUnit::Ratio
+                    || clearly_exceeds(all.failures.total, metric.threshold() * all.failures.calls);
+                metric.is_beyond && is_clear && parts.iter().all(|part| part[*index].is_beyond)
+            })?;
+        let [now, usual, threshold] = [metric.canary(), metric.control(), metric.threshold()]
+            .map(|value| format_value(metric.unit(), value));
+        Some(format!(
+            "with {} at {}%, the {} of all calls to {} was {now}. Its baseline is {usual}, and the \
+             threshold {threshold}",
+            context.canary.group,
+            rejection::percent(context.step.share),
+            metric.name,
+            context.canary.service,
+        ))
+    }
+
+    /// Compares values with the baseline, which takes the place of the control.
+    fn metrics(&self, values: Values) -> Vec<Metric> {
+        let (baseline, settings) = (&self.state.baseline, &self.settings.failures);
+        let threshold =
+            (!settings.is_ignored).then(|| SERVICE_FAILURES.at_least(settings.threshold));
+        let failures = (values.failures, baseline.failed, threshold);
+        let latency = (values.latency, baseline.latency, self.latency_threshold());
+        let both = [
+            ("failure rate", MetricUnit::Ratio, failures),
+            ("mean latency", MetricUnit::Milliseconds, latency),
+        ];
+        let metrics = both
+            .into_iter()
+            .filter_map(|(name, unit, (now, usual, threshold))| {
+                let threshold = Some(threshold?.above(usual?));
+                Some(metric(name, unit, Sides::new(now.mean(), usual), threshold))
+            });
+        metrics.collect()
+    }
+
+    fn latency_threshold(&self) -> Option<Threshold> {
+        let settings = &self.settings.latency;
+        (!settings.is_ignored).then(|| LATENCY_ALARM.at_least(settings.threshold))
+    }
+
+    fn last(&self, count: u32) -> Values {
+        Values::sum(self.window.last(count).map(|period| period.all))
+    }
+
+    /// `None` before this step has had a whole minute.
+    fn last_minute(&self) -> Option<Sides<Values>> {
+        let minute = self.window.last(MINUTE);
+        let sum = |side| Values::sum(minute.clone().map(|period| period.sides[side]));
+        (minute.len() == MINUTE as usize).then(|| Sides::from_fn(sum))
+    }
+}
+
+impl Values {
+    fn sum(all: impl Iterator<Item = Values>) -> Values {
+        all.fold(Values::default(), |sum, values| Values {
+            failures: sum.failures + values.failures,
+            latency: sum.latency + values.latency,
+        })
+    }
+}

@@ -1,0 +1,118 @@
+//! How a service behaved before its rollout could have harmed it.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::summary::{Summary, median};
+use trimtab_load::table::{Sums, Table};
+use trimtab_load::threshold::Threshold;
+
+use crate::settings::Settings;
+use crate::statistics::tally::Tally;
+use crate::step::SETTLING;
+
+/// A baseline needs so many calls, and [`SETTLING`] intervals. A shorter time would miss slow
+/// calls, such as long polls.
+pub(crate) const CALLS_MIN: f64 = 300.0;
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Baseline {
+    /// The part of the calls that fail.
+    #[prost(double, optional, tag = "1")]
+    pub(super) failed: Option<f64>,
+    /// The mean, in milliseconds.
+    #[prost(double, optional, tag = "2")]
+    pub(super) latency: Option<f64>,
+    /// The first calls to the control: their failures, the latency of each method, and their time.
+    #[prost(message, required, tag = "3")]
+    first_failures: Tally,
+    #[prost(btree_map = "string, message", tag = "4")]
+    mix: BTreeMap<String, Tally>,
+    #[prost(uint32, tag = "5")]
+    first_intervals: u32,
+}
+
+impl Baseline {
+    /// Takes the median of the minutes before the rollout, which come newest first. If the newest
+    /// minute was worse, it takes that one, so that a repair can ship during an outage.
+    pub(super) fn of(minutes: &[Summary], interval_seconds: u32, failures: Threshold) -> Self {
+        let all: Summary = minutes.iter().copied().sum();
+        let is_enough = all.failures.calls as f64 >= CALLS_MIN
+            && all.seconds >= f64::from(SETTLING * interval_seconds);
+        let Some(newest) = minutes.first().filter(|_| is_enough) else {
+            return Self::default();
+        };
+        let failed = median(minutes.iter().map(|minute| minute.failures.part()));
+        let outage = Some(newest.failures.part());
+        let latency = median(minutes.iter().filter_map(Summary::mean_latency));
+        let newest_latency = newest.mean_latency().unwrap_or(0.0);
+        Self {
+            failed: outage
+                .filter(|_| outage > failed.map(|usual| failures.above(usual)))
+                .or(failed),
+            latency: latency.map(|usual| 1e3 * usual.max(newest_latency)),
+            ..Self::default()
+        }
+    }
+
+    /// Adds calls to the control from the first steps, until there are enough of them. They give
+    /// the mix of methods, and what the time before the rollout did not.
+    pub(super) fn add_first_calls(&mut self, intervals: u32, failures: Tally, table: &Table) {
+        if self.has_first_calls() {
+            return;
+        }
+        self.first_intervals += intervals;
+        self.first_failures += failures;
+        for (method, latency) in latencies(table) {
+            if self.mix.len() < 2 * METHODS_MAX || self.mix.contains_key(method) {
+                *self.mix.entry(method.to_owned()).or_default() += latency;
+            }
+        }
+        if self.has_first_calls() {
+            self.failed = self.failed.or(self.first_failures.mean());
+            self.latency = self.latency.or(self.mix_latency());
+        }
+    }
+
+    /// Takes the failure rate of the last minutes, if the baseline was that of an outage.
+    pub(super) fn forget_outage(&mut self, minutes: Tally, threshold: Threshold) {
+        if let Some((usual, now)) = self.failed.zip(minutes.mean())
+            && clearly_exceeds(usual * minutes.calls, threshold.above(now) * minutes.calls)
+        {
+            self.failed = Some(now);
+        }
+    }
+
+    /// The latency of some calls, as if they had the mix of methods of the control's first calls.
+    /// So more calls of a slow method do not make the service look slower. If those first calls
+    /// were slower than the baseline, as a few long exports make them, they are scaled down to it.
+    pub(super) fn latency_of(&self, table: &Table, settings: &Settings) -> Tally {
+        let first = self.mix_latency();
+        let usual = first.map(|first| first.min(self.latency.unwrap_or(first)));
+        let methods = latencies(table).filter(|(method, _)| !settings.ignores(method));
+        let weighted = methods.filter_map(|(method, latency)| {
+            let weight = self.mix.get(method)?.mean()? / usual?;
+            Some(Tally::new(latency.total, weight * latency.calls))
+        });
+        weighted.sum()
+    }
+
+    fn has_first_calls(&self) -> bool {
+        self.first_intervals >= SETTLING && self.first_failures.calls >= CALLS_MIN
+    }
+
+    fn mix_latency(&self) -> Option<f64> {
+        self.mix.values().copied().sum::<Tally>().mean()
+    }
+}
+
+/// The milliseconds of each method's successful calls, as far as they are known.
+fn latencies(table: &Table) -> impl Iterator<Item = (&str, Tally)> {
+    table.methods().filter_map(|(method, rows)| {
+        let sums: Sums = rows.iter().filter(|row| row.is_success()).sum();
+        let latency = Tally::new(sums.micros as f64 / 1e3, sums.calls as f64);
+        (sums.micros > 0).then_some((&**method, latency))
+    })
+}

@@ -1,0 +1,180 @@
+//! The calls to a canary and its control in one interval.
+
+use std::collections::BTreeMap;
+use std::slice;
+use std::time::Duration;
+
+use trimtab_load::load::Load;
+use trimtab_load::rate::Fault;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::table::{Row, Sums, Table};
+use trimtab_proto::calls::{Outcome, Status};
+use trimtab_proto::latency::Latencies;
+use trimtab_registry::name::{GroupName, InstanceId};
+use trimtab_registry::rollout::Canary;
+
+use crate::sides::{Side, Sides};
+use crate::statistics::tally::{Breakdown, Tally, instance_part};
+
+/// The calls to one service in one interval.
+#[derive(Debug, Default)]
+pub(crate) struct Interval {
+    pub(crate) sides: Sides<Sample>,
+    /// The calls that found no instance of any group.
+    pub(crate) no_instance: u64,
+    pub(crate) origin: Origin,
+}
+
+/// Who has counted the calls of an interval.
+#[derive(Clone, Copy, Debug, Default, PartialEq, PartialOrd)]
+pub(crate) enum Origin {
+    #[default]
+    Callers,
+    /// Callers count calls and failures, as gRPC clients do. The table is that of the instances.
+    Both,
+    Instances,
+}
+
+/// The calls to one release.
+#[derive(Debug, Default)]
+pub(crate) struct Sample {
+    pub(crate) load: Load,
+    /// Only some callers report it.
+    pub(crate) table: Table,
+    /// Successful calls may be missing.
+    pub(crate) instances: BTreeMap<InstanceId, Load>,
+    /// The calls of each caller that reported faults. Empty without TLS.
+    pub(crate) identities: Vec<(String, Load)>,
+    /// The part of the release's calls that was counted. It is below 1 if scrapes are missing.
+    pub(crate) coverage: f64,
+    /// Whether the failures of a cold start were removed. The table still has them.
+    pub(crate) has_cold_failures: bool,
+}
+
+/// The groups of each release.
+pub(crate) fn groups(canary: &Canary) -> Sides<&[GroupName]> {
+    Sides::new(slice::from_ref(&canary.group), &canary.controls)
+}
+
+/// The faults among the calls of a row.
+pub(crate) fn faults_of(row: &Row, fault: Fault) -> Tally {
+    let is_counted = row.status.outcome() != Outcome::Cancelled;
+    Tally::new(fault.includes(row.status).into(), is_counted.into()) * row.sums.calls as f64
+}
+
+impl Interval {
+    pub(crate) fn of(service: &ServiceLoad, canary: &Canary) -> Self {
+        Self {
+            sides: groups(canary).map(|groups| Sample::of(service, groups)),
+            no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
+            origin: Origin::Callers,
+        }
+    }
+
+    /// Takes what the instances have counted. What only callers can see stays.
+    pub(crate) fn use_served(&mut self, origin: Origin, mut served: Sides<Sample>) {
+        self.origin = origin;
+        for side in Side::BOTH {
+            let (own, mut served) = (&mut self.sides[side], std::mem::take(&mut served[side]));
+            if origin == Origin::Instances {
+                served.load.unreachable = own.load.unreachable;
+                *own = served;
+            } else {
+                (own.table, own.load.latencies) = (served.table, Latencies::default());
+                for (id, load) in served.instances {
+                    own.instances.entry(id).or_default().latency_total = load.latency_total;
+                }
+            }
+        }
+    }
+
+    pub(crate) fn calls(&self) -> u64 {
+        self.sides.canary.load.calls + self.sides.control.load.calls + self.no_instance
+    }
+}
+
+impl Sample {
+    /// Adds the calls that an instance has counted.
+    pub(crate) fn add_served(&mut self, instance: &InstanceId, calls: &Table) {
+        // The label "3xx" includes 304, which is a success.
+        let mut calls = calls.clone();
+        calls.retain(|_, row| {
+            if row.status == Status::REDIRECT {
+                row.status = Status::http(304);
+            }
+            true
+        });
+        let loads = calls
+            .rows()
+            .map(|row| Load::of_status(row.status, row.sums.calls));
+        let mut load = loads.fold(Load::default(), Load::merge);
+        let successes: Sums = calls.rows().filter(|row| row.is_success()).sum();
+        load.latency_total = Duration::from_micros(successes.micros);
+        self.load = self.load.merge(load);
+        self.instances.insert(instance.clone(), load);
+        self.table.merge(&calls);
+    }
+
+    /// The faults of all calls, of each set of sticky users, and of each instance if the release
+    /// `has_several`. The rows of the table for which `is_left_out` holds do not count.
+    pub(crate) fn faults(
+        &self,
+        fault: Fault,
+        has_several: bool,
+        is_left_out: impl Fn(&str, &Row) -> bool,
+    ) -> Breakdown {
+        let (mut faults, mut left_out) = (Breakdown::default(), Tally::default());
+        for (method, rows) in self.table.methods() {
+            for row in rows {
+                if is_left_out(method, row) {
+                    left_out += faults_of(row, fault);
+                } else {
+                    faults.count(row.set, faults_of(row, fault));
+                }
+            }
+        }
+        let all = Tally::from(fault.rate(&self.load));
+        faults.all = all - left_out;
+        // Callers do not report the methods of each instance, so all instances lose the same part.
+        let kept = |of: fn(Tally) -> f64| of(faults.all) / of(all).max(1.0);
+        let (kept_faults, kept_calls) = (kept(|tally| tally.total), kept(|tally| tally.calls));
+        for (id, load) in self.instances.iter().filter(|_| has_several) {
+            let own = Tally::from(fault.rate(load));
+            let own = Tally::new(own.total * kept_faults, own.calls * kept_calls);
+            faults.parts.insert(instance_part(id), own);
+        }
+        faults
+    }
+
+    /// The calls whose instance was not named, if that is the usual case for this service.
+    pub(crate) fn unnamed_calls(&self) -> f64 {
+        let named: u64 = self.instances.values().map(|load| load.calls).sum();
+        let unnamed = self.load.calls.saturating_sub(named);
+        if unnamed > self.load.successes() / 2 {
+            unnamed as f64
+        } else {
+            0.0
+        }
+    }
+
+    fn of(service: &ServiceLoad, groups: &[GroupName]) -> Self {
+        let mut sample = Self {
+            coverage: 1.0,
+            ..Self::default()
+        };
+        for group in groups {
+            let called = Some(group.clone());
+            let load = service.groups.get(&called).copied();
+            sample.load = sample.load.merge(load.unwrap_or_default());
+            let instances = service.instances.get(group).into_iter().flatten();
+            (sample.instances).extend(instances.map(|(id, load)| (id.clone(), *load)));
+            if let Some(table) = service.tables.get(&called) {
+                sample.table.merge(table);
+            }
+            for (name, loads) in &service.identities {
+                (sample.identities).extend(loads.get(&called).map(|load| (name.clone(), *load)));
+            }
+        }
+        sample
+    }
+}

@@ -1,0 +1,70 @@
+//! The message with which a rollout ships.
+
+use trimtab_proto::v1::SignalAnswer;
+use trimtab_registry::rollout::Rollout;
+
+use crate::analysis::Analysis;
+use crate::signals::options::signals_of;
+use crate::signals::{FAILURES, Signal};
+
+/// Says which signals all services have passed in the bake, and then what is not known.
+pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
+    let bakes: Option<Vec<_>> = services
+        .iter()
+        .map(|service| service.bake.as_ref())
+        .collect();
+    let Some(bakes) = bakes else {
+        return "an operator ended the bake early, so there is no verdict".to_owned();
+    };
+    let has_passed = |signal: &&Signal| {
+        let mut results = bakes.iter().flat_map(|bake| &bake.signals);
+        results.all(|result| result.name != signal.name || result.answer() == SignalAnswer::Passes)
+    };
+    let (passed, others): (Vec<_>, Vec<_>) = signals_of(&rollout.plan).partition(has_passed);
+    let (ignored, mut unknown): (Vec<_>, Vec<_>) = others
+        .into_iter()
+        .partition(|signal| signal.settings(&rollout.plan).is_ignored);
+    let mut sentences = vec![if passed
+        .iter()
+        .chain(&ignored)
+        .any(|signal| signal.name == FAILURES)
+    {
+        format!("it has passed in {}", list(&passed))
+    } else {
+        format!(
+            "its calls were NOT judged. It has passed only in {}",
+            list(&passed)
+        )
+    }];
+    let problems = services
+        .iter()
+        .map(|service| &service.verdict.control_problem);
+    if let Some(problem) = problems.into_iter().find(|problem| !problem.is_empty()) {
+        sentences.push(format!("A rollback may do harm, because {problem}"));
+    }
+    let has_metrics = services
+        .iter()
+        .any(|service| service.metrics.has_instances());
+    unknown.retain(|signal| has_metrics || !signal.needs_metrics());
+    if !unknown.is_empty() {
+        sentences.push(format!("It has no result in {}", list(&unknown)));
+    }
+    if !ignored.is_empty() {
+        sentences.push(format!("The plan ignores {}", list(&ignored)));
+    }
+    if !has_metrics {
+        sentences
+            .push("To compare CPU and memory too, start the instances with --metrics".to_owned());
+    }
+    sentences.join(". ")
+}
+
+/// Such as "failures, latency and size".
+fn list(signals: &[&Signal]) -> String {
+    let names = Vec::from_iter(signals.iter().map(|signal| signal.name));
+    match names.split_last() {
+        None => "no signal".to_owned(),
+        Some((only, [])) => (*only).to_owned(),
+        Some((last, others)) => format!("{} and {last}", others.join(", ")),
+    }
+}

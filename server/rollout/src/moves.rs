@@ -1,0 +1,323 @@
+//! The table of moves: what a rollout does with the answers of its signals.
+//!
+//! The first row that applies decides. Two promises follow from the table, and the simulations
+//! check both after each move:
+//!
+//! - No move gives calls to a release that is found worse at that moment. If both releases are, the
+//!   control's problem comes first.
+//! - A canary that is found worse is rolled back, and one that is suspected is not held above its
+//!   first share. The exceptions are row 1, the obstacles in [`restrict`], and a release that has
+//!   shipped.
+
+use trimtab_proto::internal::v1::RolloutCheckpoint;
+use trimtab_registry::rollout::{Cause, Finding, IfHeld, Rollout, State};
+
+use crate::assessment::Standing;
+use crate::sides::Side;
+use crate::step::{Phase, SETTLING, Step, TREND, WAIT_MAX, describe_time, wait_limit};
+
+/// After so many steps back, a rollout waits for an operator.
+const STEPS_BACK_MAX: u32 = 3;
+
+/// What the analysis has found about one service.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub(crate) signals: Vec<(Standing, Finding)>,
+    pub(crate) worse_control: Option<Finding>,
+    /// The release that is beyond the thresholds of the baseline while the other one is not.
+    pub(crate) only_side_beyond: Option<Side>,
+}
+
+/// Everything that a move depends on. Times are in intervals.
+pub(crate) struct Situation<'a> {
+    pub(crate) rollout: &'a Rollout,
+    /// `None` before the first step.
+    pub(crate) step: Option<Step>,
+    pub(crate) services: Vec<&'a Findings>,
+    /// Whether the planned time of the step has elapsed, and whether enough of it had calls.
+    pub(crate) is_late: bool,
+    pub(crate) is_complete: bool,
+    /// Whether Eureka callers do not use the weights of this step yet.
+    pub(crate) awaits_callers: bool,
+    /// How long the step has waited, how often the rollout has stepped back, and so on.
+    pub(crate) past: &'a RolloutCheckpoint,
+    /// Whether the controls have the capacity to take all calls back.
+    pub(crate) has_full_controls: bool,
+    /// Asks the registry why an action is not possible now.
+    pub(crate) obstacle: &'a dyn Fn(Action) -> Option<Finding>,
+}
+
+/// What a rollout does next.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Action {
+    /// The time of the step is not over, and nothing speaks against it.
+    Run,
+    /// The step waits. It is held when it has waited for longer than this beyond its time.
+    Wait(u32),
+    Hold,
+    Advance,
+    StepBack,
+    /// The rollout undoes its step back.
+    Return,
+    RollBack,
+}
+
+/// An action with its reason.
+pub(crate) type Decided = (Action, Finding);
+
+/// Decides on the next move.
+pub(crate) fn decide(situation: &Situation<'_>) -> Decided {
+    let (mut action, finding) = restrict(situation, table(situation));
+    let (rollout, waited) = (situation.rollout, situation.past.waited_intervals);
+    if matches!(action, Action::Wait(limit) if waited > limit || rollout.state == State::Held) {
+        action = Action::Hold;
+    }
+    // A pipeline must end, but not by giving all calls to a control that is known to be unfit.
+    // After a rollout has shipped, no pipeline is waiting for it.
+    let is_awaited = rollout.state != State::Paused && !rollout.has_shipped;
+    let is_control_fit = situation.has_full_controls && !situation.past.is_way_back_broken;
+    if action == Action::Hold
+        && rollout.plan.if_held == IfHeld::RollBack
+        && is_awaited
+        && is_control_fit
+    {
+        let rollback = restrict(situation, (Action::RollBack, finding.clone()));
+        if rollback.0 == Action::RollBack {
+            return rollback;
+        }
+    }
+    (action, finding)
+}
+
+fn table(situation: &Situation<'_>) -> Decided {
+    let (rollout, plan, past) = (situation.rollout, &situation.rollout.plan, situation.past);
+    let phase = situation.step.map(|step| step.phase);
+    let is_stepped_back = rollout.stepped_back_from.is_some();
+    // A shipped release can be compared with its control again only at the share of the bake.
+    let is_above_repeated_bake = rollout.has_shipped && phase > Some(Phase::Bake);
+    let wait = |limit, finding| (Action::Wait(limit), finding);
+
+    // 1. The control is worse. A step back is undone, and `restrict` forbids a lower share.
+    if let Some(control) = situation.worse_control()
+        && is_stepped_back
+        && !situation.is_other_canary_worse()
+    {
+        return (
+            Action::Return,
+            with(
+                control,
+                "So the rollout has undone its step back. A rollback may do harm",
+            ),
+        );
+    }
+
+    // 2. The canary is worse in a count. A shipped release first needs a control again.
+    if let Some(worse) = situation
+        .services
+        .iter()
+        .find_map(|service| service.find(Standing::WorseCount))
+    {
+        let is_done = phase == Some(Phase::Shipped);
+        return (
+            if is_done {
+                Action::StepBack
+            } else {
+                Action::RollBack
+            },
+            worse,
+        );
+    }
+
+    // 3. The canary is worse in a mean. It may warm up for some minutes.
+    if let Some(worse) = situation
+        .find(Standing::LastingWorseMean)
+        .or_else(|| situation.find(Standing::WorseMean))
+        && !is_above_repeated_bake
+    {
+        let lasts =
+            situation.find(Standing::LastingWorseMean).is_some() && past.worse_intervals > TREND;
+        if lasts || past.worse_intervals > WAIT_MAX {
+            return (Action::RollBack, worse);
+        }
+        return wait(
+            u32::MAX,
+            with(worse, "The step waits to see whether that improves"),
+        );
+    }
+
+    // 4. The whole service is worse than its baseline. A step back tests whether the canary is the
+    // cause. Above the bake, a shipped release goes lower only if its control does well there.
+    let service = situation.find(Standing::ServiceWorse);
+    if let Some(worse) = service.clone() {
+        let mut services = situation.services.iter();
+        let is_canary_alone =
+            services.any(|service| service.only_side_beyond == Some(Side::Canary));
+        let is_control_untested = is_above_repeated_bake && rollout.is_live() && !is_canary_alone;
+        if rollout.step_back_target().is_some() && !is_control_untested {
+            return (Action::StepBack, worse);
+        }
+    }
+    if let Some(worse) = service {
+        let sentence = if is_stepped_back && !rollout.has_shipped {
+            "A step back has not ended that, so the canary's share is not the cause. But the \
+             canary still runs: it may hold a lock, or run a job"
+        } else {
+            "The rollout waits at this step"
+        };
+        return wait(WAIT_MAX, with(worse, sentence));
+    }
+    if is_stepped_back && past.steps_back >= STEPS_BACK_MAX {
+        let reason = Finding::new(Cause::ServiceWorse, &past.step_back_reason);
+        let sentence = format!(
+            "That has made the rollout step back {} times, so the release is the likely cause",
+            past.steps_back
+        );
+        return (Action::Hold, with(reason, &sentence));
+    }
+
+    // 5. A suspicion cannot be settled. The rollout is held at its first step.
+    if let Some(suspicion) = situation.find(Standing::Suspected) {
+        let may_step_back = rollout.step_back_target().is_some()
+            && !rollout.has_shipped
+            && !rollout.is_suspicion_overruled;
+        return match past.suspected_intervals > SETTLING || rollout.state == State::Held {
+            false => wait(u32::MAX, suspicion),
+            true if may_step_back => (Action::StepBack, suspicion),
+            true => (Action::Hold, suspicion),
+        };
+    }
+
+    // 6. A signal is inconclusive, or calls are too few.
+    let unclear = [
+        Standing::LastingWorseMean,
+        Standing::WorseMean,
+        Standing::Inconclusive,
+    ];
+    if let Some(unclear) = unclear
+        .into_iter()
+        .find_map(|standing| situation.find(standing))
+    {
+        return wait(wait_limit(plan), unclear);
+    }
+    if let Some(unsettled) = situation.find(Standing::ServiceUnsettled) {
+        return wait(WAIT_MAX, unsettled);
+    }
+    if let Some(too_few) = situation
+        .find(Standing::TooFewCalls)
+        .filter(|_| situation.is_late)
+    {
+        return wait(wait_limit(plan), too_few);
+    }
+    if situation.awaits_callers {
+        let message = "Eureka callers do not use the new weights yet";
+        return wait(wait_limit(plan), Finding::new(Cause::Analysis, message));
+    }
+
+    // 7. None of these. A step back ends when the service has been calm for some minutes, and any
+    // other step when its time is over.
+    if is_stepped_back && (is_above_repeated_bake || !rollout.has_shipped) {
+        let (reason, calm) = (&past.step_back_reason, describe_time(plan, SETTLING));
+        if past.calm_intervals >= SETTLING {
+            let message = format!("the service has been within its thresholds for {calm}");
+            return (Action::Return, Finding::new(Cause::None, message));
+        }
+        let message =
+            format!("{reason}. The rollout returns when the service has been calm for {calm}");
+        return wait(WAIT_MAX, Finding::new(Cause::ServiceWorse, message));
+    }
+    let has_passed = situation.is_complete && phase != Some(Phase::Shipped);
+    (
+        if has_passed {
+            Action::Advance
+        } else {
+            Action::Run
+        },
+        Finding::default(),
+    )
+}
+
+/// Replaces an action that would do harm, or is not possible, with a wait or a hold in place.
+fn restrict(situation: &Situation<'_>, (action, finding): Decided) -> Decided {
+    let (plan, past) = (&situation.rollout.plan, situation.past);
+    let verb = match action {
+        Action::Run | Action::Wait(_) | Action::Hold => return (action, finding),
+        Action::Advance | Action::Return => {
+            let obstacle = (situation.obstacle)(action);
+            return obstacle.map_or((action, finding), |obstacle| {
+                (Action::Wait(wait_limit(plan)), obstacle)
+            });
+        }
+        Action::StepBack => "does not step back",
+        Action::RollBack => "is not rolled back",
+    };
+    // An outage of the whole service often ends by itself.
+    let in_place = if finding.cause == Cause::ServiceWorse && situation.rollout.is_live() {
+        Action::Wait(WAIT_MAX)
+    } else {
+        Action::Hold
+    };
+    let (instead, reason) = if let Some(control) = situation.worse_control() {
+        (in_place, control.message)
+    } else if past.is_way_back_broken && action == Action::StepBack {
+        (
+            in_place,
+            "the control was worse in an earlier step back".to_owned(),
+        )
+    } else if plan.report_only {
+        (Action::Hold, "of --report-only".to_owned())
+    } else if let Some(obstacle) = (situation.obstacle)(action) {
+        (Action::Hold, obstacle.message)
+    } else {
+        return (action, finding);
+    };
+    (
+        instead,
+        with(finding, &format!("It {verb}, because {reason}")),
+    )
+}
+
+fn with(finding: Finding, sentence: &str) -> Finding {
+    Finding::new(finding.cause, format!("{}. {sentence}", finding.message))
+}
+
+impl Findings {
+    /// The reason of the first signal with this standing.
+    pub(crate) fn find(&self, standing: Standing) -> Option<Finding> {
+        let found = self.signals.iter().find(|(own, _)| *own == standing);
+        found.map(|(_, finding)| finding.clone())
+    }
+
+    /// Whether only the control makes the service worse. Going on then ends the harm.
+    fn is_control_the_cause(&self) -> bool {
+        self.worse_control.is_some() && self.only_side_beyond == Some(Side::Control)
+    }
+}
+
+impl Situation<'_> {
+    /// The reason of the first signal with this standing. A service does not count while only its
+    /// control does harm, because each wait would prolong that.
+    pub(crate) fn find(&self, standing: Standing) -> Option<Finding> {
+        let mut services = self
+            .services
+            .iter()
+            .filter(|service| !service.is_control_the_cause());
+        services.find_map(|service| service.find(standing))
+    }
+
+    pub(crate) fn worse_control(&self) -> Option<Finding> {
+        self.services
+            .iter()
+            .find_map(|service| service.worse_control.clone())
+    }
+
+    /// Whether a canary is worse in a service whose control is not.
+    fn is_other_canary_worse(&self) -> bool {
+        let others = self
+            .services
+            .iter()
+            .filter(|service| service.worse_control.is_none());
+        others
+            .flat_map(|service| &service.signals)
+            .any(|(standing, _)| *standing >= Standing::WorseMean)
+    }
+}

@@ -1,0 +1,65 @@
+//! A value for the canary and one for its control.
+
+use std::ops::{Index, IndexMut};
+
+/// One of the two releases of a service in a rollout.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Side {
+    Canary,
+    Control,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Sides<T> {
+    pub(crate) canary: T,
+    pub(crate) control: T,
+}
+
+impl Side {
+    pub(crate) const BOTH: [Side; 2] = [Side::Canary, Side::Control];
+}
+
+impl<T> Sides<T> {
+    pub(crate) fn new(canary: T, control: T) -> Self {
+        Self { canary, control }
+    }
+
+    pub(crate) fn from_fn(mut value: impl FnMut(Side) -> T) -> Self {
+        Self::new(value(Side::Canary), value(Side::Control))
+    }
+
+    pub(crate) fn map<U>(self, mut convert: impl FnMut(T) -> U) -> Sides<U> {
+        Sides::new(convert(self.canary), convert(self.control))
+    }
+
+    pub(crate) fn as_ref(&self) -> Sides<&T> {
+        Sides::new(&self.canary, &self.control)
+    }
+}
+
+impl<T> Sides<Option<T>> {
+    /// The values, if both releases have one.
+    pub(crate) fn both(self) -> Option<Sides<T>> {
+        Some(Sides::new(self.canary?, self.control?))
+    }
+}
+
+impl<T> Index<Side> for Sides<T> {
+    type Output = T;
+
+    fn index(&self, side: Side) -> &T {
+        match side {
+            Side::Canary => &self.canary,
+            Side::Control => &self.control,
+        }
+    }
+}
+
+impl<T> IndexMut<Side> for Sides<T> {
+    fn index_mut(&mut self, side: Side) -> &mut T {
+        match side {
+            Side::Canary => &mut self.canary,
+            Side::Control => &mut self.control,
+        }
+    }
+}

@@ -1,0 +1,223 @@
+//! The table of signals. A new signal is a row here, and a source of its data in `signals/`.
+
+mod calls;
+mod counts;
+mod latency;
+mod means;
+pub(crate) mod options;
+mod resources;
+mod responses;
+mod restarts;
+mod series;
+
+use std::fmt;
+
+use trimtab_load::rate::Fault;
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::v1::MetricUnit;
+
+use self::counts::Weights;
+use self::means::{Decides, Means, Observe};
+use crate::assessment::{Assessment, Context};
+use crate::interval::{Interval, Origin};
+use crate::settings::Settings;
+
+/// In the order of the verdict. Of two signals with the same answer, the first one gives the
+/// message.
+#[rustfmt::skip]
+pub(crate) const SIGNALS: &[Signal] = &[
+    Signal {
+        name: FAILURES,
+        compares: "failed calls, in all and for each method",
+        threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
+        exception: "+1% for one method",
+        source: Source::Counts(Fault::Failure, Weights { all: 0.5, methods: 0.1 }),
+    },
+    Signal {
+        name: SUCCESSES,
+        compares: "calls without a success, in all and for each method",
+        threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
+        exception: "+1% for one method",
+        source: Source::Counts(Fault::NoSuccess, Weights { all: 0.1, methods: 0.1 }),
+    },
+    Signal {
+        name: "restarts",
+        compares: "instances that end without a drain",
+        threshold: None,
+        exception: "clearly more often than the control",
+        source: Source::Restarts(0.2),
+    },
+    Signal {
+        name: LATENCY,
+        compares: "time of successful calls: mean, p95, p99, and the mean of each method",
+        threshold: Some((Threshold::new(1.2, 1.0), MetricUnit::Milliseconds)),
+        exception: "a quarter more for a percentile or one method; outside the bake, at least 2x \
+                    from 25% and otherwise 10x",
+        source: Source::Latency,
+    },
+    Signal {
+        name: "open-calls",
+        compares: "calls that have not ended, for the same number of calls",
+        threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
+        exception: "",
+        source: Source::Means(responses::open_calls, Decides::Always),
+    },
+    Signal {
+        name: SIZE,
+        compares: "mean size of each method's responses, which must not fall",
+        threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
+        exception: "",
+        source: Source::Means(responses::size, Decides::Always),
+    },
+    Signal {
+        name: "cpu",
+        compares: "CPU time for each call, by --metrics",
+        threshold: Some((Threshold::new(1.75, 0.0), MetricUnit::Milliseconds)),
+        exception: "at the end of the bake",
+        source: Source::Means(resources::cpu, Decides::AtEndOfBake),
+    },
+    Signal {
+        name: "outgoing-calls",
+        compares: "calls to other services for each call, and their failures, by --metrics",
+        threshold: Some((Threshold::new(1.5, 1.0), MetricUnit::Count)),
+        exception: "+1% for their failures; at the end of the bake",
+        source: Source::Means(resources::outgoing_calls, Decides::AtEndOfBake),
+    },
+    Signal {
+        name: "growth",
+        compares: "open files, threads and memory while they rise, by --metrics",
+        threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
+        exception: "a third more for memory; at the end of the bake",
+        source: Source::Means(resources::growth, Decides::AtEndOfBake),
+    },
+    Signal {
+        name: COUNTERS,
+        compares: "each --counter, for each call",
+        threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
+        exception: "at the end of the bake",
+        source: Source::Means(resources::counters, Decides::AtEndOfBake),
+    },
+    Signal {
+        name: CALLS,
+        compares: "the calls that the canary serves with its share",
+        threshold: None,
+        exception: "80% of its share",
+        source: Source::Calls,
+    },
+    Signal {
+        name: SERVICE,
+        compares: "failures and latency of the whole service with its baseline",
+        threshold: None,
+        exception: "failures 2x and +1%, latency 3x and +10ms, or those above if they are higher",
+        source: Source::Baseline,
+    },
+];
+
+pub(crate) const FAILURES: &str = "failures";
+pub(crate) const SUCCESSES: &str = "successes";
+pub(crate) const LATENCY: &str = "latency";
+pub(crate) const CALLS: &str = "calls";
+pub(crate) const SERVICE: &str = "service";
+const SIZE: &str = "size";
+const COUNTERS: &str = "counters";
+
+/// The evidence at which a canary is worse in a count. Its inverse bounds the probability of a
+/// false rollback.
+pub(crate) const EVIDENCE_THRESHOLD: f64 = 100.0;
+
+/// A row of [`SIGNALS`].
+#[derive(Debug)]
+pub(crate) struct Signal {
+    pub(crate) name: &'static str,
+    compares: &'static str,
+    /// The default, and the unit of its margin. `None`: a plan cannot change it.
+    threshold: Option<(Threshold, MetricUnit)>,
+    /// What the operator must know about the threshold besides its numbers.
+    exception: &'static str,
+    pub(crate) source: Source,
+}
+
+/// Where the data of a signal comes from, and so how it is compared.
+///
+/// All counts share one rate of false rollbacks, so their weights must add up to 1.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Source {
+    Counts(Fault, Weights),
+    /// It has the weight of its evidence.
+    Restarts(f64),
+    Latency,
+    Means(Observe, Decides),
+    Calls,
+    /// The analysis compares the service with its baseline anyway, for the table of moves.
+    Baseline,
+}
+
+/// The comparison of one signal for one service.
+pub(crate) trait Comparison: fmt::Debug + Send {
+    /// Begins a step. It may be an earlier one than the last.
+    fn begin_step(&mut self) {}
+
+    /// Adds an interval, which may have no calls, and answers for the step so far.
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment;
+
+    /// What a new leader gets in [`Signal::start`].
+    fn state(&self) -> Vec<u8> {
+        Vec::new()
+    }
+}
+
+impl Signal {
+    /// Creates its comparison. `state` is empty at the start of a rollout.
+    pub(crate) fn start(
+        &'static self,
+        settings: Settings,
+        state: &[u8],
+    ) -> Option<Box<dyn Comparison>> {
+        Some(match self.source {
+            Source::Counts(fault, weights) => Box::new(counts::Counts::new(
+                self.name, fault, weights, settings, state,
+            )),
+            Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
+            Source::Latency => Box::new(latency::Latency::new(self.name, settings, state)),
+            Source::Means(observe, decides) => {
+                Box::new(Means::new(self.name, (observe, decides), settings, state))
+            }
+            Source::Calls => Box::new(calls::Calls::new(state)),
+            Source::Baseline => return None,
+        })
+    }
+
+    /// Whether it can judge without a control.
+    pub(crate) fn continues_after_shipping(&self) -> bool {
+        matches!(self.source, Source::Restarts(_) | Source::Baseline)
+    }
+
+    /// Whether it judges the calls that the instances have counted, and not those of callers.
+    pub(crate) fn uses_served_calls(&self, origin: Origin) -> bool {
+        match self.source {
+            Source::Counts(..) | Source::Calls | Source::Baseline => origin == Origin::Instances,
+            Source::Latency => origin != Origin::Callers,
+            Source::Restarts(_) | Source::Means(..) => false,
+        }
+    }
+
+    /// Whether only instances with `--metrics` have its data.
+    pub(crate) fn needs_metrics(&self) -> bool {
+        matches!(self.source, Source::Means(_, Decides::AtEndOfBake))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn weights_of_the_counts_add_up_to_one() {
+        let weights = SIGNALS.iter().map(|signal| match signal.source {
+            Source::Counts(_, weights) => weights.all + weights.methods,
+            Source::Restarts(weight) => weight,
+            _ => 0.0,
+        });
+        assert!((weights.sum::<f64>() - 1.0).abs() < 1e-9);
+    }
+}

@@ -1,0 +1,184 @@
+//! The signal `calls`: the canary can be observed, and it serves its share of enough calls.
+
+use prost::Message;
+use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::rollout::{IfNoData, SAFE_SHARE_MAX};
+
+use super::Comparison;
+use crate::assessment::{Assessment, Context, Standing, metric};
+use crate::interval::{Interval, Origin};
+use crate::sides::Sides;
+use crate::statistics::tally::Tally;
+use crate::step::{DECAY, LONG_WINDOW, SETTLING, describe_time, intervals_of};
+
+/// A step needs so many calls to the canary, or more time.
+const CALLS_MIN: u64 = 20;
+
+/// For its weight, the canary must serve this part of what the control serves.
+const SERVED_MIN: f64 = 0.8;
+
+/// The comparison of shares remembers at least so many calls, because fewer show nothing.
+const EXPECTED_MIN: f64 = 500.0;
+
+/// The sums are over the last minutes of this step. They leave out sticky calls, because one user
+/// can make most of them.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Calls {
+    /// The calls that the canary has served, and those that its whole share would have been.
+    #[prost(message, required, tag = "1")]
+    served: Tally,
+    /// The mean and the variance of its calls, if it served just enough.
+    #[prost(double, tag = "2")]
+    least: f64,
+    #[prost(double, tag = "3")]
+    variance: f64,
+    /// The latest intervals in which it has served too few, and the message about them.
+    #[prost(uint32, tag = "4")]
+    short_intervals: u32,
+    #[prost(string, tag = "5")]
+    shortfall: String,
+}
+
+impl Comparison for Calls {
+    fn begin_step(&mut self) {
+        (self.served, self.least, self.variance) = Default::default();
+    }
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        self.count(context, interval);
+        let metrics = &context.metrics;
+        let suspicion = (metrics.canary.silence(&metrics.control))
+            .or_else(|| Some(self.shortfall.clone()).filter(|message| !message.is_empty()));
+        let mut assessment = match suspicion {
+            _ if context.ready.canary.is_empty() => {
+                let message = format!("{} has no ready instance", context.name());
+                Assessment::new(Standing::Inconclusive, message)
+            }
+            Some(message) => Assessment::new(Standing::Suspected, message),
+            None => silence(context)
+                .or_else(|| too_few(context))
+                .unwrap_or_default(),
+        };
+        let calls = context.calls.map(|calls| Some(calls as f64));
+        assessment.metrics = vec![metric("in the step", MetricUnit::Count, calls, None)];
+        assessment
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.encode_to_vec()
+    }
+}
+
+impl Calls {
+    pub(super) fn new(state: &[u8]) -> Self {
+        Self::decode(state).unwrap_or_default()
+    }
+
+    fn count(&mut self, context: &Context<'_>, interval: &Interval) {
+        // With a warm-up in the policy, callers raise the share of a group slowly.
+        let warm_up = context.policy.warm_up.as_millis().div_ceil(1_000) as u32;
+        let has_begun = context.elapsed > intervals_of(&context.rollout.plan, warm_up);
+        let Sides { canary, control } = &interval.sides;
+        if context.origin == Origin::Instances && context.metrics.canary.is_unusable {
+            // With several workers on one port, a scrape counts only the calls of one of them.
+            *self = Self::default();
+        }
+        if !has_begun || context.is_connecting || canary.coverage.min(control.coverage) == 0.0 {
+            return;
+        }
+        let own = canary.load.independent_calls() as f64;
+        let all = own + control.load.independent_calls() as f64;
+        let share = context.step.part();
+        let odds = share / (1.0 - share) * canary.coverage / control.coverage;
+        let [expected, least] = [odds, SERVED_MIN * odds].map(|odds| odds / (1.0 + odds));
+        let decay = if self.served.calls > EXPECTED_MIN {
+            DECAY
+        } else {
+            1.0
+        };
+        self.served = self.served * decay + Tally::new(own, all * expected);
+        self.least = self.least * decay + all * least;
+        self.variance = self.variance * decay + all * least * (1.0 - least);
+
+        let (surplus, noise) = (
+            self.served.total - self.least,
+            2.0 * self.variance.sqrt() + 3.0,
+        );
+        if surplus < -noise {
+            self.short_intervals += 1;
+            self.shortfall = format!(
+                "{} served {:.0} calls where its share was {:.0}. Its calls may not end or not be \
+                 counted, or callers do not reach its instances or use an older route",
+                context.name(),
+                self.served.total,
+                self.served.calls,
+            );
+        } else if surplus > noise || self.short_intervals < SETTLING {
+            // After a shortfall has lasted, only clearly enough calls end the suspicion.
+            (self.short_intervals, self.shortfall) = Default::default();
+        }
+    }
+}
+
+fn silence(context: &Context<'_>) -> Option<Assessment> {
+    let (clock, service, plan) = (
+        &context.clock,
+        &context.canary.service,
+        &context.rollout.plan,
+    );
+    if clock.silent == 0 {
+        return None;
+    }
+    if clock.usual_calls > 0.0 {
+        let message = format!(
+            "callers reported {} calls to {service} in the last {}, where {:.0} are usual",
+            clock.silent_calls,
+            describe_time(plan, clock.silent),
+            (clock.usual_calls * f64::from(clock.silent)).ceil(),
+        );
+        return Some(Assessment::new(Standing::TooFewCalls, message));
+    }
+    let message = format!("no call to {service} was reported");
+    if plan.if_no_data == IfNoData::Continue {
+        return Some(Assessment::new(Standing::NotJudged, message));
+    }
+    let message = format!(
+        "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
+         either, start the rollout again with --replace --if-no-data continue",
+        context
+            .metrics
+            .canary
+            .advice_for_calls(&context.metrics.control)
+    );
+    // A service that has never had a call is held after five minutes, because no wait will help.
+    let standing = if clock.silent > LONG_WINDOW - SETTLING {
+        Standing::Suspected
+    } else {
+        Standing::TooFewCalls
+    };
+    Some(Assessment::new(standing, message))
+}
+
+/// After five times its time, or five minutes, a step passes with fewer calls. But a canary that
+/// has had none gets no large share.
+fn too_few(context: &Context<'_>) -> Option<Assessment> {
+    let (plan, calls) = (&context.rollout.plan, context.calls.canary);
+    let is_next_safe = plan.share(context.step.index + 1) <= SAFE_SHARE_MAX;
+    let needed =
+        if context.clock.counted < LONG_WINDOW.min(5 * intervals_of(plan, plan.step_seconds)) {
+            CALLS_MIN
+        } else {
+            u64::from(!is_next_safe)
+        };
+    (calls < needed).then(|| {
+        let message = format!(
+            "{} had {calls} calls in this step, and needs {needed}",
+            context.name()
+        );
+        let mut assessment = Assessment::new(Standing::TooFewCalls, message);
+        if let Some(problem) = &context.metrics.canary.problem {
+            assessment.remark(&format!("the metrics of {problem}"));
+        }
+        assessment
+    })
+}

@@ -1,0 +1,101 @@
+//! The faults of all calls, or of one method: their evidence, and their totals in a step.
+
+use prost::Message;
+use trimtab_load::fisher_test;
+use trimtab_load::rate::clearly_exceeds;
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::v1::{Metric, MetricUnit};
+
+use crate::assessment::metric;
+use crate::sides::Sides;
+use crate::statistics::sequential_test::{SequentialTest, Tolerance};
+use crate::statistics::tally::{Breakdown, Tally};
+
+/// The totals of a method prove it worse if chance explains them less often than this.
+const CHANCE: f64 = 0.001;
+
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Count {
+    #[prost(message, required, tag = "1")]
+    pub(super) test: SequentialTest,
+    #[prost(message, required, tag = "2")]
+    pub(super) step: Totals,
+}
+
+/// The calls and faults of some intervals with the same shares.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Totals {
+    #[prost(message, required, tag = "1")]
+    pub(super) canary: Breakdown,
+    #[prost(message, required, tag = "2")]
+    pub(super) control: Tally,
+    /// The faults of the canary that were within the threshold, in its calls that had one.
+    #[prost(message, required, tag = "3")]
+    tolerated: Tally,
+}
+
+impl Count {
+    pub(super) fn begin_step(&mut self) {
+        self.test.begin_step();
+        self.step = Totals::default();
+    }
+
+    /// Adds an interval, and returns its totals. See [`SequentialTest::add`].
+    pub(super) fn add(
+        &mut self,
+        threshold: Threshold,
+        canary: Breakdown,
+        control: Tally,
+        calls: Sides<f64>,
+    ) -> (Totals, Option<Tolerance>) {
+        let tolerance = self.test.add(threshold, &canary, control, calls);
+        let tolerated =
+            tolerance.map(|tolerance| Tally::new(tolerance.rate, 1.0) * canary.all.calls);
+        let totals = Totals {
+            tolerated: tolerated.unwrap_or_default(),
+            canary,
+            control,
+        };
+        self.step.merge(&totals);
+        (totals, tolerance)
+    }
+}
+
+impl Totals {
+    pub(super) fn merge(&mut self, other: &Totals) {
+        self.canary.merge(&other.canary, 1.0);
+        self.control += other.control;
+        self.tolerated += other.tolerated;
+    }
+
+    /// The highest rate of the canary that passes. `None` until both releases have had a call.
+    pub(super) fn threshold(&self) -> Option<f64> {
+        self.tolerated.mean()
+    }
+
+    /// The faults of the canary beyond the threshold. It is negative if there are fewer.
+    pub(super) fn excess(&self) -> f64 {
+        self.canary.all.total - self.threshold().unwrap_or(1.0) * self.canary.all.calls
+    }
+
+    /// Whether the canary is clearly more than `margin` beyond the threshold, even without its
+    /// worst part.
+    pub(super) fn is_clearly_beyond(&self, margin: f64) -> bool {
+        let rest = self.canary.without_worst();
+        (self.threshold())
+            .is_some_and(|rate| clearly_exceeds(rest.total, (rate + margin) * rest.calls))
+    }
+
+    /// Whether one look at these totals proves the canary worse, even without its worst part.
+    pub(super) fn is_worse(&self, threshold: Threshold) -> bool {
+        let (rest, control) = (self.canary.without_worst(), self.control);
+        let highest = control.mean().map(|control| threshold.above(control));
+        highest.is_some_and(|highest| rest.mean() > Some(highest))
+            && fisher_test::chance(rest.to_rate(), control.to_rate()) < CHANCE
+    }
+
+    pub(super) fn metric(&self, name: &str) -> Metric {
+        let rates = Sides::new(self.canary.all.mean(), self.control.mean());
+        metric(name, MetricUnit::Ratio, rates, self.threshold())
+    }
+}

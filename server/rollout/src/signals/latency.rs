@@ -1,0 +1,302 @@
+//! The signal `latency`: the time of successful calls, for the same mix of methods.
+
+mod tail;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::scrape::names::Metric;
+use trimtab_load::table::{Method, Row, Sums};
+use trimtab_load::threshold::Threshold;
+use trimtab_load::window::Window;
+use trimtab_proto::calls::method;
+use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::rollout::SAFE_SHARE_MAX;
+
+use self::tail::Tails;
+use super::Comparison;
+use super::means::Verdict;
+use super::series::{Compared, Measured, Observation, Rule, Scope, Series};
+use crate::assessment::{Assessment, Context, Standing, format_value};
+use crate::interval::{Interval, Origin};
+use crate::settings::Settings;
+use crate::sides::Sides;
+use crate::statistics::sign_test;
+use crate::statistics::tally::{Breakdown, Tally, instance_part};
+use crate::step::{LONG_WINDOW, Phase};
+
+/// Outside the bake the releases are not comparable: first the canary is cold, and later each of
+/// its instances has more load. The ratio there is at least the first number from a share of 25 %
+/// until the bake, and otherwise the second.
+const RATIOS_OUTSIDE_BAKE: (f64, f64) = (2.0, 10.0);
+
+/// Percentiles and single methods are noisier than the mean, so their ratio is higher by this.
+const DETAIL_FACTOR: f64 = 1.25;
+
+/// The time of the body counts for a method whose bodies take less than this in the control, in
+/// milliseconds. A longer body is a stream or a download, whose time depends on the caller.
+const BODY_MS_MAX: f64 = 100.0;
+
+#[derive(Debug)]
+pub(super) struct Latency {
+    settings: Settings,
+    /// The milliseconds that the control's bodies have taken, by method.
+    bodies: BTreeMap<Method, Tally>,
+    step: StepWindows,
+    verdict: Verdict,
+}
+
+/// The latencies of the last minutes of this step, in milliseconds.
+#[derive(Debug)]
+struct StepWindows {
+    all: Series,
+    methods: BTreeMap<Method, Series>,
+    tails: Tails,
+    /// The canary's, by instance.
+    instances: Window<Breakdown>,
+    /// The time in flight for each call, for callers that report no latencies.
+    estimate: Series,
+}
+
+impl Comparison for Latency {
+    fn begin_step(&mut self) {
+        self.step = StepWindows::new();
+        self.verdict.unsettled.clear();
+    }
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        if interval.calls() > 0 {
+            self.add_methods(context, interval);
+            self.step.add(context, interval);
+        }
+        let mean = self.rule(context);
+        let mut detail = Rule {
+            scope: Scope::Detail,
+            ..mean.clone()
+        };
+        detail.threshold.ratio *= DETAIL_FACTOR;
+        let Some(mut compared) = self.step.all.compare(context, &mean) else {
+            return self.judge_estimate(context, detail);
+        };
+        let outlier = self.slow_instance(context);
+        self.leave_out_worst_instance(&mut compared, outlier.clone());
+        // Methods and percentiles are not known for each instance.
+        detail.caveat = outlier.map(|outlier| (Standing::Inconclusive, outlier));
+        let mut all = vec![compared];
+        if self.settings.ignored_methods.is_empty() {
+            let means = || self.step.all.kindest(context, &mean).values(0..u32::MAX);
+            all.extend(self.step.tails.compare(context, &detail, means));
+        }
+        // The mix within "other" can differ between the releases.
+        let methods = self.step.methods.iter();
+        let methods = methods.filter(|(name, _)| &***name != method::OTHER);
+        all.extend(methods.filter_map(|(name, series)| {
+            let rule = Rule {
+                name: name.to_string(),
+                subject: format!("mean latency for `{name}`"),
+                scope: Scope::Method,
+                ..detail.clone()
+            };
+            series.compare(context, &rule)
+        }));
+        let is_cold = all.iter().any(|compared| {
+            compared.metric.canary() > compared.metric.threshold() - mean.allowance
+                && !compared.metric.is_beyond
+        });
+        let obstacle =
+            "the canary is slower, but its JVM still compiles. Its extra CPU time explains that";
+        self.verdict
+            .judge(context, all, is_cold.then(|| obstacle.to_owned()))
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.verdict.unsettled.encode_to_vec()
+    }
+}
+
+impl Latency {
+    pub(super) fn new(signal: &'static str, settings: Settings, state: &[u8]) -> Self {
+        Self {
+            settings,
+            bodies: BTreeMap::new(),
+            step: StepWindows::new(),
+            verdict: Verdict::new(signal, state),
+        }
+    }
+
+    fn add_methods(&mut self, context: &Context<'_>, interval: &Interval) {
+        let tables = interval.sides.as_ref().map(|sample| &sample.table);
+        let names = tables.canary.methods().chain(tables.control.methods());
+        let is_timed = |row: &&Row| row.is_success() && row.sums.micros > 0;
+        let mut all = Observation::default();
+        for name in BTreeSet::from_iter(names.map(|(name, _)| name)) {
+            let has_room = self.bodies.len() < 5 * METHODS_MAX || self.bodies.contains_key(name);
+            if !has_room || self.settings.ignores(name) {
+                continue;
+            }
+            let control: Sums = tables.control.of(name).iter().filter(is_timed).sum();
+            let body = self.bodies.entry(name.clone()).or_default();
+            *body += Tally::new(control.body_micros as f64 / 1e3, control.calls as f64);
+            let counts_body = body.mean().is_some_and(|mean| mean < BODY_MS_MAX);
+            let latencies = tables.map(|table| {
+                let mut latencies = Breakdown::default();
+                for Row { set, sums, .. } in table.of(name).iter().filter(is_timed) {
+                    let micros =
+                        sums.micros as f64 + f64::from(counts_body) * sums.body_micros as f64;
+                    latencies.count(*set, Tally::new(micros / 1e3, sums.calls as f64));
+                }
+                latencies
+            });
+            let series = self.step.methods.entry(name.clone()).or_default();
+            if let Some(observation) = series.add(context.clock.seen, &latencies) {
+                all.merge(observation);
+            }
+        }
+        self.step.all.push(context.clock.seen, all);
+    }
+
+    /// The rule of the mean in this step.
+    fn rule(&self, context: &Context<'_>) -> Rule {
+        let ratio = match context.step.phase {
+            Phase::Bake => 1.0,
+            Phase::BeforeBake if context.step.share >= SAFE_SHARE_MAX => RATIOS_OUTSIDE_BAKE.0,
+            _ => RATIOS_OUTSIDE_BAKE.1,
+        };
+        let threshold = self.settings.threshold.at_least(Threshold::new(ratio, 0.0));
+        Rule {
+            allowance: compile_ms(context).unwrap_or(0.0),
+            ..Rule::new("mean", "mean latency", MetricUnit::Milliseconds, threshold)
+        }
+    }
+
+    /// One instance is not the release. So the mean is at most inconclusive if it would be within
+    /// its threshold without the slowest instance.
+    fn leave_out_worst_instance(&self, mean: &mut Compared, outlier: Option<String>) {
+        if mean.standing < Standing::Inconclusive {
+            return;
+        }
+        let instances: Breakdown = self.step.instances.iter().sum();
+        let means = instances.without_worst().mean().zip(instances.all.mean());
+        let part = means.map_or(1.0, |(rest, all)| rest / all);
+        if !mean.rule.is_beyond(Sides::new(
+            part * mean.metric.canary(),
+            mean.metric.control(),
+        )) {
+            let otherwise = || "it is within the threshold without its slowest instance".to_owned();
+            (mean.standing, mean.remark) = (
+                Standing::Inconclusive,
+                Some(outlier.unwrap_or_else(otherwise)),
+            );
+        }
+    }
+
+    /// Names an instance of the canary that is proven to be slower than the others.
+    fn slow_instance(&self, context: &Context<'_>) -> Option<String> {
+        let window = &self.step.instances;
+        let means = |latencies: &Breakdown, part| {
+            Sides::new(
+                latencies.parts.get(&part)?.mean(),
+                latencies.without(part).mean(),
+            )
+            .both()
+        };
+        let all: Breakdown = window.iter().sum();
+        let part = all.worst()?;
+        let Sides {
+            canary: own,
+            control: others,
+        } = means(&all, part)?;
+        let intervals = || Vec::from_iter(window.iter().filter_map(|each| means(each, part)));
+        let is_proven =
+            own > self.settings.threshold.above(others) && sign_test::chance(&intervals()) < 1e-3;
+        let mut ids = context
+            .instances
+            .canary
+            .iter()
+            .map(|instance| instance.id());
+        let id = ids.find(|id| is_proven && instance_part(id) == part)?;
+        let [own, others] = [own, others].map(|mean| format_value(MetricUnit::Milliseconds, mean));
+        Some(format!(
+            "instance {id} takes {own}, and the other instances {others}. To go on without it: \
+             trimtab instance drain {} {id}",
+            context.canary.service
+        ))
+    }
+
+    /// Without latencies, the calls in flight give an estimate by Little's law. One open stream can
+    /// raise it far, so it never rolls a release back.
+    fn judge_estimate(&mut self, context: &Context<'_>, detail: Rule) -> Assessment {
+        let caveat = "that is estimated from the calls in flight, which open streams raise too";
+        let rule = Rule {
+            name: "estimated mean".to_owned(),
+            subject: "estimated mean latency".to_owned(),
+            caveat: Some((Standing::Inconclusive, caveat.to_owned())),
+            ..detail
+        };
+        let estimate = self.step.estimate.compare(context, &rule);
+        let obstacle = match context.origin {
+            Origin::Callers => estimate.is_some().then_some(
+                "these callers report no latencies. An estimate from the calls in flight misses \
+                 small slowdowns, and open streams can hide any. Instances with --metrics can \
+                 report them",
+            ),
+            _ => Some("the metrics have no latency: see `trimtab rollout metrics`"),
+        };
+        let estimate = estimate.filter(|_| !context.had_higher_share);
+        self.verdict.judge(
+            context,
+            Vec::from_iter(estimate),
+            obstacle.map(str::to_owned),
+        )
+    }
+}
+
+impl StepWindows {
+    fn new() -> Self {
+        Self {
+            all: Series::default(),
+            methods: BTreeMap::new(),
+            tails: Tails::default(),
+            instances: Window::new(LONG_WINDOW),
+            estimate: Series::default(),
+        }
+    }
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) {
+        let (now, loads) = (
+            context.clock.seen,
+            interval.sides.as_ref().map(|sample| &sample.load),
+        );
+        self.tails.add(now, loads);
+        let mut instances = Breakdown::default();
+        for (id, load) in &interval.sides.canary.instances {
+            if !load.latency_total.is_zero() {
+                let latency = Tally::new(
+                    1e3 * load.latency_total.as_secs_f64(),
+                    load.successes() as f64,
+                );
+                instances.all += latency;
+                instances.parts.insert(instance_part(id), latency);
+            }
+        }
+        self.instances.push(instances);
+        if !loads.control.is_timed() && context.origin != Origin::Instances {
+            let in_flight = loads
+                .map(|load| Tally::new(1e3 * load.time_in_flight.as_secs_f64(), load.calls as f64));
+            self.estimate.add(now, &in_flight.map(Breakdown::from));
+        }
+    }
+}
+
+/// The extra CPU time for each call of a JVM that still compiles. It cannot explain a longer delay.
+fn compile_ms(context: &Context<'_>) -> Option<f64> {
+    let cpu = context.metrics.as_ref().map(|release| {
+        let seconds = *release.window.counters.get(&Metric::Cpu)?;
+        Tally::new(1e3 * seconds, release.window.calls).mean()
+    });
+    let cpu = cpu
+        .both()
+        .filter(|_| context.metrics.canary.is_compiling())?;
+    Some((cpu.canary - cpu.control).max(0.0))
+}

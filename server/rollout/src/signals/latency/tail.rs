@@ -1,0 +1,119 @@
+//! The percentiles of the latency, from the histograms that callers report.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use trimtab_load::load::Load;
+use trimtab_proto::latency::Latencies;
+
+use crate::assessment::Context;
+use crate::sides::{Side, Sides};
+use crate::signals::series::{Compared, Measured, Rule};
+use crate::step::LONG_WINDOW;
+
+#[derive(Debug, Default)]
+pub(super) struct Tails {
+    /// Intervals are joined until both releases have had a call.
+    pending: Sides<Load>,
+    /// Each has the time of its end, oldest first.
+    window: VecDeque<(u32, Sides<Load>)>,
+}
+
+/// One percentile of both releases. The canary's may be a lower one.
+struct Percentile<'a> {
+    tails: &'a Tails,
+    now: u32,
+    ranks: Sides<f64>,
+}
+
+impl Tails {
+    pub(super) fn add(&mut self, now: u32, loads: Sides<&Load>) {
+        self.pending = Sides::from_fn(|side| self.pending[side].merge(*loads[side]));
+        if Side::BOTH
+            .iter()
+            .all(|side| self.pending[*side].latencies.calls() > 0)
+        {
+            self.window
+                .push_back((now, std::mem::take(&mut self.pending)));
+        }
+        let excess = self.window.len().saturating_sub(LONG_WINDOW as usize);
+        self.window.drain(..excess);
+    }
+
+    /// Compares p95 and p99. `means` are for the same mix of methods, and without the worst set of
+    /// sticky users.
+    ///
+    /// Histograms know neither methods nor users. But the canary's plain mean shows how much time
+    /// a different mix or one user has added. At most so many calls can be beyond the threshold
+    /// because of that time, and they are left out.
+    pub(super) fn compare(
+        &self,
+        context: &Context<'_>,
+        rule: &Rule,
+        means: impl Fn() -> Option<Sides<f64>>,
+    ) -> impl Iterator<Item = Compared> {
+        [("p95", 0.95), ("p99", 0.99)].into_iter().filter_map(move |(name, rank)| {
+            let rule = Rule {
+                name: name.to_owned(),
+                subject: format!("{name} latency"),
+                ..rule.clone()
+            };
+            let compare = |left_out: f64| {
+                let (now, ranks) = (context.clock.seen, Sides::new(rank - left_out, rank));
+                rule.compare(context, &Percentile { tails: self, now, ranks })
+            };
+            let all = compare(0.0)?;
+            if !all.metric.is_beyond {
+                return Some(all);
+            }
+            let plain = Sides::from_fn(|side| {
+                let sum: Load = self.window.iter().map(|(_, loads)| &loads[side]).sum();
+                sum.mean_latency().map(millis)
+            });
+            let (plain, means) = (plain.both()?, means()?);
+            let added = plain.canary - plain.control * means.canary / means.control;
+            let mut rest = compare((added / (all.metric.threshold() - plain.control)).max(0.0))?;
+            if !rest.metric.is_beyond {
+                let remark = "the canary's value is without the slow calls that its mix of methods or one user explains";
+                rest.remark = Some(remark.to_owned());
+            }
+            Some(rest)
+        })
+    }
+}
+
+impl Measured for Percentile<'_> {
+    fn values(&self, ages: Range<u32>) -> Option<Sides<f64>> {
+        let value = |side| {
+            let mut sum = Latencies::default();
+            let window = self.tails.window.iter();
+            for (_, loads) in window.filter(|(at, _)| ages.contains(&(self.now - at))) {
+                sum.add(&loads[side].latencies);
+            }
+            sum.quantile(self.ranks[side]).map(millis)
+        };
+        Sides::from_fn(value).both()
+    }
+
+    fn count(&self) -> usize {
+        self.tails.window.len()
+    }
+
+    /// One interval has too few calls for a percentile. So its value is the part of the calls that
+    /// are beyond the threshold.
+    fn observations(&self, threshold: f64) -> Vec<Sides<f64>> {
+        let threshold = Duration::from_micros((threshold * 1e3) as u64);
+        let beyond = |load: &Load| {
+            load.latencies.calls_from(threshold) as f64 / load.latencies.calls() as f64
+        };
+        let window = self.tails.window.iter();
+        window
+            .map(|(_, loads)| loads.as_ref().map(beyond))
+            .collect()
+    }
+}
+
+fn millis(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}

@@ -1,0 +1,233 @@
+//! A signal that compares some means, and the verdict that follows from them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use prost::Message;
+use trimtab_load::methods::METHODS_MAX;
+
+use super::Comparison;
+use super::series::{Compared, Rule, Scope, Series};
+use crate::assessment::{Assessment, Context, Standing, format_value};
+use crate::interval::Interval;
+use crate::settings::Settings;
+use crate::sides::Sides;
+use crate::statistics::tally::Breakdown;
+use crate::step::Phase;
+
+/// The most methods that a verdict names.
+const METHODS_SHOWN: usize = 3;
+
+/// The source of a signal: its means in one interval, or the reason why it cannot be judged.
+pub(crate) type Observe = fn(&Context<'_>, &Interval, &Settings) -> Result<Vec<Observed>, String>;
+
+/// When a signal counts.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Decides {
+    Always,
+    /// With a small share, the idle work of a process makes each call look costly. And a young
+    /// process needs some minutes to fill its caches and pools.
+    AtEndOfBake,
+}
+
+/// One mean in one interval.
+pub(crate) struct Observed {
+    pub(super) rule: Rule,
+    pub(super) sides: Sides<Breakdown>,
+}
+
+#[derive(Debug)]
+pub(super) struct Means {
+    observe: Observe,
+    decides: Decides,
+    settings: Settings,
+    series: BTreeMap<String, (Rule, Series)>,
+    verdict: Verdict,
+}
+
+/// Turns the results of several means into the answer of their signal.
+#[derive(Debug)]
+pub(super) struct Verdict {
+    signal: &'static str,
+    pub(super) unsettled: Unsettled,
+}
+
+/// The means that have kept this step from passing. Only a value within the threshold ends that:
+/// neither a lucky result of the sign test does, nor a lack of data.
+#[derive(Clone, PartialEq, Message)]
+pub(super) struct Unsettled(#[prost(string, repeated, tag = "1")] Vec<String>);
+
+impl Means {
+    pub(super) fn new(
+        signal: &'static str,
+        (observe, decides): (Observe, Decides),
+        settings: Settings,
+        state: &[u8],
+    ) -> Self {
+        Self {
+            observe,
+            decides,
+            settings,
+            series: BTreeMap::new(),
+            verdict: Verdict::new(signal, state),
+        }
+    }
+}
+
+impl Comparison for Means {
+    fn begin_step(&mut self) {
+        self.series.clear();
+        self.verdict.unsettled.clear();
+    }
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        let observed = (self.observe)(context, interval, &self.settings);
+        let obstacle = observed.as_ref().err().cloned();
+        for Observed { rule, sides } in observed.into_iter().flatten() {
+            if self.series.len() < 5 * METHODS_MAX || self.series.contains_key(&rule.name) {
+                let entry = self.series.entry(rule.name.clone());
+                let (known, series) = entry.or_insert_with(|| (rule.clone(), Series::default()));
+                series.add(context.clock.seen, &sides);
+                *known = rule;
+            }
+        }
+        let is_due = context.step.phase == Phase::Bake && context.is_time_over();
+        let obstacle = obstacle.or_else(|| {
+            let is_early = self.decides == Decides::AtEndOfBake && !is_due;
+            is_early.then(|| "it decides at the end of the bake".to_owned())
+        });
+        let series = self.series.values().filter(|_| obstacle.is_none());
+        let compared = series.filter_map(|(rule, series)| series.compare(context, rule));
+        self.verdict.judge(context, compared.collect(), obstacle)
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.verdict.unsettled.encode_to_vec()
+    }
+}
+
+impl Verdict {
+    pub(super) fn new(signal: &'static str, state: &[u8]) -> Self {
+        let unsettled = Unsettled::decode(state).unwrap_or_default();
+        Self { signal, unsettled }
+    }
+
+    /// `obstacle` is the reason why the signal is not judged, if there is one.
+    pub(super) fn judge(
+        &mut self,
+        context: &Context<'_>,
+        mut all: Vec<Compared>,
+        obstacle: Option<String>,
+    ) -> Assessment {
+        let Unsettled(unsettled) = &mut self.unsettled;
+        for compared in &mut all {
+            let (subject, is_known) = (
+                &compared.rule.subject,
+                unsettled.contains(&compared.rule.subject),
+            );
+            let is_excused = matches!(compared.rule.caveat, Some((Standing::Passes, _)));
+            if !compared.metric.is_beyond && compared.has_enough || is_excused {
+                unsettled.retain(|other| other != subject);
+            } else if is_known && compared.standing < Standing::Inconclusive {
+                (compared.standing, compared.remark) = (Standing::Inconclusive, None);
+            } else if !is_known
+                && compared.standing >= Standing::Inconclusive
+                && context.is_time_over()
+            {
+                unsettled.extend((unsettled.len() < METHODS_MAX).then(|| subject.clone()));
+            }
+        }
+        all.sort_by_key(|compared| Reverse(compared.standing));
+        let obstacle = obstacle.or_else(|| {
+            let reason = "both releases need successful calls in 10 intervals of this step";
+            (!all.iter().any(|compared| compared.has_enough)).then(|| reason.to_owned())
+        });
+        let is_missing = |subject: &&String| {
+            all.iter()
+                .all(|compared| compared.rule.subject != **subject)
+        };
+        let mut assessment = match (all.first(), unsettled.iter().find(is_missing), obstacle) {
+            (Some(first), ..) if first.standing > Standing::NotJudged => {
+                self.describe(context, first)
+            }
+            (_, Some(subject), obstacle) => {
+                let message = format!(
+                    "the {subject} of {} was beyond its threshold, and cannot be compared now",
+                    context.name()
+                );
+                let mut assessment = Assessment::new(Standing::Inconclusive, message);
+                assessment.remark(&obstacle.unwrap_or_default());
+                assessment
+            }
+            (_, _, Some(obstacle)) => Assessment::new(Standing::NotJudged, obstacle),
+            (first, _, None) => {
+                Assessment::new(first.map_or(Standing::Passes, |first| first.standing), "")
+            }
+        };
+        // Among 20 methods, some are always beyond their threshold by chance.
+        let (methods, others): (Vec<_>, Vec<_>) = all
+            .iter()
+            .partition(|each| each.rule.scope == Scope::Method);
+        if assessment.standing <= Standing::NotJudged {
+            for compared in &others {
+                if let Some(remark) = &compared.remark {
+                    let beyond = if compared.metric.is_beyond {
+                        "is beyond its threshold, but"
+                    } else {
+                        "passes, and"
+                    };
+                    assessment.remark(&format!("the {} {beyond} {remark}", compared.rule.subject));
+                }
+            }
+        }
+        if assessment.standing == Standing::Passes {
+            assessment.remark(&rare_methods(&methods));
+        }
+        let shown = all.iter().enumerate().filter(|(index, compared)| {
+            compared.rule.scope != Scope::Method
+                || compared.standing > Standing::NotJudged && *index < METHODS_SHOWN
+        });
+        assessment.metrics = shown.map(|(_, compared)| compared.metric.clone()).collect();
+        assessment
+    }
+
+    fn describe(&self, context: &Context<'_>, compared: &Compared) -> Assessment {
+        let Compared { rule, metric, .. } = compared;
+        let [canary, control, threshold] = [metric.canary(), metric.control(), metric.threshold()]
+            .map(|value| format_value(rule.unit, value));
+        let message = format!(
+            "the {} of {} is {canary}, and that of {} {control}. The threshold is {threshold}",
+            rule.subject,
+            context.name(),
+            context.canary.control_names(),
+        );
+        let mut assessment = Assessment::new(compared.standing, message);
+        let option = match rule.scope {
+            Scope::Method => format!("--ignore '{}:{}'", self.signal, rule.name),
+            _ => format!(
+                "a higher --threshold for {0}, or with --ignore {0}",
+                self.signal
+            ),
+        };
+        assessment.remark(&match &compared.remark {
+            Some(remark) => remark.clone(),
+            None if compared.standing < Standing::WorseMean => {
+                "more calls must show whether that is chance".to_owned()
+            }
+            None => format!("if that is intended, start the rollout with {option}"),
+        });
+        assessment
+    }
+}
+
+/// Names the methods that had too few calls. Empty without any.
+fn rare_methods(methods: &[&Compared]) -> String {
+    let mut rare = methods.iter().filter(|compared| !compared.has_enough);
+    let named = rare.by_ref().take(METHODS_SHOWN);
+    let named = Vec::from_iter(named.map(|compared| compared.rule.name.as_str())).join(", ");
+    match rare.count() {
+        _ if named.is_empty() => named,
+        0 => format!("there were too few calls to judge {named}"),
+        more => format!("there were too few calls to judge {named}, and {more} more"),
+    }
+}

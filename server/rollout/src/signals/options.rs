@@ -1,0 +1,167 @@
+//! Reads `--threshold` and `--ignore`, and describes the signals of a plan.
+
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::calls::method;
+use trimtab_proto::v1::{MetricUnit, SignalRule};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::rollout::Plan;
+
+use super::{COUNTERS, FAILURES, SIGNALS, SIZE, SUCCESSES, Signal, Source};
+use crate::settings::Settings;
+
+const OPTIONS_MAX: usize = 32;
+
+/// Checks the thresholds and the ignored signals of a plan.
+///
+/// # Errors
+/// The first entry that names no signal, or has no valid value.
+pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
+    for (field, entries) in [("threshold", &plan.thresholds), ("ignore", &plan.ignore)] {
+        if entries.len() > OPTIONS_MAX {
+            let (count, rule) = (entries.len(), format!("must be at most {OPTIONS_MAX}"));
+            return Err(Invalid::new(field, format_args!("{count} entries"), rule));
+        }
+    }
+    for entry in &plan.thresholds {
+        let (name, value) = entry.split_once('=').unwrap_or((entry, ""));
+        let signal = find("threshold", entry, name, |signal| {
+            signal.threshold.is_some()
+        })?;
+        if signal.changed(Threshold::new(1.0, 0.0), value).is_none() {
+            let rule = format!(
+                "must have a ratio from 1x to 1000x, such as {name}=2x, or a margin, such as \
+                 {name}=+5{}",
+                signal.margin_unit().0
+            );
+            return Err(Invalid::new("threshold", entry, rule));
+        }
+    }
+    for entry in &plan.ignore {
+        let Some((name, ignored)) = entry.split_once(':') else {
+            find("ignore", entry, entry, |_| true)?;
+            continue;
+        };
+        find("ignore", entry, name, Signal::has_methods)?;
+        if !method::is_valid(ignored) {
+            let rule = "must name a method as the verdict does, such as 'successes:GET /items/*'";
+            return Err(Invalid::new("ignore", entry, rule));
+        }
+    }
+    Ok(())
+}
+
+/// Describes each signal of a plan, with its threshold.
+pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
+    let rule = |signal: &Signal| SignalRule {
+        name: signal.name.to_owned(),
+        compares: signal.compares.to_owned(),
+        threshold: signal.describe_threshold(&signal.settings(plan)),
+    };
+    signals_of(plan).map(rule).collect()
+}
+
+/// The signals in the verdict of a plan.
+pub(crate) fn signals_of(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
+    let has_counters = !plan.counters.is_empty();
+    SIGNALS
+        .iter()
+        .filter(move |signal| signal.name != COUNTERS || has_counters)
+}
+
+/// What a plan says about the signal with this name.
+pub(crate) fn settings_of(plan: &Plan, name: &str) -> Settings {
+    let signal = SIGNALS.iter().find(|signal| signal.name == name);
+    signal.unwrap_or(&SIGNALS[0]).settings(plan)
+}
+
+/// Finds the signal of an entry among those that are `allowed` in its field.
+fn find(
+    field: &str,
+    entry: &str,
+    name: &str,
+    allowed: fn(&Signal) -> bool,
+) -> Result<&'static Signal, Invalid> {
+    let signals = || SIGNALS.iter().filter(|signal| allowed(signal));
+    signals().find(|signal| signal.name == name).ok_or_else(|| {
+        let names = Vec::from_iter(signals().map(|signal| signal.name)).join(", ");
+        Invalid::new(
+            field,
+            entry,
+            format!("must name one of these signals: {names}"),
+        )
+    })
+}
+
+impl Signal {
+    /// What a plan says about it. Entries that [`check_options`] refuses have no effect.
+    pub(crate) fn settings(&self, plan: &Plan) -> Settings {
+        // The calls without a success include the failed ones. So what a plan says about failures
+        // would have no effect if it did not hold for them too.
+        let is_own = |name: &str| name == self.name || (name, self.name) == (FAILURES, SUCCESSES);
+        let own = |entries: &[String], separator: char| -> Vec<String> {
+            let entries = entries
+                .iter()
+                .filter_map(|entry| entry.split_once(separator));
+            let own = entries.filter(|(name, _)| is_own(name));
+            own.map(|(_, value)| value.to_owned()).collect()
+        };
+        let default = self
+            .threshold
+            .map_or(Threshold::new(1.0, 0.0), |(default, _)| default);
+        let changes = own(&plan.thresholds, '=').into_iter();
+        Settings {
+            threshold: changes.fold(default, |old, value| {
+                self.changed(old, &value).unwrap_or(old)
+            }),
+            is_ignored: plan.ignore.iter().any(|name| is_own(name)),
+            ignored_methods: own(&plan.ignore, ':'),
+        }
+    }
+
+    fn has_methods(&self) -> bool {
+        matches!(self.source, Source::Counts(..) | Source::Latency) || self.name == SIZE
+    }
+
+    /// Applies a value such as "1.5x" or "+20ms". `None` if it is not valid.
+    fn changed(&self, threshold: Threshold, value: &str) -> Option<Threshold> {
+        let number = |text: &str, range: std::ops::RangeInclusive<f64>| {
+            text.parse().ok().filter(|number| range.contains(number))
+        };
+        let Some(margin) = value.strip_prefix('+') else {
+            let ratio = number(value.strip_suffix('x')?, 1.0..=1e3)?;
+            return Some(Threshold { ratio, ..threshold });
+        };
+        let (suffix, scale) = self.margin_unit();
+        let margin = number(margin.strip_suffix(suffix)?, 0.0..=1e9)? / scale;
+        Some(Threshold {
+            margin,
+            ..threshold
+        })
+    }
+
+    /// The suffix of a margin, and the factor from the unit of the signal to that of the suffix.
+    fn margin_unit(&self) -> (&'static str, f64) {
+        match self.threshold {
+            Some((_, MetricUnit::Ratio)) => ("%", 100.0),
+            Some((_, MetricUnit::Milliseconds)) => ("ms", 1.0),
+            _ => ("", 1.0),
+        }
+    }
+
+    fn describe_threshold(&self, settings: &Settings) -> String {
+        if settings.is_ignored {
+            return "ignored".to_owned();
+        }
+        let (Threshold { ratio, margin }, (suffix, scale)) =
+            (settings.threshold, self.margin_unit());
+        let numbers = match (margin * scale) as f32 {
+            _ if self.threshold.is_none() => String::new(),
+            0.0 => format!("{ratio}x"),
+            margin => format!("{ratio}x and +{margin}{suffix}"),
+        };
+        let ignored = settings.ignored_methods.iter();
+        let parts = [numbers, self.exception.to_owned()].into_iter();
+        let parts = parts.chain(ignored.map(|method| format!("without {method}")));
+        Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; ")
+    }
+}

@@ -1,0 +1,203 @@
+//! The sources of `cpu`, `outgoing-calls`, `growth` and `counters`. They read what the instances
+//! count themselves.
+
+use trimtab_load::scrape::names::{Metric, Peer};
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::v1::MetricUnit;
+
+use super::means::Observed;
+use super::series::{Rule, Scope};
+use crate::assessment::{Context, Standing};
+use crate::interval::Interval;
+use crate::metrics::release::Release;
+use crate::settings::Settings;
+use crate::sides::{Side, Sides};
+use crate::statistics::tally::Tally;
+
+/// The idle work of a process counts as CPU time too. So the instances of both releases must have
+/// the same load, within this factor.
+const LOAD_FACTOR: f64 = 1.5;
+
+/// For each level: the factor on the threshold's ratio, and the least rise that can be a leak. The
+/// rise must also be a tenth of the control's level.
+const LEVELS: [(Metric, MetricUnit, f64, f64); 3] = [
+    (Metric::Files, MetricUnit::Count, 1.0, 20.0),
+    (Metric::Threads, MetricUnit::Count, 1.0, 20.0),
+    (Metric::Memory, MetricUnit::Bytes, 4.0 / 3.0, 20e6),
+];
+
+type Observations = Result<Vec<Observed>, String>;
+
+pub(super) fn cpu(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+    let releases = releases(context)?;
+    let load = releases.map(|release| release.window.calls / release.seconds);
+    let load = load.canary / load.control;
+    let (name, subject) = ("CPU for a call", "CPU time for each call");
+    let mut rule = Rule::new(name, subject, MetricUnit::Milliseconds, settings.threshold);
+    if !has_series(releases, Metric::Cpu) {
+        return Err("a release has no series of its CPU time".to_owned());
+    } else if !(1.0 / LOAD_FACTOR..=LOAD_FACTOR).contains(&load) {
+        return Err(format!(
+            "each instance of the canary has {load:.1} times the calls of one of the control"
+        ));
+    } else if releases.canary.is_compiling() {
+        rule.caveat = Some((Standing::NotJudged, "its JVM still compiles".to_owned()));
+    }
+    Ok(vec![observe(rule, releases, |release| {
+        Tally::new(
+            1e3 * release.latest.count(Metric::Cpu),
+            release.latest.calls,
+        )
+    })])
+}
+
+/// A cold cache can cause one more outgoing call for each call, which the margin allows.
+pub(super) fn outgoing_calls(
+    context: &Context<'_>,
+    _: &Interval,
+    settings: &Settings,
+) -> Observations {
+    let (releases, mut observed) = (releases(context)?, Vec::new());
+    let peers = Peer::ALL.into_iter();
+    for peer in peers.filter(|peer| has_series(releases, Metric::Outgoing(*peer))) {
+        let (outgoing, noun) = (Metric::Outgoing(peer), Metric::Outgoing(peer).noun());
+        observed.push(per_call(noun, outgoing, releases, settings.threshold));
+        let (name, threshold) = (
+            format!("failed {noun}"),
+            Threshold::new(settings.threshold.ratio, 0.01),
+        );
+        let rule = Rule::new(
+            &name,
+            &format!("rate of {name}"),
+            MetricUnit::Ratio,
+            threshold,
+        );
+        observed.push(observe(rule, releases, |release| {
+            Tally::new(
+                release.latest.count(Metric::Failed(peer)),
+                release.latest.count(outgoing),
+            )
+        }));
+    }
+    some(
+        observed,
+        "the releases have no known series of outgoing calls in common",
+    )
+}
+
+/// A level must be high and still rise, so that a pool or a cache that has filled passes.
+pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+    let releases = releases(context)?;
+    let observed = LEVELS
+        .into_iter()
+        .filter_map(|(metric, unit, factor, rise)| {
+            let levels = releases.map(|release| release.levels.get(&metric)).both()?;
+            let threshold =
+                Threshold::new(factor * settings.threshold.ratio, settings.threshold.margin);
+            let (noun, rise) = (metric.noun(), rise.max(levels.control.now / 10.0));
+            let mut rule = Rule::new(noun, &format!("level of {noun}"), unit, threshold);
+            rule.ages = 1;
+            let level = levels.canary;
+            if level.now - level.first <= rise {
+                rule.caveat = Some((Standing::Passes, "it does not rise".to_owned()));
+            } else if level.now - level.recent <= rise / 4.0 {
+                rule.caveat = Some((
+                    Standing::Inconclusive,
+                    "it may have stopped rising".to_owned(),
+                ));
+            }
+            let sides = levels.map(|level| Tally::new(level.now, 1.0).into());
+            Some(Observed { rule, sides })
+        });
+    some(
+        observed.collect(),
+        "the releases have no series of files, threads or memory in common",
+    )
+}
+
+pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
+    let releases = releases(context)?;
+    let counters = context.rollout.plan.counters.iter().enumerate();
+    let observed = counters.map(|(index, name)| {
+        let metric = Metric::Named(index);
+        let mut observed = per_call(name, metric, releases, settings.threshold);
+        // Many exporters create a series when it first counts, so the control may lack it.
+        let missing = match releases.map(|release| release.window.counters.get(&metric)) {
+            Sides {
+                canary: None,
+                control: None,
+            } => "neither release has that counter",
+            Sides {
+                canary: None,
+                control: Some(1.0..),
+            } => "only the control has that counter",
+            _ => return observed,
+        };
+        observed.rule.caveat = Some((Standing::NotJudged, missing.to_owned()));
+        observed
+    });
+    Ok(observed.collect())
+}
+
+/// The metrics of both releases, or the reason why they cannot be compared.
+fn releases<'a>(context: &'a Context<'_>) -> Result<Sides<&'a Release>, String> {
+    let releases = context.metrics.as_ref();
+    let mut unusable = Side::BOTH
+        .into_iter()
+        .filter(|side| releases[*side].is_unusable);
+    let problem = unusable.find_map(|side| releases[side].problem.as_ref());
+    Err(
+        match (
+            releases.canary.instances,
+            releases.control.instances,
+            problem,
+        ) {
+            (0, 0, _) => "the instances have no --metrics".to_owned(),
+            (0, ..) => format!(
+                "the instances of {} have no --metrics",
+                context.canary.group
+            ),
+            (.., Some(problem)) => format!("the metrics of {problem}"),
+            (_, 0, _) => format!(
+                "the instances of {} have no --metrics",
+                context.canary.control_names()
+            ),
+            _ => return Ok(releases),
+        },
+    )
+}
+
+fn has_series(releases: Sides<&Release>, metric: Metric) -> bool {
+    releases
+        .map(|release| release.window.counters.get(&metric))
+        .both()
+        .is_some()
+}
+
+fn per_call(
+    name: &str,
+    metric: Metric,
+    releases: Sides<&Release>,
+    threshold: Threshold,
+) -> Observed {
+    let subject = format!("number of {name} for each call");
+    let rule = Rule::new(name, &subject, MetricUnit::Unspecified, threshold);
+    observe(rule, releases, |release| {
+        Tally::new(release.latest.count(metric), release.latest.calls)
+    })
+}
+
+fn observe(rule: Rule, releases: Sides<&Release>, tally: impl Fn(&Release) -> Tally) -> Observed {
+    // Few events can decide such a mean, as they can that of one method.
+    let (scope, sides) = (Scope::Detail, releases.map(|release| tally(release).into()));
+    let rule = Rule { scope, ..rule };
+    Observed { rule, sides }
+}
+
+fn some(observed: Vec<Observed>, otherwise: &str) -> Observations {
+    if observed.is_empty() {
+        Err(otherwise.to_owned())
+    } else {
+        Ok(observed)
+    }
+}

@@ -1,0 +1,163 @@
+//! The signal `restarts`: instances of the canary end no more often than those of the control.
+//!
+//! The registry records the restarts. They are joined into *events*, because one machine can take
+//! several instances with it. The evidence is a likelihood ratio of which release each event hit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trimtab_proto::v1::MetricUnit;
+use trimtab_registry::name::InstanceId;
+use trimtab_registry::rollout::Restart;
+
+use super::{Comparison, EVIDENCE_THRESHOLD};
+use crate::assessment::{Assessment, Context, Standing, metric};
+use crate::interval::Interval;
+use crate::sides::{Side, Sides};
+use crate::step::{self, LONG_WINDOW, Phase};
+
+/// Ends of different instances within this time of the first are one event.
+const EVENT_MS: u64 = 30_000;
+
+/// The alternative: an instance of the canary ends so many times as often.
+const RATIO: f64 = 20.0;
+
+/// A small canary is expected to have at least this part of the events, because one event can end
+/// many instances of a large control.
+const PART_MIN: f64 = 0.25;
+
+/// The step waits while the canary has had so many events, and this many times those expected.
+const EVENTS_MIN: i32 = 3;
+
+#[derive(Debug)]
+pub(super) struct Restarts {
+    /// The weight of its evidence.
+    weight: f64,
+    /// The most instances that each release has had at one time.
+    instances: Sides<usize>,
+}
+
+impl Restarts {
+    pub(super) fn new(weight: f64) -> Self {
+        let instances = Sides::new(1, 1);
+        Self { weight, instances }
+    }
+}
+
+impl Comparison for Restarts {
+    fn add(&mut self, context: &Context<'_>, _: &Interval) -> Assessment {
+        for side in Side::BOTH {
+            let running = context.instances[side].iter();
+            let running = running.filter(|instance| instance.suspect_since().is_none());
+            self.instances[side] = running.count().max(self.instances[side]);
+        }
+        let restarts = context.canary.restarts.iter();
+        let (canary, control): (Vec<_>, Vec<_>) =
+            restarts.partition(|restart| restart.is_of_canary);
+        let counts = Sides::new(canary.len(), control.len()).map(|count| Some(count as f64));
+        let metrics = vec![metric("in the rollout", MetricUnit::Count, counts, None)];
+        let Some(last) = canary.last() else {
+            return Assessment {
+                metrics,
+                ..Assessment::default()
+            };
+        };
+        let instances = self.instances.map(|count| count as f64);
+        let part = (instances.canary / (instances.canary + instances.control)).max(PART_MIN);
+        let expected = f64::from(events(&control)) * part / (1.0 - part);
+        let window_ms = (step::interval(&context.rollout.plan) * LONG_WINDOW).as_millis() as u64;
+        let are_too_many = events(&canary) >= EVENTS_MIN
+            && f64::from(events(&canary)) > f64::from(EVENTS_MIN) * expected
+            && context.now_ms.abs_diff(last.exit.at_ms) < window_ms;
+        let counted = if instances.canary > 1.0 {
+            without_outlier(&canary)
+        } else {
+            canary.clone()
+        };
+        let is_one_instance = counted.is_empty();
+        // One restart is no bad release.
+        let counted = (events(&counted) - 1).max(0);
+        let likelihood_ratio =
+            RATIO.powi(counted) / (RATIO * part + 1.0 - part).powi(counted + events(&control));
+        let evidence = likelihood_ratio * self.weight / context.rollout.canaries.len() as f64;
+        let standing = match are_too_many {
+            _ if evidence >= EVIDENCE_THRESHOLD => Standing::WorseCount,
+            false => Standing::Passes,
+            // A shipped release needs no proof, because it only steps back.
+            true if context.step.phase == Phase::Shipped => Standing::WorseCount,
+            true if is_one_instance => Standing::Suspected,
+            true => Standing::Inconclusive,
+        };
+        Assessment {
+            metrics,
+            evidence,
+            ..Assessment::new(standing, describe(context, &canary, control.len()))
+        }
+    }
+}
+
+fn events(restarts: &[&Restart]) -> i32 {
+    let (mut events, mut began_ms, mut ended) = (0, 0, BTreeSet::new());
+    for Restart { instance, exit, .. } in restarts {
+        // A second end of one instance is always a new event.
+        if events == 0 || exit.at_ms.abs_diff(began_ms) > EVENT_MS || ended.contains(instance) {
+            (events, began_ms) = (events + 1, exit.at_ms);
+            ended.clear();
+        }
+        ended.insert(instance);
+    }
+    events
+}
+
+/// The worst instance counts no more than the next worst one. Its machine may be faulty.
+fn without_outlier<'a>(restarts: &[&'a Restart]) -> Vec<&'a Restart> {
+    let mut counts = by_instance(restarts);
+    let mut sorted: Vec<usize> = counts.values().copied().collect();
+    sorted.sort_unstable();
+    let next_worst = sorted.into_iter().nth_back(1).unwrap_or(0);
+    let counted = restarts.iter().copied().filter(|restart| {
+        let left = counts.entry(&restart.instance).or_insert(1);
+        *left -= 1;
+        *left < next_worst
+    });
+    counted.collect()
+}
+
+fn by_instance<'a>(restarts: &[&'a Restart]) -> BTreeMap<&'a InstanceId, usize> {
+    let mut counts = BTreeMap::new();
+    for restart in restarts {
+        *counts.entry(&restart.instance).or_default() += 1;
+    }
+    counts
+}
+
+fn describe(context: &Context<'_>, canary: &[&Restart], of_control: usize) -> String {
+    let times = |count| {
+        if count == 1 {
+            "once".to_owned()
+        } else {
+            format!("{count} times")
+        }
+    };
+    let instances = match Vec::from_iter(by_instance(canary).into_keys())[..] {
+        [only] => format!("instance {only}"),
+        ref several => format!("{} instances", several.len()),
+    };
+    let problem = context
+        .instances
+        .canary
+        .iter()
+        .find_map(|instance| instance.problem());
+    let code = canary.iter().rev().find_map(|restart| restart.exit.code);
+    format!(
+        "{instances} of {} ended {} without a drain, and those of {} {}{}{}",
+        context.name(),
+        times(canary.len()),
+        context.canary.control_names(),
+        times(of_control),
+        code.map(|code| format!(". The last exit code was {code}"))
+            .unwrap_or_default(),
+        problem
+            .map(|problem| format!(". {problem}"))
+            .unwrap_or_default(),
+    )
+}

@@ -1,0 +1,369 @@
+//! One mean of both releases in the last minutes, and its comparison.
+//!
+//! A mean is beyond its threshold by its value over the window. The sign test then decides whether
+//! chance explains that. Its last minutes show whether the canary is still warming up.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
+
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::v1::{Metric, MetricUnit};
+
+use crate::assessment::{Context, Standing, metric};
+use crate::sides::{Side, Sides};
+use crate::statistics::sign_test;
+use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
+use crate::step::{LONG_WINDOW, TREND};
+
+/// With fewer observations, the sign test cannot even make a detail inconclusive. The window of a
+/// rare method keeps twice as many, however old they are.
+const OBSERVATIONS_MIN: usize = 10;
+
+/// The results of the sign test below which a mean is inconclusive, and below which it is worse.
+/// A service has dozens of details, and each is looked at again and again. So they need more.
+const CHANCES: (f64, f64) = (0.05, 1e-4);
+const CHANCES_OF_DETAIL: (f64, f64) = (1e-3, 1e-5);
+
+/// A canary is still warming up if its last [`TREND`] is a tenth better than the one before.
+const IMPROVED: f64 = 0.9;
+
+/// How one mean is named and compared.
+#[derive(Clone, Debug)]
+pub(super) struct Rule {
+    /// Its name in the verdict, and in a sentence.
+    pub(super) name: String,
+    pub(super) subject: String,
+    pub(super) unit: MetricUnit,
+    pub(super) threshold: Threshold,
+    pub(super) must_not_fall: bool,
+    pub(super) scope: Scope,
+    /// Its value is that of the observations that are younger than so many intervals.
+    pub(super) ages: u32,
+    /// It is added to the threshold.
+    pub(super) allowance: f64,
+    /// The highest standing that the mean can have now, and the reason.
+    pub(super) caveat: Option<(Standing, String)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Scope {
+    AllCalls,
+    /// A value that few calls decide, such as a percentile.
+    Detail,
+    /// A detail whose name is that of a method.
+    Method,
+}
+
+/// The result for one mean.
+#[derive(Debug)]
+pub(super) struct Compared {
+    pub(super) rule: Rule,
+    pub(super) metric: Metric,
+    pub(super) standing: Standing,
+    /// Whether the window has enough observations to show a difference.
+    pub(super) has_enough: bool,
+    /// Why the standing is not what the values suggest.
+    pub(super) remark: Option<String>,
+}
+
+/// The values that [`Rule::compare`] needs.
+pub(super) trait Measured {
+    /// The values over the observations whose age, in intervals, is in this range.
+    fn values(&self, ages: Range<u32>) -> Option<Sides<f64>>;
+
+    /// The number of observations.
+    fn count(&self) -> usize;
+
+    /// The values of each observation, for the sign test. `threshold` is that of the window.
+    fn observations(&self, threshold: f64) -> Vec<Sides<f64>>;
+}
+
+/// The observations of one mean. An observation is one interval, or as many as it takes until both
+/// releases have had a call.
+#[derive(Debug, Default)]
+pub(super) struct Series {
+    pending: Sides<Breakdown>,
+    /// Each has the time of its end, oldest first.
+    window: VecDeque<(u32, Observation)>,
+}
+
+/// Both releases have the same number of calls in it. So a sum of observations compares them over
+/// the same times and the same mix of methods.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Observation {
+    all: Sides<Tally>,
+    /// The same without each set of sticky users that had calls.
+    without: BTreeMap<Part, Sides<Tally>>,
+}
+
+/// A series at some time, perhaps without one set of sticky users.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    series: &'a Series,
+    now: u32,
+    without: Option<Part>,
+}
+
+// === impl Rule ===
+
+impl Rule {
+    /// Creates the rule of a mean over all calls that must not rise.
+    pub(super) fn new(name: &str, subject: &str, unit: MetricUnit, threshold: Threshold) -> Rule {
+        Rule {
+            name: name.to_owned(),
+            subject: subject.to_owned(),
+            unit,
+            threshold,
+            must_not_fall: false,
+            scope: Scope::AllCalls,
+            ages: u32::MAX,
+            allowance: 0.0,
+            caveat: None,
+        }
+    }
+
+    /// `None` without observations.
+    pub(super) fn compare(
+        &self,
+        context: &Context<'_>,
+        measured: &impl Measured,
+    ) -> Option<Compared> {
+        let values = measured.values(0..self.ages)?;
+        let threshold = self.threshold_of(values);
+        let has_enough = measured.count() >= OBSERVATIONS_MIN;
+        let (inconclusive, worse) = match self.scope {
+            Scope::AllCalls => CHANCES,
+            Scope::Detail | Scope::Method => CHANCES_OF_DETAIL,
+        };
+        let is_beyond = self.is_beyond(values);
+        let chance = is_beyond.then(|| {
+            let observations = measured.observations(threshold).into_iter();
+            sign_test::chance(&Vec::from_iter(
+                observations.map(|each| self.higher_is_worse(each)),
+            ))
+        });
+        let (mut standing, remark) = match chance {
+            None => (Standing::Passes, None),
+            Some(chance) if chance < worse && self.lasts(context, measured) => {
+                (Standing::LastingWorseMean, None)
+            }
+            Some(chance) if chance < worse => (Standing::WorseMean, None),
+            Some(chance) if chance < inconclusive => (Standing::Inconclusive, None),
+            Some(_) if !has_enough && self.scope == Scope::AllCalls => {
+                (Standing::TooFewCalls, None)
+            }
+            Some(_) => (Standing::Passes, Some("chance can explain that")),
+        };
+        let mut remark = remark.map(str::to_owned);
+        if let Some((highest, reason)) = self
+            .caveat
+            .as_ref()
+            .filter(|(highest, _)| is_beyond && standing >= *highest)
+        {
+            (standing, remark) = (*highest, Some(reason.clone()));
+        }
+        let metric = Metric {
+            is_beyond,
+            ..metric(&self.name, self.unit, values.map(Some), Some(threshold))
+        };
+        Some(Compared {
+            rule: self.clone(),
+            metric,
+            standing,
+            has_enough,
+            remark,
+        })
+    }
+
+    pub(super) fn is_beyond(&self, values: Sides<f64>) -> bool {
+        let compared = Sides::new(values.canary, self.threshold_of(values));
+        let Sides { canary, control } = self.higher_is_worse(compared);
+        canary > control
+    }
+
+    fn threshold_of(&self, values: Sides<f64>) -> f64 {
+        if self.must_not_fall {
+            self.threshold.below(values.control)
+        } else {
+            self.threshold.above(values.control) + self.allowance
+        }
+    }
+
+    fn higher_is_worse(&self, values: Sides<f64>) -> Sides<f64> {
+        if self.must_not_fall {
+            Sides::new(values.control, values.canary)
+        } else {
+            values
+        }
+    }
+
+    /// Whether the canary has been warm for some minutes, and has not improved in them.
+    fn lasts(&self, context: &Context<'_>, measured: &impl Measured) -> bool {
+        let minutes = measured
+            .values(0..TREND)
+            .zip(measured.values(TREND..2 * TREND));
+        context.clock.warm.min(context.clock.seen) >= 2 * TREND
+            && minutes.is_some_and(|(last, before)| {
+                let is_beyond = self.is_beyond(last);
+                let (last, before) = (self.higher_is_worse(last), self.higher_is_worse(before));
+                // This compares the ratios to the control, whose values may be 0.
+                is_beyond && last.canary * before.control >= IMPROVED * before.canary * last.control
+            })
+    }
+}
+
+// === impl Series ===
+
+impl Series {
+    /// Adds an interval. Returns the observation that it completes.
+    pub(super) fn add(&mut self, now: u32, interval: &Sides<Breakdown>) -> Option<&Observation> {
+        for side in Side::BOTH {
+            self.pending[side].merge(&interval[side], 1.0);
+        }
+        if self
+            .pending
+            .canary
+            .all
+            .calls
+            .min(self.pending.control.all.calls)
+            == 0.0
+        {
+            return None;
+        }
+        let pending = std::mem::take(&mut self.pending);
+        let parts = pending
+            .canary
+            .parts
+            .keys()
+            .chain(pending.control.parts.keys());
+        let without = |part: &Part| {
+            (
+                *part,
+                matched(pending.as_ref().map(|side| side.without(*part))),
+            )
+        };
+        let observation = Observation {
+            all: matched(pending.as_ref().map(|side| side.all)),
+            without: parts.map(without).collect(),
+        };
+        self.push(now, observation);
+        self.window.back().map(|(_, observation)| observation)
+    }
+
+    pub(super) fn push(&mut self, now: u32, observation: Observation) {
+        if observation.all.canary.calls > 0.0 {
+            self.window.push_back((now, observation));
+        }
+        while let Some((oldest, _)) = self.window.front()
+            && self.window.len() > 2 * OBSERVATIONS_MIN
+            && (now - oldest >= LONG_WINDOW || self.window.len() > LONG_WINDOW as usize)
+        {
+            self.window.pop_front();
+        }
+    }
+
+    /// One user is not the release. So a mean that is beyond its threshold is compared again,
+    /// without the set of sticky users that speaks most against the canary.
+    pub(super) fn compare(&self, context: &Context<'_>, rule: &Rule) -> Option<Compared> {
+        let compared = rule.compare(context, &self.view(context, None))?;
+        let Some(kindest) = compared
+            .metric
+            .is_beyond
+            .then(|| self.kindest(context, rule))
+        else {
+            return Some(compared);
+        };
+        let Some(part) = kindest.without else {
+            return Some(compared);
+        };
+        let mut rest = rule.compare(context, &kindest)?;
+        if !rest.metric.is_beyond {
+            rest.remark = Some(format!("these values are without {}", describe_part(part)));
+        }
+        Some(rest)
+    }
+
+    /// The view in which the canary does best.
+    pub(super) fn kindest(&self, context: &Context<'_>, rule: &Rule) -> View<'_> {
+        let parts = self.window.iter().flat_map(|(_, each)| each.without.keys());
+        let views = BTreeSet::from_iter(parts).into_iter();
+        let ratio = |view: &View<'_>| {
+            let values = view
+                .values(0..u32::MAX)
+                .map(|values| rule.higher_is_worse(values));
+            values.map_or(f64::INFINITY, |values| values.canary / values.control)
+        };
+        views.map(|part| self.view(context, Some(*part))).fold(
+            self.view(context, None),
+            |best, view| {
+                if ratio(&view) < ratio(&best) {
+                    view
+                } else {
+                    best
+                }
+            },
+        )
+    }
+
+    fn view(&self, context: &Context<'_>, without: Option<Part>) -> View<'_> {
+        View {
+            series: self,
+            now: context.clock.seen,
+            without,
+        }
+    }
+}
+
+/// Gives both releases the same weight. It is half the harmonic mean of their calls, as in the
+/// estimator of Mantel and Haenszel (1959).
+fn matched(tallies: Sides<Tally>) -> Sides<Tally> {
+    let Sides { canary, control } = tallies.map(|tally| tally.calls);
+    let weight = canary * control / (canary + control).max(f64::MIN_POSITIVE);
+    tallies.map(|tally| tally.scaled_to(weight))
+}
+
+// === impl Observation ===
+
+impl Observation {
+    pub(super) fn merge(&mut self, other: &Observation) {
+        let add = |sum: &mut Sides<Tally>, more: Sides<Tally>| {
+            *sum = Sides::from_fn(|side| sum[side] + more[side]);
+        };
+        for part in other.without.keys() {
+            self.without.entry(*part).or_insert(self.all);
+        }
+        for (part, sum) in &mut self.without {
+            add(sum, other.of(Some(*part)));
+        }
+        add(&mut self.all, other.all);
+    }
+
+    fn of(&self, without: Option<Part>) -> Sides<Tally> {
+        *without
+            .and_then(|part| self.without.get(&part))
+            .unwrap_or(&self.all)
+    }
+}
+
+impl Measured for View<'_> {
+    fn values(&self, ages: Range<u32>) -> Option<Sides<f64>> {
+        let mut sum = Sides::<Tally>::default();
+        for (at, observation) in &self.series.window {
+            if ages.contains(&(self.now - at)) {
+                let Sides { canary, control } = observation.of(self.without);
+                sum = Sides::new(sum.canary + canary, sum.control + control);
+            }
+        }
+        sum.map(Tally::mean).both()
+    }
+
+    fn count(&self) -> usize {
+        self.series.window.len()
+    }
+
+    fn observations(&self, _: f64) -> Vec<Sides<f64>> {
+        let window = self.series.window.iter();
+        let means = window.filter_map(|(_, each)| each.of(self.without).map(Tally::mean).both());
+        means.collect()
+    }
+}

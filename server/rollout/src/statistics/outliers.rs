@@ -1,0 +1,100 @@
+//! Finds the instances of a release that have far more faults than its other instances.
+//!
+//! For a proof, an instance is compared with the others only in intervals in which both had calls,
+//! and each such interval has the same weight for both. So an instance that callers ejected during
+//! an outage does not make the remaining ones look faulty.
+
+use std::collections::BTreeMap;
+
+use trimtab_load::rate::FAULTS_ALARM;
+use trimtab_load::window::Window;
+use trimtab_registry::instance::Instance;
+use trimtab_registry::name::InstanceId;
+
+use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, instance_part};
+use crate::step::{LONG_WINDOW, MINUTE, SETTLING};
+
+/// The faults from which an instance stands out. A few more can be enough for a rollback.
+const FAULTS_MIN: f64 = 4.0;
+
+/// The ready instances with recent faults. A window moves only when its instance has calls, because
+/// an instance without calls has not shown that it is healthy again.
+#[derive(Debug, Default)]
+pub(crate) struct Outliers(BTreeMap<InstanceId, Window<Compared>>);
+
+/// The faults of one instance, and those of the others at the same time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Compared {
+    pub(crate) own: Tally,
+    pub(crate) others: Tally,
+}
+
+impl Outliers {
+    /// Adds an interval. Callers may not name the instances of successful calls. `unnamed` is the
+    /// number of such calls, which are divided evenly among the `ready` instances.
+    pub(crate) fn add(&mut self, faults: &Breakdown, unnamed: f64, ready: &[&Instance]) {
+        let mut before = std::mem::take(&mut self.0);
+        for id in ready.iter().map(|instance| instance.id()) {
+            let named = faults.parts.get(&instance_part(id)).copied();
+            let own = named.unwrap_or_default() + Tally::new(0.0, unnamed / ready.len() as f64);
+            let is_new = own.total > 0.0 && self.0.len() < PARTS_MAX;
+            let known = before.remove(id);
+            let Some(mut window) = known.or_else(|| is_new.then(|| Window::new(LONG_WINDOW)))
+            else {
+                continue;
+            };
+            if own.calls > 0.0 {
+                let others = faults.all - own;
+                window.push(Compared { own, others });
+            }
+            if window.iter().any(|interval| interval.own.total > 0.0) {
+                self.0.insert(id.clone(), window);
+            }
+        }
+    }
+
+    /// The instances with far more faults than the others in their last minute. That may be chance.
+    /// An instance that has had all calls for some minutes is the release, and does not stand out.
+    pub(crate) fn standing_out(&self) -> impl Iterator<Item = &InstanceId> {
+        self.0.iter().filter_map(|(id, window)| {
+            let Compared { own, others } = sum(window.last(MINUTE).copied());
+            let threshold = FAULTS_ALARM.above(others.mean().unwrap_or(0.0));
+            let alone = window
+                .last(SETTLING)
+                .filter(|each| each.others.calls == 0.0);
+            let is_alone = alone.count() == SETTLING as usize;
+            (own.total >= FAULTS_MIN && own.mean()? > threshold && !is_alone).then_some(id)
+        })
+    }
+
+    /// The instances that stand out, and for which their last minutes exclude chance.
+    pub(crate) fn proven(&self) -> impl Iterator<Item = (&InstanceId, Compared)> {
+        self.standing_out().filter_map(|id| {
+            let matched = self.0.get(id)?.iter().map(|Compared { own, others }| {
+                let calls = own.calls.min(others.calls);
+                let (own, others) = (own.scaled_to(calls), others.scaled_to(calls));
+                Compared { own, others }
+            });
+            let compared = sum(matched);
+            let (own, others) = (compared.own.to_rate(), compared.others.to_rate());
+            own.is_clearly_above(others).then_some((id, compared))
+        })
+    }
+
+    /// The calls and faults of the worst proven outlier in one interval. A second outlier is not
+    /// left out, because it points to the release.
+    pub(crate) fn part_of(&self, faults: &Breakdown) -> Tally {
+        let parts = self
+            .proven()
+            .filter_map(|(id, _)| faults.parts.get(&instance_part(id)));
+        let worst = parts.max_by(|a, b| a.total.total_cmp(&b.total));
+        worst.copied().unwrap_or_default()
+    }
+}
+
+fn sum(intervals: impl Iterator<Item = Compared>) -> Compared {
+    intervals.fold(Compared::default(), |sum, interval| Compared {
+        own: sum.own + interval.own,
+        others: sum.others + interval.others,
+    })
+}

@@ -1,0 +1,179 @@
+//! A sequential test of whether a canary has more faults than its control.
+//!
+//! It has two e-processes (testing by betting; Waudby-Smith and Ramdas, 2020). The wealth of each
+//! does not grow on average while the canary is within its threshold. By Ville's inequality, it
+//! then reaches 100 times its capital with a probability of at most 1 %, however often it is looked
+//! at. The evidence is the smaller of the two:
+//!
+//! - The count test compares the canary's faults with the number that the control's recent rate
+//!   tolerates. Its payoff is linear, so bursts within an interval do not mislead it.
+//! - The conditional test asks whether the canary has too large a part of this interval's faults.
+//!   It needs no rate, so an outage of both releases does not mislead it.
+//!
+//! One instance or one user is not the release. So the test also runs without each part that has
+//! had a fault, and the smallest evidence counts.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use trimtab_load::threshold::Threshold;
+
+use crate::sides::Sides;
+use crate::statistics::control_rate::ControlRate;
+use crate::statistics::tally::{Breakdown, PARTS_MAX, Part, Tally};
+use crate::step::SETTLING;
+
+/// The bets of the count test. They are best for 2, 5 and 17 times the tolerated faults.
+const BETS: [f64; 3] = [1.0, 4.0, 16.0];
+
+/// The alternatives of the conditional test, as multiples of the threshold's ratio.
+const ALTERNATIVES: [f64; 3] = [2.0, 16.0 / 3.0, 50.0 / 3.0];
+
+/// The largest factor of one interval. So one burst cannot decide.
+const FACTOR_MAX: f64 = 5.0;
+
+/// The capital that each step and each interval add, so that a late fault is found. Five steps and
+/// an hour add up to 1.
+const STEP_CAPITAL: f64 = 0.1;
+const INTERVAL_CAPITAL: f64 = 1.0 / 1_440.0;
+
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct SequentialTest {
+    #[prost(message, required, tag = "1")]
+    control: ControlRate,
+    #[prost(message, required, tag = "2")]
+    whole: Wealth,
+    #[prost(btree_map = "uint64, message", tag = "3")]
+    without: BTreeMap<Part, Wealth>,
+}
+
+/// The wealth of each bet of both e-processes.
+#[derive(Clone, PartialEq, Message)]
+struct Wealth {
+    #[prost(double, repeated, tag = "1")]
+    by_count: Vec<f64>,
+    #[prost(double, repeated, tag = "2")]
+    conditional: Vec<f64>,
+    /// The latest intervals in which the part that is left out had all calls of the canary.
+    #[prost(uint32, tag = "3")]
+    idle: u32,
+}
+
+/// What the control's calls of one interval mean for the canary.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Tolerance {
+    /// The control's recent rate of faults.
+    pub(crate) usual: f64,
+    /// The highest rate of the canary that is within the threshold in this interval.
+    pub(crate) rate: f64,
+    /// Below 1 during an outage of the control.
+    pub(crate) weight: f64,
+    /// Whether a long outage of the control has just ended.
+    pub(crate) has_recovered: bool,
+}
+
+impl SequentialTest {
+    /// Adds the capital of a step. The evidence is kept.
+    pub(crate) fn begin_step(&mut self) {
+        for wealth in self.without.values_mut().chain([&mut self.whole]) {
+            for bets in [&mut wealth.by_count, &mut wealth.conditional] {
+                bets.resize(BETS.len(), 0.0);
+                bets.iter_mut().for_each(|bet| *bet += STEP_CAPITAL);
+            }
+        }
+    }
+
+    /// Adds an interval. Returns `None` until the control has had a call.
+    ///
+    /// `calls` are all calls to each release, also those of other methods. They give each release's
+    /// expected part of the faults, even if only one release had a call of a rare method.
+    pub(crate) fn add(
+        &mut self,
+        threshold: Threshold,
+        canary: &Breakdown,
+        control: Tally,
+        calls: Sides<f64>,
+    ) -> Option<Tolerance> {
+        let weight = self.control.add(control);
+        let has_recovered = self.control.forget_outage(control);
+        let now = self.control.during(control)?;
+        let rate = threshold.above(now);
+        if canary.all.calls + control.total > 0.0 && calls.canary > 0.0 {
+            for (part, _) in canary.parts.iter().filter(|(_, part)| part.total > 0.0) {
+                let whole = &self.whole;
+                self.without.entry(*part).or_insert_with(|| whole.clone());
+            }
+            let bet = |wealth: &mut Wealth, rest: Tally| {
+                let own_calls = calls.canary - (canary.all.calls - rest.calls);
+                let sides = Sides::new(
+                    Tally::new(rest.total, own_calls),
+                    Tally::new(control.total, calls.control),
+                );
+                wealth.bet(rate * rest.calls, threshold.ratio, sides);
+            };
+            bet(&mut self.whole, canary.all);
+            for (part, wealth) in &mut self.without {
+                let rest = canary.without(*part);
+                if rest.calls > 0.0 {
+                    wealth.idle = 0;
+                } else if canary.all.calls > 0.0 {
+                    wealth.idle = wealth.idle.saturating_add(1);
+                    continue;
+                }
+                bet(wealth, rest);
+            }
+            self.keep_worst(PARTS_MAX);
+        }
+        Some(Tolerance {
+            usual: self.control.usual()?,
+            // If the control fails most calls, no canary can be proven worse. One that fails all
+            // calls must still not pass.
+            rate: rate.min(now.midpoint(1.0)),
+            weight,
+            has_recovered,
+        })
+    }
+
+    /// An e-value: the evidence that the canary is beyond the threshold, even without its worst
+    /// part. A part that has had all calls for some minutes is the release, and is not left out.
+    pub(crate) fn evidence(&self) -> f64 {
+        let rests = self.without.values().filter(|rest| rest.idle <= SETTLING);
+        rests
+            .map(Wealth::evidence)
+            .fold(self.whole.evidence(), f64::min)
+    }
+
+    /// Forgets all parts but those that explain most of the evidence.
+    pub(crate) fn keep_worst(&mut self, count: usize) {
+        if self.without.len() > count {
+            let mut ranked = Vec::from_iter(std::mem::take(&mut self.without));
+            ranked.sort_by(|(_, a), (_, b)| a.evidence().total_cmp(&b.evidence()));
+            self.without.extend(ranked.into_iter().take(count));
+        }
+    }
+}
+
+impl Wealth {
+    fn bet(&mut self, tolerated: f64, ratio: f64, Sides { canary, control }: Sides<Tally>) {
+        let by_count = BETS.map(|bet| (1.0 + bet * canary.total) / (1.0 + bet * tolerated));
+        // The likelihood of each alternative against `ratio`, given the faults of both releases.
+        let conditional = ALTERNATIVES.map(|times| {
+            let expected = |ratio| ratio * canary.calls + control.calls;
+            let scale = expected(ratio) / expected(times * ratio);
+            (canary.total * times.ln() + (canary.total + control.total) * scale.ln()).exp()
+        });
+        let by_count = self.by_count.iter_mut().zip(by_count);
+        for (wealth, factor) in by_count.chain(self.conditional.iter_mut().zip(conditional)) {
+            // The bound keeps the wealth finite, so that it can fall again.
+            *wealth = ((*wealth + INTERVAL_CAPITAL) * factor.min(FACTOR_MAX)).min(1e12);
+        }
+    }
+
+    fn evidence(&self) -> f64 {
+        let sum = |bets: &[f64]| bets.iter().sum::<f64>();
+        sum(&self.by_count).min(sum(&self.conditional)) / BETS.len() as f64
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,39 @@
+//! Compares the test with an independent implementation. `tests/vectors.json` has its inputs,
+//! evidence and steps for seven simulated rollouts.
+
+use serde_json::Value;
+
+use super::*;
+
+/// Each side is a pair of its faults and its calls.
+fn add(test: &mut SequentialTest, canary: &Value, control: &Value) {
+    let tally = |pair: &Value| {
+        let [faults, calls] = [0, 1].map(|index| pair[index].as_f64().unwrap_or(0.0));
+        Tally::new(faults, calls)
+    };
+    let (canary, control) = (tally(canary), tally(control));
+    let calls = Sides::new(canary.calls, control.calls);
+    test.add(Threshold::new(1.5, 0.001), &canary.into(), control, calls);
+}
+
+#[test]
+fn evidence_agrees_with_the_vectors() {
+    let text = include_str!("../../../tests/vectors.json");
+    let rollouts: Vec<Value> = serde_json::from_str(text).unwrap();
+    assert_eq!(rollouts.len(), 7);
+    for rollout in rollouts {
+        let mut test = SequentialTest::default();
+        for control in rollout["before"].as_array().unwrap() {
+            add(&mut test, &Value::Null, control);
+        }
+        test.begin_step();
+        for (index, interval) in rollout["intervals"].as_array().unwrap().iter().enumerate() {
+            add(&mut test, &interval["canary"], &interval["control"]);
+            if interval["begins_step"] == true {
+                test.begin_step();
+            }
+            let error = (test.evidence() / interval["evidence"].as_f64().unwrap() - 1.0).abs();
+            assert!(error < 1e-9, "{}, {index}: {error}", rollout["name"]);
+        }
+    }
+}

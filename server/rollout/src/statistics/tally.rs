@@ -1,0 +1,182 @@
+//! Sums over some calls, and the parts of them that one instance or one set of users has.
+
+use std::collections::BTreeMap;
+use std::iter::Sum;
+use std::ops::{Add, AddAssign, Mul, Sub};
+
+use prost::Message;
+use trimtab_load::rate::Rate;
+use trimtab_proto::calls::BUCKET_SETS;
+use trimtab_registry::name::InstanceId;
+
+/// Instances can come and go, so the number of parts that are kept is bounded.
+pub(crate) const PARTS_MAX: usize = 128;
+
+/// A total, such as faults or milliseconds, and the calls that it is from.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Tally {
+    #[prost(double, tag = "1")]
+    pub(crate) total: f64,
+    #[prost(double, tag = "2")]
+    pub(crate) calls: f64,
+}
+
+/// Names one instance, or one set of sticky users. A set has its own number, and an instance has a
+/// hash of its id.
+pub(crate) type Part = u64;
+
+/// A tally with its parts. A call can be in two parts: that of its instance, and that of its set.
+#[derive(Clone, PartialEq, Message)]
+pub(crate) struct Breakdown {
+    #[prost(message, required, tag = "1")]
+    pub(crate) all: Tally,
+    #[prost(btree_map = "uint64, message", tag = "2")]
+    pub(crate) parts: BTreeMap<Part, Tally>,
+}
+
+pub(crate) fn instance_part(id: &InstanceId) -> Part {
+    trimtab_proto::checksum(id.as_str().as_bytes()).max(BUCKET_SETS.into())
+}
+
+/// Names a part in a sentence that begins with "without".
+pub(crate) fn describe_part(part: Part) -> String {
+    if part < BUCKET_SETS.into() {
+        format!("the sticky users whose bucket ends in {part}")
+    } else {
+        "its worst instance".to_owned()
+    }
+}
+
+// === impl Tally ===
+
+impl Tally {
+    pub(crate) fn new(total: f64, calls: f64) -> Tally {
+        Tally { total, calls }
+    }
+
+    /// The total for each call. `None` without calls.
+    pub(crate) fn mean(self) -> Option<f64> {
+        (self.calls > 0.0).then(|| self.total / self.calls)
+    }
+
+    /// The same mean over another number of calls.
+    pub(crate) fn scaled_to(self, calls: f64) -> Tally {
+        Tally::new(self.mean().unwrap_or(0.0) * calls, calls)
+    }
+
+    /// Rounds a tally of faults.
+    pub(crate) fn to_rate(self) -> Rate {
+        Rate {
+            calls: self.calls.round() as u64,
+            faults: self.total.round() as u64,
+        }
+    }
+}
+
+impl From<Rate> for Tally {
+    fn from(rate: Rate) -> Tally {
+        Tally::new(rate.faults as f64, rate.calls as f64)
+    }
+}
+
+impl Add for Tally {
+    type Output = Tally;
+
+    fn add(self, other: Tally) -> Tally {
+        Tally::new(self.total + other.total, self.calls + other.calls)
+    }
+}
+
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Tally) {
+        *self = *self + other;
+    }
+}
+
+/// Callers report a whole and its parts separately, so a part can exceed its whole. The rest is
+/// then empty. So is a rest that only rounding errors have left.
+impl Sub for Tally {
+    type Output = Tally;
+
+    fn sub(self, other: Tally) -> Tally {
+        match self.calls - other.calls {
+            calls @ 1e-6.. => Tally::new((self.total - other.total).max(0.0), calls),
+            _ => Tally::default(),
+        }
+    }
+}
+
+impl Mul<f64> for Tally {
+    type Output = Tally;
+
+    fn mul(self, factor: f64) -> Tally {
+        Tally::new(self.total * factor, self.calls * factor)
+    }
+}
+
+impl Sum for Tally {
+    fn sum<I: Iterator<Item = Tally>>(tallies: I) -> Tally {
+        tallies.fold(Tally::default(), Add::add)
+    }
+}
+
+// === impl Breakdown ===
+
+impl Breakdown {
+    /// Adds calls, which may be those of one set of sticky users.
+    pub(crate) fn count(&mut self, set: Option<u8>, tally: Tally) {
+        self.all += tally;
+        if let Some(set) = set {
+            *self.parts.entry(set.into()).or_default() += tally;
+        }
+    }
+
+    /// Adds other calls, each with this weight.
+    pub(crate) fn merge(&mut self, other: &Breakdown, weight: f64) {
+        self.all += other.all * weight;
+        for (part, tally) in &other.parts {
+            *self.parts.entry(*part).or_default() += *tally * weight;
+        }
+        self.keep_worst(PARTS_MAX);
+    }
+
+    pub(crate) fn without(&self, part: Part) -> Tally {
+        self.all - self.parts.get(&part).copied().unwrap_or_default()
+    }
+
+    /// The part that raises the mean most. `None` if no part does, and if one part has all calls.
+    pub(crate) fn worst(&self) -> Option<Part> {
+        let rests = self.parts.keys();
+        let rests = rests.filter_map(|part| Some((*part, self.without(*part).mean()?)));
+        let (part, rest) = rests.min_by(|(_, a), (_, b)| a.total_cmp(b))?;
+        (Some(rest) < self.all.mean()).then_some(part)
+    }
+
+    pub(crate) fn without_worst(&self) -> Tally {
+        self.worst().map_or(self.all, |part| self.without(part))
+    }
+
+    /// Forgets all parts but those with the highest totals.
+    pub(crate) fn keep_worst(&mut self, count: usize) {
+        if self.parts.len() > count {
+            let mut ranked = Vec::from_iter(std::mem::take(&mut self.parts));
+            ranked.sort_by(|(_, a), (_, b)| b.total.total_cmp(&a.total));
+            self.parts.extend(ranked.into_iter().take(count));
+        }
+    }
+}
+
+impl From<Tally> for Breakdown {
+    fn from(all: Tally) -> Breakdown {
+        let parts = BTreeMap::new();
+        Breakdown { all, parts }
+    }
+}
+
+impl<'a> Sum<&'a Breakdown> for Breakdown {
+    fn sum<I: Iterator<Item = &'a Breakdown>>(all: I) -> Breakdown {
+        let mut sum = Breakdown::default();
+        all.for_each(|breakdown| sum.merge(breakdown, 1.0));
+        sum
+    }
+}

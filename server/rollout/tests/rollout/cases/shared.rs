@@ -1,0 +1,100 @@
+//! Faults that no comparison of the canary with its control can explain: the whole service gets
+//! worse, or the control does.
+
+use trimtab_registry::rollout::NotificationKind::ControlWorse;
+use trimtab_registry::rollout::{IfHeld, Plan};
+
+use super::Verdict::{Held, Shipped};
+use super::{Call, Case, case, with_user};
+use crate::run::End;
+
+const THIRD_STEP_BACK: &str = "step back 3 times";
+
+fn fail_tenant(call: &mut Call) {
+    call.answer_if(call.is_canary && call.draw < 0.3, 500);
+}
+
+fn never_lowers_the_share(end: &End) -> bool {
+    end.shares.is_sorted() && end.notifications.contains(&ControlWorse)
+}
+
+fn roll_back_if_held(plan: &mut Plan) {
+    plan.if_held = IfHeld::RollBack;
+}
+
+#[rustfmt::skip]
+pub(crate) static CASES: &[Case] = &[
+    Case {
+        bucket: |draw, other| with_user(2_000, 0.3, draw, other),
+        ..case("fails the tenant with bucket 2,000", Held(1), THIRD_STEP_BACK, fail_tenant)
+    },
+    Case {
+        bucket: |draw, other| with_user(7_000, 0.3, draw, other),
+        ..case("fails the tenant with bucket 7,000", Held(1), THIRD_STEP_BACK, fail_tenant)
+    },
+    Case {
+        bucket: |draw, other| with_user(9_500, 0.3, draw, other),
+        watched_until: 45.0,
+        ..case("fails the tenant with bucket 9,500", Held(90), THIRD_STEP_BACK, fail_tenant)
+    },
+    Case {
+        bucket: |draw, other| with_user(50, 0.3, draw, other),
+        ..case("fails the tenant with bucket 50", Held(1), "the failure rate of all calls", fail_tenant)
+    },
+    case("overloads a shared database", Held(1), THIRD_STEP_BACK, |call| {
+        call.answer_if(call.at.share >= 0.5 && call.draw < 0.1, 503);
+    }),
+    case("overloads a shared database after 5 minutes", Held(1), THIRD_STEP_BACK, |call| {
+        call.answer_if(call.at.share >= 0.5 && call.at.at_share_for > 5.0 && call.draw < 0.1, 503);
+    }),
+    case("makes a shared database slow", Held(1), "the mean latency of all calls", |call| {
+        call.slow_if(call.at.share >= 0.5, 6.0);
+    }),
+    Case {
+        watched_until: 45.0,
+        ..case("overloads a shared database only at 100%", Held(90), THIRD_STEP_BACK, |call| {
+            call.answer_if(call.at.share == 1.0 && call.draw < 0.1, 503);
+        })
+    },
+    case("a job makes the service fail for 90 s in each 5 minutes", Held(1), "all calls", |call| {
+        call.answer_if(call.at.minute.rem_euclid(5.0) > 3.5 && call.at.minute > 0.0 && call.draw < 0.3, 503);
+    }),
+    Case {
+        also: |end| end.shares.ends_with(&[100, 90, 100]) && end.notifications.contains(&ControlWorse),
+        watched_until: 45.0,
+        ..case("ships, a migration breaks the control, and a dependency is away", Shipped, "the control was worse", |call| {
+            let minutes = call.at.shipped_for.unwrap_or(0.0);
+            let is_away = (3.0..5.0).contains(&minutes) || (12.0..14.0).contains(&minutes);
+            call.answer_if(is_away || !call.is_canary && minutes > 1.0, 500);
+        })
+    },
+    Case {
+        also: never_lowers_the_share,
+        plan: roll_back_if_held,
+        ..case("the control begins to fail each call at 50%", Shipped, "A rollback may do harm", |call| {
+            call.answer_if(!call.is_canary && call.at.minute > 6.0, 500);
+        })
+    },
+    Case {
+        also: never_lowers_the_share,
+        plan: roll_back_if_held,
+        ..case("the control cannot read what the canary has cached", Shipped, "A rollback may do harm", |call| {
+            call.answer_if(!call.is_canary && call.draw < call.at.share / 2.0 && call.at.share > 0.1, 500);
+        })
+    },
+    Case {
+        also: never_lowers_the_share,
+        plan: roll_back_if_held,
+        ..case("the control answers 404 after a migration, and the canary fails 20%", Held(50), "is not rolled back", |call| {
+            let is_migrated = call.at.minute > 6.0;
+            call.answer_if(is_migrated && call.draw < 0.2, 500);
+            call.answer_if(is_migrated && !call.is_canary, 404);
+        })
+    },
+    Case {
+        also: never_lowers_the_share,
+        ..case("overloads a shared database, and the control suffers more", Held(50), "v1 has no success", |call| {
+            call.answer_if(call.at.share >= 0.5 && call.draw < if call.is_canary { 0.1 } else { 0.5 }, 503);
+        })
+    },
+];

@@ -1,0 +1,54 @@
+//! The two promises of the table of moves. Each simulation checks them after each move.
+
+use trimtab_proto::v1::{CanaryAnalysis, SignalAnswer};
+use trimtab_registry::rollout::{Cause, Rollout, State};
+use trimtab_registry::state::Registry;
+use trimtab_rollout::stored_checkpoint;
+
+/// Checks a move of the leader from `before` to `after`, with the verdict that it has stored.
+pub(crate) fn check(registry: &Registry, before: &Rollout, after: &Rollout) {
+    let services = stored_checkpoint(after).services.into_iter();
+    let verdicts = Vec::from_iter(services.filter_map(|service| service.analysis));
+    let is_control_worse = verdicts
+        .iter()
+        .any(|verdict| !verdict.control_problem.is_empty());
+    let is_canary_worse = verdicts.iter().any(has_worse_canary);
+    let context = || format!("{} at {}: {verdicts:#?}", after.state, after.share());
+
+    let is_lower = after.state == State::RolledBack || after.position() < before.position();
+    assert!(
+        !(is_lower && is_control_worse),
+        "a worse control got calls. {}",
+        context()
+    );
+    let is_higher = after.position() > before.position();
+    assert!(
+        !(is_higher && is_canary_worse) || is_control_worse,
+        "a worse canary got calls. {}",
+        context()
+    );
+
+    let is_excepted = is_control_worse || after.plan.report_only || after.has_shipped;
+    if after.state == State::Held && !is_excepted {
+        let can_roll_back = registry.check_roll_back(after).is_ok();
+        let is_held_as_worse = is_canary_worse && after.finding.cause == Cause::Analysis;
+        assert!(
+            !(is_held_as_worse && can_roll_back) || before.state == State::Held,
+            "a worse canary is held. {}",
+            context()
+        );
+        let can_step_back =
+            registry.check_step_back(after).is_ok() && !after.is_suspicion_overruled;
+        assert!(
+            !(after.finding.cause == Cause::CanarySuspected && can_step_back),
+            "a suspected canary is held above its first share. {}",
+            context()
+        );
+    }
+}
+
+/// The signal `service` is about both releases together.
+fn has_worse_canary(verdict: &CanaryAnalysis) -> bool {
+    let mut signals = verdict.signals.iter();
+    signals.any(|signal| signal.answer() == SignalAnswer::Worse && signal.name != "service")
+}

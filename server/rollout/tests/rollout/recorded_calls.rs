@@ -1,0 +1,138 @@
+//! Verdicts from the recorded calls of published servers and libraries, behind Envoy.
+//!
+//! Each file in `tests/releases/` has the calls of one rollout with two instances of each release,
+//! on a busy machine. Its columns are the second, the instance, the method, the status, whether the
+//! response was whole, its milliseconds, its bytes, and facts about its form. The canary of a file
+//! `bad-*` has a regression. That of `fix-*` repairs one, and that of `good-*` is a usual upgrade.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use flate2::read::GzDecoder;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::summary::median;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::calls::Status;
+use trimtab_registry::rollout::{Plan, State};
+
+use crate::registry::Log;
+use crate::releases::count;
+use crate::run::{End, Moment, Run};
+
+const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
+
+/// What the rollback of each bad release must name.
+const CAUSES: [(&str, &str); 4] = [
+    ("bad-aiohttp-route", "`GET /invoices/*` of s v2 answers 404"),
+    (
+        "bad-express-redirect",
+        "`GET /auth/sso` of s v2 answers 500",
+    ),
+    ("bad-fastapi-cpu", "latency"),
+    ("bad-uvicorn-upload", "503"),
+];
+
+/// The calls of one recorded minute to v1 and to v2, each with its method.
+type Minute = [Vec<(String, Row)>; 2];
+
+#[test]
+fn each_recorded_release_gets_its_verdict() {
+    check(2);
+}
+
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn each_recorded_release_gets_its_verdict_with_20_seeds() {
+    check(20);
+}
+
+fn check(seeds: u64) {
+    let (mut problems, mut files) = (Vec::new(), 0);
+    for entry in fs::read_dir(FOLDER).unwrap() {
+        let entry = entry.unwrap();
+        let (name, minutes) = (
+            entry.file_name().into_string().unwrap(),
+            read(&entry.path()),
+        );
+        let cause = CAUSES.iter().find(|(file, _)| name.starts_with(file));
+        assert_eq!(cause.is_some(), name.starts_with("bad-"), "{name}");
+        let ends: Vec<End> = (0..seeds)
+            .into_par_iter()
+            .map(|seed| run(&minutes, seed))
+            .collect();
+        println!(
+            "{:5.1} min  {name}",
+            median(ends.iter().map(|end| end.minute)).unwrap()
+        );
+        let wrong = Vec::from_iter(ends.iter().filter(|end| match cause {
+            Some((_, cause)) => end.state != State::RolledBack || !end.message.contains(cause),
+            None => end.state != State::Done || end.was_held(),
+        }));
+        problems.extend(
+            wrong
+                .first()
+                .map(|end| format!("{name}, {} times: {end:?}", wrong.len())),
+        );
+        files += 1;
+    }
+    assert!(problems.is_empty() && files == 16, "{files}: {problems:#?}");
+}
+
+/// Draws the calls of both releases from the same minute, because the load of the machine changed.
+fn run(minutes: &[Minute], seed: u64) -> End {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut interval = |log: &Log, at: Moment| {
+        let index = (at.minute + seed as f64).rem_euclid(minutes.len() as f64) as usize;
+        let (minute, mut load) = (&minutes[index], ServiceLoad::default());
+        let instances = [log.group("v1"), log.group("v2")];
+        for _ in 0..minute.iter().map(Vec::len).sum::<usize>() / 12 {
+            let side = usize::from(random.random_bool(at.share));
+            let (method, row) = &minute[side][random.random_range(0..minute[side].len())];
+            count(
+                &mut load,
+                instances[side][random.random_range(0..2)],
+                method,
+                *row,
+            );
+        }
+        load
+    };
+    Run::start(Log::new(&["s"], 2), Plan::default(), 600, &mut interval)
+        .finish(0.0, |run, at| interval(&run.log, at))
+}
+
+/// The minutes in which each release had enough calls to draw from.
+fn read(path: &Path) -> Vec<Minute> {
+    let text = io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
+    let mut minutes = BTreeMap::<u64, Minute>::new();
+    for line in text.lines().skip(1) {
+        let [second, instance, method, status, end, ms, bytes, _] =
+            Vec::from_iter(line.split('\t')).try_into().unwrap();
+        let number = |text: &str| text.parse::<u64>().unwrap();
+        let row = Row {
+            status: match end {
+                "whole" => Status::http(number(status) as u16),
+                _ => Status::BROKEN,
+            },
+            set: None,
+            sums: Sums {
+                calls: 1,
+                // The recording has whole milliseconds.
+                micros: 1_000 * number(ms) + 500,
+                body_micros: 0,
+                bytes: number(bytes),
+            },
+        };
+        let side = usize::from(instance.starts_with("v2"));
+        minutes.entry(number(second) / 60).or_default()[side].push((method.to_owned(), row));
+    }
+    let minutes = minutes.into_values();
+    minutes
+        .filter(|minute| minute.iter().all(|calls| calls.len() >= 100))
+        .collect()
+}

@@ -1,0 +1,214 @@
+//! Drives the judge of one rollout, interval by interval, and records what the rollout does.
+
+use prost::Message as _;
+use trimtab_load::history::History;
+use trimtab_load::load::Load;
+use trimtab_load::poll::Poll;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
+use trimtab_registry::command::{Command, MoveRollout};
+use trimtab_registry::rollout::{Move, NotificationKind, Plan, State};
+use trimtab_rollout::Judge;
+
+use crate::registry::Log;
+
+const INTERVAL_MS: u64 = 5_000;
+
+/// A rollout of service "s".
+pub(crate) struct Run {
+    pub(crate) log: Log,
+    pub(crate) judge: Judge,
+    end: End,
+}
+
+/// The time of an interval, and the share of the canary in it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Moment {
+    /// From 0 to 1.
+    pub(crate) share: f64,
+    /// Since the start of the rollout. It is negative before.
+    pub(crate) minute: f64,
+    /// The minutes since the share has last changed, and since the release has first shipped.
+    pub(crate) at_share_for: f64,
+    pub(crate) shipped_for: Option<f64>,
+    /// The share half a minute before, when the calls began that now reach a usual timeout.
+    pub(crate) earlier_share: f64,
+}
+
+/// What a rollout has done.
+#[derive(Clone, Debug)]
+pub(crate) struct End {
+    pub(crate) state: State,
+    pub(crate) message: String,
+    /// When it has entered its last state.
+    pub(crate) minute: f64,
+    /// Each share that the canary has had, in percent.
+    pub(crate) shares: Vec<u32>,
+    pub(crate) notifications: Vec<NotificationKind>,
+    shipped_at: Option<f64>,
+}
+
+impl Run {
+    /// Starts a rollout after so many `seconds` in which `calls` has made the calls of v1.
+    pub(crate) fn start(
+        mut log: Log,
+        plan: Plan,
+        seconds: u64,
+        mut calls: impl FnMut(&Log, Moment) -> ServiceLoad,
+    ) -> Run {
+        let (mut history, mut sum) = (History::default(), Load::default());
+        let poll = |sum: &Load| {
+            let totals = LoadTotals {
+                group: "v1".to_owned(),
+                totals: Some(CallTotals {
+                    calls: sum.calls,
+                    errors: sum.errors,
+                    latency_micros: sum.latency_total.as_micros() as u64,
+                    latency_buckets: sum
+                        .latencies
+                        .to_counts()
+                        .into_iter()
+                        .map(u64::from)
+                        .collect(),
+                    ..CallTotals::default()
+                }),
+                ..LoadTotals::default()
+            };
+            let services = vec![ServiceLoadTotals {
+                service: "s".to_owned(),
+                by_weight: vec![totals],
+                by_name: Vec::new(),
+            }];
+            let mut poll = Poll::default();
+            poll.add(
+                1,
+                Some(LoadResponse {
+                    services,
+                    process_id: 1,
+                }),
+            );
+            poll
+        };
+        history.add(0, &poll(&sum));
+        while log.now_ms < 1_000 * seconds {
+            let minute = (log.now_ms as f64 / 1e3 - seconds as f64) / 60.0;
+            let load = calls(
+                &log,
+                Moment {
+                    minute,
+                    ..Moment::default()
+                },
+            );
+            sum = sum.merge(load.groups.values().sum());
+            log.now_ms += INTERVAL_MS;
+            history.add(log.now_ms, &poll(&sum));
+        }
+        log.start(plan);
+        let rollout = log.rollout();
+        let end = End {
+            state: rollout.state,
+            message: String::new(),
+            minute: 0.0,
+            shares: vec![rollout.share() / 100],
+            notifications: Vec::new(),
+            shipped_at: None,
+        };
+        let judge = Judge::new(&rollout, &history);
+        Run { log, judge, end }
+    }
+
+    /// The next interval.
+    pub(crate) fn moment(&self) -> Moment {
+        let rollout = self.log.rollout();
+        let minute = (self.log.now_ms - rollout.started_at_ms) as f64 / 60e3;
+        let share = f64::from(self.log.registry.canary_weight(&rollout.canaries[0])) / 1e4;
+        let at_share_for = (self.log.now_ms - rollout.step_started_at_ms) as f64 / 60e3;
+        let before = self
+            .end
+            .shares
+            .iter()
+            .nth_back(1)
+            .filter(|_| at_share_for < 0.5);
+        Moment {
+            share,
+            minute,
+            at_share_for,
+            earlier_share: before.map_or(share, |percent| f64::from(*percent) / 100.0),
+            shipped_for: self.end.shipped_at.map(|shipped_at| minute - shipped_at),
+        }
+    }
+
+    /// Judges an interval, and applies the move.
+    pub(crate) fn add(&mut self, load: ServiceLoad) {
+        self.log.now_ms += INTERVAL_MS;
+        let (log, rollout) = (&self.log, self.log.rollout());
+        self.judge.add(&log.registry, &rollout, &[load], log.now_ms);
+        let (to, finding) = self.judge.decide(&log.registry, &rollout);
+        let is_repeated_hold = to == Move::Hold
+            && rollout.finding.cause == finding.cause
+            && rollout.state == State::Held;
+        if to == Move::Stay || is_repeated_hold {
+            return;
+        }
+        self.log.apply(&Command::MoveRollout(MoveRollout {
+            term: log.term,
+            id: rollout.id,
+            from: rollout.revision,
+            to,
+            finding,
+            checkpoint: self.judge.checkpoint().encode_to_vec().into(),
+            at_ms: log.now_ms,
+        }));
+        let (rollout, now) = (self.log.rollout(), self.moment());
+        self.judge.follow(&rollout);
+        let (end, share) = (&mut self.end, (now.share * 100.0).round() as u32);
+        if end.state != rollout.state {
+            (end.state, end.minute) = (rollout.state, now.minute);
+        }
+        end.shares.push(share);
+        end.shares.dedup();
+        end.shipped_at = end.shipped_at.or((share == 100).then_some(now.minute));
+    }
+
+    /// Runs until the release is rolled back, or until it is done or held after `minutes`. A hold
+    /// before the minute 45 is no end, because the rollout may still move.
+    pub(crate) fn finish(
+        mut self,
+        minutes: f64,
+        mut calls: impl FnMut(&mut Run, Moment) -> ServiceLoad,
+    ) -> End {
+        for _ in 0..3 * 3_600_000 / INTERVAL_MS {
+            let (rollout, moment) = (self.log.rollout(), self.moment());
+            let is_over = match rollout.state {
+                State::RolledBack => true,
+                State::Done => moment.minute >= minutes,
+                state => state == State::Held && moment.minute >= minutes.max(45.0),
+            };
+            if is_over {
+                return End {
+                    message: rollout.finding.message.clone(),
+                    notifications: rollout.notifications.iter().map(|each| each.kind).collect(),
+                    ..self.end
+                };
+            }
+            let load = calls(&mut self, moment);
+            self.add(load);
+        }
+        panic!("no answer in three hours: {:?}", self.end);
+    }
+}
+
+impl End {
+    pub(crate) fn was_held(&self) -> bool {
+        self.notifications.contains(&NotificationKind::Held)
+    }
+
+    /// A deploy job would have ended with that hold.
+    pub(crate) fn is_held_before_shipping(&self) -> bool {
+        let mut before = self
+            .notifications
+            .iter()
+            .take_while(|kind| **kind != NotificationKind::Shipped);
+        before.any(|kind| *kind == NotificationKind::Held)
+    }
+}
