@@ -1,14 +1,22 @@
 """The checks. Each takes a Stage, raises Failed if it does not pass, and may return figures for its line."""
 
+import random
+import sys
+import threading
 import time
 from datetime import datetime
 from functools import partial
+from http.client import HTTPConnection
+from pathlib import Path
 
-from stage import NEW, OLD, require, share_of, until
+from stage import NEW, OLD, free_addresses, require, share_of, until
 
 MINUTE = 60
 # The interval of the analysis stays at its default.
 SHORT = "--step-time 5s --bake 60s"
+# Each minute of the judge lasts 24 s, so a baseline needs 72 s. The latency would measure the machine.
+FAST = "--step-time 2s --ignore latency"
+BASELINE_SECONDS = 80
 # The longest time until a call that hangs is given up, and printed.
 CALLER_DEADLINE = 30
 ALL = 10_000
@@ -29,11 +37,24 @@ def is_shipped(stage, limit):
     require(stage.weights() == {NEW: ALL}, "the new release does not have all calls")
 
 
-def is_rolled_back(stage, limit):
-    """Returns the time of the rollback."""
+def is_rolled_back(stage, limit, reason=""):
+    """Returns the time of the rollback. Its message must have the `reason`."""
     rollout = stage.reaches(["rolled_back"], limit)
     require(stage.weights() == {OLD: ALL}, "the old release does not have all calls")
+    require(reason in rollout["message"], f"it was not rolled back for: {reason}")
     return seconds(rollout["changed_at"])
+
+
+def is_held(stage, limit, reason, share=None):
+    """Waits for a hold whose message has the `reason`. An earlier hold may have another one."""
+    has_reason = lambda: reason in stage.reaches(["held"], limit, share)["message"]
+    until(f"a hold for: {reason}", limit, has_reason, interval=2.0)
+
+
+def shares(stage):
+    """Each share that the new release has had, in percent."""
+    history = sorted(stage.registry.json(f"history {stage.service}"), key=lambda change: change["revision"])
+    return [change["after"]["weights"].get(NEW, 0) // 100 for change in history if change["before"]]
 
 
 def healthy(stage):
@@ -67,11 +88,8 @@ def fails_2_percent(client, stage):
 def slower(stage):
     releases(stage, new="--slow 1.5")
     stage.start(SHORT)
-    held = stage.reaches(["held"], 8 * MINUTE, share=50)
-    require("latency of" in held["message"], f"held for {held['message']}")
-    stage.plant("", NEW)
-    is_shipped(stage, 6 * MINUTE)
-    return f"held at 50% (\"{held['message']}\"), then fast"
+    took = is_rolled_back(stage, 10 * MINUTE, "latency") - stage.started
+    return f"rolled back after {took:.0f} s"
 
 
 def queues(stage):
@@ -155,12 +173,13 @@ def kills(stage):
     stage.serve(OLD)
     stage.serve(NEW, "--slow 1.5", instances=1, name="first")
     stage.call()
-    stage.start("--steps 25%,50%,90% --step-time 45s --bake 45s --pause-at 25%")
+    stage.start("--steps 25%,50%,90% --step-time 45s --bake 45s --pause-at 25% --report-only")
     kill_in("starting")
     stage.serve(NEW, "--slow 1.5", instances=9)
     kill_in("progressing")
     kill_in("paused")
     stage.must(f"rollout resume {stage.service}")
+    is_held(stage, 8 * MINUTE, "because of --report-only")
     kill_in("held")
     stage.plant("", "first", NEW)
     is_shipped(stage, 8 * MINUTE)
@@ -210,14 +229,89 @@ def by_hand(stage):
     return f"both commands in 5 states; a paused rollout was rolled back {took:.0f} s after its first failures"
 
 
-def bad_release(fault, rate, client, stage):
+def bad_release(fault, rate, ends, minutes, reason, client, stage):
+    """`ends` is `is_held` or `is_rolled_back`."""
     releases(stage, new=fault, client=client, rate=rate)
     stage.start(SHORT)
-    if stage.reaches(["rolled_back", "held"], 10 * MINUTE)["state"] == "held":
-        # A held rollout continues by itself if its cause ends.
-        time.sleep(2 * MINUTE)
-        stage.reaches(["rolled_back", "held"], 5 * MINUTE)
-    require(stage.weights().get(NEW) != ALL, "it has all calls")
+    ends(stage, minutes * MINUTE, reason)
+
+
+def broken_way_back(stage):
+    """A migration breaks the old release after the new one has shipped. Then a dependency is away."""
+    releases(stage, client="envoy")
+    time.sleep(BASELINE_SECONDS)
+    stage.start(f"{FAST} --bake 30s")
+    is_shipped(stage, 5 * MINUTE)
+    stage.plant("--fail 100%", OLD, NEW)
+    stage.reaches(["progressing"], 2 * MINUTE, share=90)
+    time.sleep(48)
+    stage.plant("", NEW)
+    is_shipped(stage, MINUTE)
+    time.sleep(MINUTE)
+    require(shares(stage) == [1, 5, 25, 50, 90, 100, 90, 100], f"the shares were {shares(stage)}")
+
+
+def fails_one_tenant(stage):
+    """The tenant has the bucket 2,000, and makes 30% of the calls."""
+    for group, bucket in ((OLD, "none"), (NEW, "2000")):
+        for number, address in enumerate(free_addresses(3)):
+            run = f"run --service {stage.service} --group {group} --id {group}-{number} --address {address}"
+            shop = [sys.executable, Path(__file__).with_name("tenant_shop.py"), address, bucket]
+            flags = ["--protocol", "http1", "--endpoints", stage.registry.endpoints, "--"]
+            stage.processes.start(f"{group}-{number}", [stage.registry.trimtab, *run.split(), *flags, *shop])
+        stage.must(f"wait {stage.service} {group} --ready 3 --timeout 2m")
+    envoy = stage.start_envoy(stage.processes.directory / "bootstrap.json", "--sticky-cookie release")
+    connection = HTTPConnection(envoy.removeprefix("http://"))
+
+    def call():
+        while not stage.processes.is_over:
+            bucket = 2_000 if random.random() < 0.3 else random.randrange(ALL)
+            try:
+                connection.request("GET", "/", headers={"cookie": f"release={bucket}"})
+                response = connection.getresponse()
+                response.read()
+            except OSError:
+                connection.close()
+            else:
+                stage.calls, stage.failed = stage.calls + 1, stage.failed + (response.status != 200)
+            time.sleep(0.015)
+
+    threading.Thread(target=call, daemon=True).start()
+    time.sleep(BASELINE_SECONDS)
+    stage.start(f"{FAST} --bake 2m")
+    is_held(stage, 12 * MINUTE, "step back 3 times", share=1)
+    failed = stage.failed
+    time.sleep(20)
+    require(stage.failed == failed, "calls still fail")
+    return f"the shares were {shares(stage)}"
+
+
+def ejection_in_outage(stage):
+    """With two instances of each release, Envoy ejects one while a dependency fails 30% of the calls."""
+    stage.serve(OLD, instances=2)
+    stage.serve(NEW, instances=2)
+    # So an ejection is certain, and lasts for the whole outage.
+    stage.must(f"policy {stage.service} --eject-after 2 --ejection 2m")
+    stage.call("envoy")
+
+    def outage(length):
+        stage.plant("--fail 30%", OLD, NEW)
+        time.sleep(15)
+        for _ in range(length // 5):
+            alarms = until("the status", 10, lambda: stage.registry.json(f"status {stage.service}"))["alarms"]
+            kinds = {alarm["kind"] for alarm in alarms}
+            require("calls_fail" in kinds and "instance_fails" not in kinds, f"the alarms are {alarms}")
+            time.sleep(5)
+        stage.plant("", OLD, NEW)
+
+    outage(20)
+    time.sleep(BASELINE_SECONDS + MINUTE)
+    stage.start("--step-time 5s --bake 3m --ignore latency")
+    stage.reaches(["progressing"], 2 * MINUTE, share=50)
+    time.sleep(30)
+    outage(85)
+    is_shipped(stage, 15 * MINUTE)
+    return f"the shares were {shares(stage)}"
 
 
 def not_found(client, stage):
@@ -235,15 +329,23 @@ CHECKS = {
     "5-queues": queues,
     "7-kills": kills,
     "8-by-hand": by_hand,
+    "9-broken-way-back": broken_way_back,
+    "9-fails-one-tenant": fails_one_tenant,
+    "9-ejection-in-outage": ejection_in_outage,
 }
 for client in ("crate", "grpcio"):
     CHECKS[f"6-shared-outage-{client}"] = partial(shared_outage, client)
     CHECKS[f"6-dead-old-instance-{client}"] = partial(dead_old_instance, client)
     CHECKS[f"6-faulty-canary-{client}"] = partial(faulty_canary, client)
 for client in ("envoy", "grpcio"):
-    CHECKS[f"stock-no-calls-{client}"] = partial(bad_release, "--fail 100%", 0, client)
-    CHECKS[f"stock-few-calls-{client}"] = partial(bad_release, "--fail 100%", 0.7, client)
-    CHECKS[f"stock-fails-5-percent-{client}"] = partial(bad_release, "--fail 5%", 20, client)
-    CHECKS[f"stock-fails-3-percent-{client}"] = partial(bad_release, "--fail 3%", 40, client)
-    CHECKS[f"stock-800ms-longer-{client}"] = partial(bad_release, "--slow 41", 40, client)
+    # gRPC clients report no latency. An estimate only holds a rollout.
+    slow = (is_rolled_back, 20, "mean latency") if client == "envoy" else (is_held, 10, "estimated mean latency")
+    for name, release in {
+        "no-calls": ("--fail 100%", 0, is_held, 5, "no call to"),
+        "few-calls": ("--fail 100%", 0.7, is_rolled_back, 10, "The threshold is"),
+        "fails-5-percent": ("--fail 5%", 20, is_rolled_back, 10, "The threshold is"),
+        "fails-3-percent": ("--fail 3%", 40, is_rolled_back, 10, "The threshold is"),
+        "800ms-longer": ("--slow 41", 40, *slow),
+    }.items():
+        CHECKS[f"stock-{name}-{client}"] = partial(bad_release, *release, client)
     CHECKS[f"stock-not-found-{client}"] = partial(not_found, client)

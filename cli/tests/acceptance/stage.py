@@ -173,9 +173,9 @@ class Stage:
         threading.Thread(target=self.count, args=[caller.stdout], daemon=True).start()
         until("the first call", 60, lambda: self.calls or not rate)
 
-    def start_envoy(self, config):
+    def start_envoy(self, config, options=""):
         [address] = free_addresses(1)
-        config.write_text(self.must(f"xds bootstrap --for envoy --listen {address} {self.service}"))
+        config.write_text(self.must(f"xds bootstrap --for envoy --listen {address} {options} {self.service}"))
         flags = "--disable-hot-restart --concurrency 1 --log-level warning".split()
         self.processes.start("envoy", [CLIENTS / "envoy", "--config-path", config, *flags])
         until("Envoy listens", 60, lambda: listens(address))
