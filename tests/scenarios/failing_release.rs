@@ -6,7 +6,7 @@ use trimtab_admin::change::{ChangeOptions, ServiceShift, ShiftTarget};
 use trimtab_client::Error;
 use trimtab_proto::v1::discovery_client::DiscoveryClient;
 use trimtab_proto::v1::watch_request::Kind as Ask;
-use trimtab_proto::v1::{GroupLoad, InstanceErrors, LoadReports};
+use trimtab_proto::v1::{AlarmKind, DescribeResponse, GroupLoad, InstanceErrors, LoadReports};
 use trimtab_tests::alarms;
 use trimtab_tests::cluster::Cluster;
 use trimtab_tests::eventually::eventually;
@@ -25,6 +25,14 @@ fn report(service: &str, failed: [(&str, u64); 2]) -> Ask {
         loads: loads.collect(),
         ..LoadReports::default()
     })
+}
+
+/// The release fails so many calls that the service has a critical alarm too, which comes first.
+fn assert_alarm_of_release(status: &DescribeResponse, beginning: &str) {
+    let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
+    assert_eq!(kinds, [AlarmKind::CallsFail, AlarmKind::ReleaseFails]);
+    let message = &status.alarms[1].message;
+    assert!(message.starts_with(beginning), "{message}");
 }
 
 fn half_and_half() -> ShiftTarget {
@@ -70,11 +78,7 @@ async fn release_that_fails_more_calls_gets_no_more_of_them_without_force() {
     )
     .await;
     let alarm = "v1 fails 30.0% of its 600 calls, v2 0.0%";
-    assert!(
-        status.alarms[0].message.starts_with(alarm),
-        "{:?}",
-        status.alarms
-    );
+    assert_alarm_of_release(&status, alarm);
 
     let switch = async |service: &str, options: ChangeOptions| {
         let target = ShiftTarget::SwitchTo("v2".to_owned());
@@ -150,22 +154,36 @@ async fn client_errors_and_unreachable_calls_refuse_a_switch() {
 async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
     let switched = switch_after(|reports| {
         reports.loads[1].errors = 300;
-        reports.instance_errors.push(InstanceErrors {
+        let instances = [("b", 0), ("c", 300)].map(|(id, errors)| InstanceErrors {
             service: "catalog".to_owned(),
-            instance_id: "c".to_owned(),
-            errors: 300,
-            client_errors: 0,
-            by_rule: false,
-            calls: 0,
-            redirects: 0,
-            latency_micros: 0,
+            instance_id: id.to_owned(),
+            errors,
+            calls: 300,
+            ..InstanceErrors::default()
         });
+        reports.instance_errors.extend(instances);
     });
     let warnings = switched.await.expect("the release is healthy").join("\n");
     assert!(
         warnings.contains("trimtab instance drain catalog c"),
         "{warnings}"
     );
+}
+
+/// Callers may have ejected the other instance during an outage, so it is not known to be healthy.
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {
+    let refused = switch_after(|reports| {
+        reports.loads[1].errors = 300;
+        reports.instance_errors.push(InstanceErrors {
+            service: "catalog".to_owned(),
+            instance_id: "c".to_owned(),
+            errors: 300,
+            ..InstanceErrors::default()
+        });
+    });
+    let words = refused.await.expect_err("the release fails").to_string();
+    assert!(words.contains("fails 50.0% of its 600 calls"), "{words}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,11 +250,7 @@ async fn false_reports_of_one_caller_hide_no_failures_of_another() {
     )
     .await;
     let alarm = "v2 fails 30.0% of its 600 calls, v1 0.0%";
-    assert!(
-        status.alarms[0].message.starts_with(alarm),
-        "{:?}",
-        status.alarms
-    );
+    assert_alarm_of_release(&status, alarm);
     let shift = [ServiceShift::new(
         "catalog",
         ShiftTarget::SwitchTo("v2".to_owned()),

@@ -90,14 +90,17 @@ fn clients(cluster: &Cluster) -> (Client, AdminClient) {
 }
 
 /// Starts a rollout of v2 with one step.
-async fn start(operator: &AdminClient, service: &str, basis_points: u32, allow_bypass: bool) {
-    let plan = Plan {
-        steps_basis_points: vec![basis_points],
+/// A rollout with only a bake at 50 %.
+fn plan(bake_seconds: u64) -> Plan {
+    Plan {
+        steps_basis_points: vec![5_000],
         step_time: Some(Duration::from_secs(1)),
-        bake: Some(Duration::from_secs(6)),
-        allow_bypass,
+        bake: Some(Duration::from_secs(bake_seconds)),
         ..Plan::default()
-    };
+    }
+}
+
+async fn start(operator: &AdminClient, service: &str, plan: Plan) {
     let canaries = vec![GroupRef {
         service: service.to_owned(),
         group: "v2".to_owned(),
@@ -198,7 +201,7 @@ async fn canary_whose_endpoint_hangs_is_held_and_delays_no_other_rollout() {
     for (service, path) in [("stuck", "/hangs"), ("sound", "/busy")] {
         instances.push(instance(&client, service, "v1", "/busy").await);
         instances.push(instance(&client, service, "v2", path).await);
-        start(&operator, service, 5_000, false).await;
+        start(&operator, service, plan(6)).await;
     }
     cluster.stop(cluster.leader().await).await;
     until(&operator, "sound", is_in(RolloutState::Done)).await;
@@ -225,8 +228,14 @@ async fn calls_around_the_weights_raise_an_alarm_and_refuse_a_teardown() {
         ] {
             instances.push(instance(&client, service, group, path).await);
         }
-        start(&operator, service, 5_000, allow_bypass).await;
+        // A release is judged after it has shipped only with a baseline, which needs 36 s here.
+        let plan = Plan {
+            allow_bypass,
+            ..plan(40)
+        };
+        start(&operator, service, plan).await;
     }
+    until(&operator, "catalog", is_in(RolloutState::Done)).await;
     let alarm = |status: &DescribeResponse| {
         status
             .alarms

@@ -251,12 +251,12 @@ def broken_way_back(stage):
     require(shares(stage) == [1, 5, 25, 50, 90, 100, 90, 100], f"the shares were {shares(stage)}")
 
 
-def fails_one_tenant(stage):
-    """The tenant has the bucket 2,000, and makes 30% of the calls."""
-    for group, bucket in ((OLD, "none"), (NEW, "2000")):
+def shops(stage, new, choose_bucket):
+    """Starts both releases of shop.py, and calls them through Envoy. `new` has the faults of the new one."""
+    for group, faults in ((OLD, ""), (NEW, new)):
         for number, address in enumerate(free_addresses(3)):
             run = f"run --service {stage.service} --group {group} --id {group}-{number} --address {address}"
-            shop = [sys.executable, Path(__file__).with_name("tenant_shop.py"), address, bucket]
+            shop = [sys.executable, Path(__file__).with_name("shop.py"), address, *faults.split()]
             flags = ["--protocol", "http1", "--endpoints", stage.registry.endpoints, "--"]
             stage.processes.start(f"{group}-{number}", [stage.registry.trimtab, *run.split(), *flags, *shop])
         stage.must(f"wait {stage.service} {group} --ready 3 --timeout 2m")
@@ -265,9 +265,8 @@ def fails_one_tenant(stage):
 
     def call():
         while not stage.processes.is_over:
-            bucket = 2_000 if random.random() < 0.3 else random.randrange(ALL)
             try:
-                connection.request("GET", "/", headers={"cookie": f"release={bucket}"})
+                connection.request("GET", "/", headers={"cookie": f"release={choose_bucket()}"})
                 response = connection.getresponse()
                 response.read()
             except OSError:
@@ -277,6 +276,27 @@ def fails_one_tenant(stage):
             time.sleep(0.015)
 
     threading.Thread(target=call, daemon=True).start()
+
+
+def slow_body(stage):
+    shops(stage, "--body-delay 0.1", lambda: random.randrange(ALL))
+    stage.start("--steps 50% --step-time 2s --bake 4m")
+    is_rolled_back(stage, 10 * MINUTE, "latency")
+
+
+def slow_machine(client, stage):
+    """One of three instances is so slow that the mean of the release is beyond its threshold."""
+    stage.serve(OLD, instances=3)
+    stage.serve(NEW, instances=2)
+    stage.serve(NEW, "--slow 3", instances=1, name="slow")
+    stage.call(client)
+    stage.start("--steps 50% --step-time 2s --bake 2m")
+    is_held(stage, 10 * MINUTE, f"trimtab instance drain {stage.service} slow-1", share=50)
+
+
+def fails_one_tenant(stage):
+    """The tenant has the bucket 2,000, and makes 30% of the calls."""
+    shops(stage, "--fail-bucket 2000", lambda: 2_000 if random.random() < 0.3 else random.randrange(ALL))
     time.sleep(BASELINE_SECONDS)
     stage.start(f"{FAST} --bake 2m")
     is_held(stage, 12 * MINUTE, "step back 3 times", share=1)
@@ -330,6 +350,8 @@ CHECKS = {
     "7-kills": kills,
     "8-by-hand": by_hand,
     "9-broken-way-back": broken_way_back,
+    "9-slow-body": slow_body,
+    **{f"9-slow-machine-{client}": partial(slow_machine, client) for client in ("crate", "envoy")},
     "9-fails-one-tenant": fails_one_tenant,
     "9-ejection-in-outage": ejection_in_outage,
 }

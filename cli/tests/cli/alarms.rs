@@ -81,9 +81,9 @@ fn instance_that_fails_is_named() {
     assert!(table.contains("\nb                 v41"), "{table}");
 }
 
-/// The service has only one release, so there is no other error rate to compare with.
+/// One release has all calls, so there is no other error rate to compare with.
 #[test]
-fn release_that_fails_after_a_switch_has_an_alarm() {
+fn release_that_fails_has_an_alarm_that_offers_a_rollback_only_after_a_switch() {
     let registry = start_registry();
     let server = ["demo", "server", "catalog", "v44", "b", "--fail", "10%"];
     let _server = start(&registry, &server);
@@ -91,8 +91,16 @@ fn release_that_fails_after_a_switch_has_an_alarm() {
         "demo", "caller", "catalog", "--name", "web", "--rate", "600",
     ];
     let _caller = start(&registry, &caller);
+    let status = registry.until(&["status", "catalog"], |status| {
+        alarm(status, "calls_fail").is_some()
+    });
+    assert_eq!(status["alarms"][0]["action"], json!(null), "{status:#}");
+
+    let server = ["demo", "server", "catalog", "v45", "c", "--fail", "10%"];
+    let _next = start(&registry, &server);
+    registry.json(&["switch", "catalog", "v45"]);
     registry.until(&["status", "catalog"], |status| {
-        let rollback = json!({"rollback": {"service": "catalog", "group": "v44"}});
+        let rollback = json!({"rollback": {"service": "catalog", "group": "v45"}});
         alarm(status, "calls_fail").is_some_and(|alarm| alarm["action"] == rollback)
     });
 }

@@ -16,7 +16,7 @@ fn release_that_fails_after_it_has_shipped_is_rolled_back() {
     let plan = "--steps 50%,90% --step-time 1s --bake 37s";
     releases.expect(0, &format!("rollout start catalog v2 {plan}"));
     releases.registry.until(&status, |status| {
-        status["rollout"]["step_elapsed_ms"].as_u64() > Some(20_000)
+        status["rollout"]["step_elapsed_ms"].as_f64() > Some(20_000.0)
     });
     until("done");
 

@@ -2,7 +2,7 @@
 //!
 //! | the signal is | if |
 //! |---|---|
-//! | worse | a sequential test has enough evidence, or a rare method has too many faults in the bake |
+//! | worse | a sequential test has enough evidence, or the bake has proof for a rare method |
 //! | suspected | an instance of the canary is a proven outlier, and still has faults |
 //! | inconclusive | the last minute or the whole step is clearly beyond the threshold |
 //! | inconclusive | the bake lacks its proof of few failures |

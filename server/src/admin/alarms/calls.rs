@@ -292,8 +292,8 @@ impl<'a> Calls<'a> {
         })
     }
 
-    /// Names the group that fails, and proposes its rollback. `rollout::correct_advice` removes that
-    /// where the registry knows better.
+    /// Names the group that fails, and proposes its rollback. `rollout::correct_advice` removes
+    /// that where the registry knows better.
     fn with_rollback(&self, group: &GroupName, alarm: Alarm) -> Alarm {
         Alarm {
             group: group.to_string(),
