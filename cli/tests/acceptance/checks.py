@@ -129,6 +129,8 @@ def faulty_canary(client, stage):
     stage.serve(OLD)
     stage.serve(NEW, instances=9)
     stage.serve(NEW, instances=1, name="faulty")
+    # An instance that callers eject at once fails too few calls to be proven faulty.
+    stage.must(f"policy {stage.service} --eject-after off")
     stage.call(client)
     stage.start(SHORT)
     stage.reaches(["progressing"], 5 * MINUTE, share=50)
@@ -192,7 +194,7 @@ def kills(stage):
     times = [round(end - begin) for (_, begin), (_, end) in zip(steps, steps[1:])]
     require(all(time >= least for time, least in zip(times, [45, 45, 90])), f"the steps took {times} s")
 
-    stage.must(f"rollout abort {stage.service}")
+    stage.must(f"rollback {stage.service} {NEW}")
     kill_in("rolled_back")
     delay, case = max(delays)
     figures = f"{len(delays)} kills, continued within {delay:.1f} s ({case}); the steps took {times} s"
@@ -202,7 +204,8 @@ def kills(stage):
 
 def by_hand(stage):
     def take_back_in(state, flags, then=None):
-        for command in ("rollback", "rollout abort"):
+        # A rollout that is done cannot be aborted.
+        for command in ["rollback"] if state == "done" else ["rollback", "rollout abort"]:
             stage.start(f"--retry {flags}")
             if then:
                 stage.must(f"rollout {then} {stage.service}")
@@ -226,7 +229,7 @@ def by_hand(stage):
     stage.plant("--fail 20%", "first", NEW)
     planted_at = time.time()
     took = is_rolled_back(stage, 2 * MINUTE) - planted_at
-    return f"both commands in 5 states; a paused rollout was rolled back {took:.0f} s after its first failures"
+    return f"taken back in 5 states; a paused rollout was rolled back {took:.0f} s after its first failures"
 
 
 def bad_release(fault, rate, ends, minutes, reason, client, stage):
@@ -243,7 +246,7 @@ def broken_way_back(stage):
     stage.start(f"{FAST} --bake 30s")
     is_shipped(stage, 5 * MINUTE)
     stage.plant("--fail 100%", OLD, NEW)
-    stage.reaches(["progressing"], 2 * MINUTE, share=90)
+    until("a step back to 90%", 2 * MINUTE, lambda: stage.weights()[NEW] == 9_000)
     time.sleep(48)
     stage.plant("", NEW)
     is_shipped(stage, MINUTE)

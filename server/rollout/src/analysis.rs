@@ -88,7 +88,6 @@ pub(crate) struct Moment<'a> {
     pub(crate) rollout: &'a Rollout,
     /// `None` before the first step.
     pub(crate) step: Option<Step>,
-    pub(crate) highest_step: u32,
     pub(crate) elapsed: u32,
     pub(crate) now_ms: u64,
 }
@@ -284,8 +283,7 @@ impl Analysis {
         shared.clock.since_shipped += u32::from(rollout.has_shipped);
         shared.canary_starts.remove_failures(own, &ready.canary);
         (shared.control_starts).remove_failures(control, &ready.control);
-        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
-            && !metrics.canary.is_compiling();
+        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64;
         shared.clock.advance(added, moment.elapsed, is_warm);
         let service = moment.registry.service(&canary.service);
         let route = service.and_then(|service| service.route());
@@ -305,7 +303,6 @@ impl Analysis {
             cold_failures: shared.canary_starts.failures,
             is_connecting,
             old_streams: shared.old_streams.unwrap_or(0.0),
-            had_higher_share: step.index < moment.highest_step,
         }
     }
 

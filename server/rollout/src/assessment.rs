@@ -35,8 +35,6 @@ pub(crate) struct Context<'a> {
     pub(crate) cold_failures: u64,
     /// Whether callers may not have connected to the canary yet.
     pub(crate) is_connecting: bool,
-    /// Whether the canary has had a higher share. It may still have the streams of that time.
-    pub(crate) had_higher_share: bool,
     /// The calls that the canary had open at the first step, or after the last step back.
     pub(crate) old_streams: f64,
 }

@@ -187,23 +187,19 @@ impl Health {
         }
     }
 
-    /// The release that was beyond the thresholds of the baseline in a whole last minute, if the
-    /// other one had calls and was within them.
+    /// The release that was beyond the thresholds of the baseline throughout the last minute, if
+    /// the other one had calls and was within them.
     pub(crate) fn only_side_beyond(&self, context: &Context<'_>) -> Option<Side> {
         // The first minute after a step back cannot be compared.
         let is_comparable =
             context.rollout.stepped_back_from.is_none() || context.elapsed >= 2 * MINUTE;
         let minute = self.last_minute().filter(|_| is_comparable)?;
-        let is_beyond =
-            minute.map(|values| self.metrics(values).iter().any(|metric| metric.is_beyond));
-        let side = Side::BOTH.into_iter().find(|side| is_beyond[*side])?;
-        let have_calls = minute
-            .canary
-            .failures
-            .calls
-            .min(minute.control.failures.calls)
-            > 0.0;
-        (have_calls && is_beyond.canary != is_beyond.control).then_some(side)
+        let is_beyond = |values| self.metrics(values).iter().any(|metric| metric.is_beyond);
+        let side = Side::BOTH.into_iter().find(|side| {
+            let other = minute[side.other()];
+            is_beyond(minute[*side]) && other.failures.calls > 0.0 && !is_beyond(other)
+        })?;
+        self.quarters(side).all(is_beyond).then_some(side)
     }
 
     /// The client errors that have taken the place of successes. Visitors cause most client errors,
@@ -290,6 +286,16 @@ impl Health {
 
     fn last(&self, count: u32) -> Values {
         Values::sum(self.window.last(count).map(|period| period.all))
+    }
+
+    /// The quarters of the last minute in which a release had calls. A problem that is in each of
+    /// them is no short pause.
+    fn quarters(&self, side: Side) -> impl Iterator<Item = Values> {
+        let quarters = (0..MINUTE).step_by(QUARTER as usize).map(move |start| {
+            let periods = self.window.last(start + QUARTER).skip(start as usize);
+            Values::sum(periods.map(|period| period.sides[side]))
+        });
+        quarters.filter(|quarter| quarter.failures.calls > 0.0)
     }
 
     /// `None` before this step has had a whole minute.

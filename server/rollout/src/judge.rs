@@ -102,7 +102,6 @@ impl Judge {
             registry,
             rollout,
             step: self.step(rollout),
-            highest_step: self.state.highest_step,
             elapsed,
             now_ms,
         };

@@ -17,6 +17,13 @@ pub(crate) struct Sides<T> {
 
 impl Side {
     pub(crate) const BOTH: [Side; 2] = [Side::Canary, Side::Control];
+
+    pub(crate) fn other(self) -> Side {
+        match self {
+            Side::Canary => Side::Control,
+            Side::Control => Side::Canary,
+        }
+    }
 }
 
 impl<T> Sides<T> {

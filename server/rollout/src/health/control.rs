@@ -3,10 +3,10 @@
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
-use super::{Health, Period, QUARTER};
+use super::Health;
 use crate::assessment::{Context, format_value, percent};
-use crate::sides::Sides;
-use crate::statistics::tally::{Breakdown, Tally};
+use crate::sides::{Side, Sides};
+use crate::statistics::tally::Breakdown;
 use crate::step::MINUTE;
 
 /// The control's calls without a success, against those of the canary.
@@ -35,15 +35,10 @@ impl Health {
             .both()?;
         let compared = latency.canary.max(self.state.baseline.latency?);
         let threshold = self.latency_threshold()?.above(compared);
-        let is_slow = |quarter: &[&Period]| {
-            let latency = quarter.iter().map(|period| period.sides.control.latency);
-            latency
-                .sum::<Tally>()
-                .mean()
-                .is_none_or(|mean| mean > threshold)
-        };
-        let minute = Vec::from_iter(self.window.last(MINUTE));
-        (latency.control > threshold && minute.chunks(QUARTER as usize).all(is_slow)).then(|| {
+        let mut quarters = self.quarters(Side::Control);
+        let lasts =
+            quarters.all(|quarter| quarter.latency.mean().is_none_or(|mean| mean > threshold));
+        (latency.control > threshold && lasts).then(|| {
             let shown = latency.map(|value| format_value(MetricUnit::Milliseconds, value));
             let (canary, control) = (&context.canary.group, context.canary.control_names());
             format!(

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | worse | a sequential test has enough evidence, or the bake has proof for a rare method |
 //! | suspected | an instance of the canary is a proven outlier, and still has faults |
-//! | inconclusive | the last minute or the whole step is clearly beyond the threshold |
+//! | inconclusive | the last minute is clearly beyond the threshold |
 //! | inconclusive | the bake lacks its proof of few failures |
 
 mod bake;
@@ -32,6 +32,9 @@ use crate::step::{MINUTE, Phase};
 
 /// A checkpoint is stored often, so it has only so many methods, and so many parts of each count.
 const STORED_MAX: usize = 3;
+
+/// A method is rare if the canary has fewer calls of it than this in an average interval.
+const RARE_CALLS: f64 = 2.0;
 
 /// The weight of the evidence of all calls, and that of all methods together.
 #[derive(Clone, Copy, Debug)]
@@ -224,14 +227,16 @@ impl Counts {
 
     /// A rare method has too few calls for its sequential test. So its totals are compared when the
     /// time of the bake is over, and again whenever the bake has lasted that time once more.
+    /// That comparison is not safe for a frequent method, because one burst could decide it.
     fn worse_rare_method(&self, context: &Context<'_>) -> Option<&str> {
         let (clock, step) = (context.clock, context.step);
         let is_due = step.phase == Phase::Bake
             && context.is_time_over()
             && clock.counted % step.intervals < clock.added;
-        let threshold = with_one_point(self.settings.threshold);
+        let is_rare = |step: &Totals| step.canary.all.calls < RARE_CALLS * f64::from(clock.counted);
         let mut methods = self.state.methods.iter().filter(|_| is_due);
-        let (method, _) = methods.find(|(_, count)| count.step.is_worse(threshold))?;
+        let (method, _) =
+            methods.find(|(_, count)| is_rare(&count.step) && count.step.is_worse())?;
         Some(method)
     }
 
@@ -259,12 +264,10 @@ impl Counts {
     }
 
     fn not_worse(&self, context: &Context<'_>) -> Assessment {
-        let (step, minute) = (&self.state.all.step, self.minute());
-        // With a smaller margin, two short hangs of single machines would hold a step.
-        let is_unclear = minute.is_clearly_beyond(0.0) || step.is_clearly_beyond(0.01);
+        let step = &self.state.all.step;
         let mut assessment = if let Some(message) = self.faulty_instance(context) {
             Assessment::new(Standing::Suspected, message)
-        } else if is_unclear {
+        } else if self.minute().is_clearly_beyond() {
             return self.describe(context, Standing::Inconclusive, self.main_method());
         } else if let Some(missing) = self.missing_for_bake(context) {
             missing

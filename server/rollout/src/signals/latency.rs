@@ -243,7 +243,6 @@ impl Latency {
             ),
             _ => Some("the metrics have no latency: see `trimtab rollout metrics`"),
         };
-        let estimate = estimate.filter(|_| !context.had_higher_share);
         self.verdict.judge(
             context,
             Vec::from_iter(estimate),

@@ -42,8 +42,8 @@ impl ControlRate {
     }
 
     /// Drops the faults of a long outage, a minute after its end, because they would hide a bad
-    /// canary. Call it after [`Self::add`], with the same interval. Returns whether it did.
-    pub(super) fn forget_outage(&mut self, interval: Tally) -> bool {
+    /// canary. Call it after [`Self::add`], with the same interval.
+    pub(super) fn forget_outage(&mut self, interval: Tally) {
         let since = std::mem::take(&mut self.recovered) + interval;
         let intervals = std::mem::take(&mut self.recovered_intervals) + 1;
         let (rate, limit) = (self.usual().unwrap_or(0.0), outage_rate(since));
@@ -54,7 +54,6 @@ impl ControlRate {
         } else if rate > limit {
             (self.recovered, self.recovered_intervals) = (since, intervals);
         }
-        has_ended
     }
 
     /// The rate of one interval if it is beyond chance, because an outage also hits the canary.

@@ -68,8 +68,6 @@ pub(crate) struct Tolerance {
     pub(crate) rate: f64,
     /// Below 1 during an outage of the control.
     pub(crate) weight: f64,
-    /// Whether a long outage of the control has just ended.
-    pub(crate) has_recovered: bool,
 }
 
 impl SequentialTest {
@@ -95,7 +93,7 @@ impl SequentialTest {
         calls: Sides<f64>,
     ) -> Option<Tolerance> {
         let weight = self.control.add(control);
-        let has_recovered = self.control.forget_outage(control);
+        self.control.forget_outage(control);
         let now = self.control.during(control)?;
         let rate = threshold.above(now);
         if canary.all.calls + control.total > 0.0 && calls.canary > 0.0 {
@@ -130,7 +128,6 @@ impl SequentialTest {
             // calls must still not pass.
             rate: rate.min(now.midpoint(1.0)),
             weight,
-            has_recovered,
         })
     }
 

@@ -262,7 +262,9 @@ fn pool_that_has_filled_passes_before_a_short_bake_is_held() {
         .run(15, canary(USUAL))
         .run(10, full)
         .assert("growth", Inconclusive, "threads")
-        .run(15, full)
+        .run(7, full)
+        .assert("growth", Inconclusive, "stopped rising")
+        .run(8, full)
         .assert("growth", Passes, "");
 }
 

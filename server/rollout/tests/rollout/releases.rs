@@ -10,6 +10,7 @@ use trimtab_load::load::Load;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
+use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::calls::Status;
 use trimtab_registry::instance::Instance;
 use trimtab_registry::rollout::{Plan, State};
@@ -161,6 +162,12 @@ impl Service<'_> {
                 &format!("GET /m{}", call.method),
                 Row { status, set, sums },
             );
+        }
+        if 2 * case.instances > COUNTED_INSTANCES_MAX {
+            // Callers then name only the instances of failed calls.
+            for own in load.instances.values_mut().flat_map(BTreeMap::values_mut) {
+                *own = Load::of_status(Status::ERROR, own.errors);
+            }
         }
         for (is_canary, open) in &self.open {
             let group = instances[usize::from(*is_canary)][0].group().clone();

@@ -40,12 +40,13 @@ pub(crate) struct Moment {
 pub(crate) struct End {
     pub(crate) state: State,
     pub(crate) message: String,
-    /// When it has entered its last state.
+    /// When it has entered its last state. For a rollout that is held, this is its first hold.
     pub(crate) minute: f64,
     /// Each share that the canary has had, in percent.
     pub(crate) shares: Vec<u32>,
     pub(crate) notifications: Vec<NotificationKind>,
     shipped_at: Option<f64>,
+    held_at: Option<f64>,
 }
 
 impl Run {
@@ -112,6 +113,7 @@ impl Run {
             shares: vec![rollout.share() / 100],
             notifications: Vec::new(),
             shipped_at: None,
+            held_at: None,
         };
         let judge = Judge::new(&rollout, &history);
         Run { log, judge, end }
@@ -164,6 +166,9 @@ impl Run {
         let (end, share) = (&mut self.end, (now.share * 100.0).round() as u32);
         if end.state != rollout.state {
             (end.state, end.minute) = (rollout.state, now.minute);
+        }
+        if end.state == State::Held {
+            end.minute = *end.held_at.get_or_insert(now.minute);
         }
         end.shares.push(share);
         end.shares.dedup();

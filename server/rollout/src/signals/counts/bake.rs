@@ -43,18 +43,9 @@ impl Bake {
         tolerance: Option<Tolerance>,
         threshold: Threshold,
     ) {
-        let Some(Tolerance {
-            usual,
-            weight,
-            has_recovered,
-            ..
-        }) = tolerance
-        else {
+        let Some(Tolerance { usual, weight, .. }) = tolerance else {
             return;
         };
-        if has_recovered {
-            self.begin_step();
-        }
         // A plan may tolerate more than the default. The proof then allows as much more.
         let beyond_default = threshold.above(usual) - (1.5 * usual).max(usual + MARGIN_MIN);
         let margin = (usual / 2.0).clamp(MARGIN_MIN, MARGIN_MAX) + beyond_default.max(0.0);

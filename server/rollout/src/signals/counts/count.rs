@@ -78,19 +78,17 @@ impl Totals {
         self.canary.all.total - self.threshold().unwrap_or(1.0) * self.canary.all.calls
     }
 
-    /// Whether the canary is clearly more than `margin` beyond the threshold, even without its
-    /// worst part.
-    pub(super) fn is_clearly_beyond(&self, margin: f64) -> bool {
+    /// Whether the canary is clearly beyond the threshold, even without its worst part.
+    pub(super) fn is_clearly_beyond(&self) -> bool {
         let rest = self.canary.without_worst();
-        (self.threshold())
-            .is_some_and(|rate| clearly_exceeds(rest.total, (rate + margin) * rest.calls))
+        (self.threshold()).is_some_and(|rate| clearly_exceeds(rest.total, rate * rest.calls))
     }
 
     /// Whether one look at these totals proves the canary worse, even without its worst part.
-    pub(super) fn is_worse(&self, threshold: Threshold) -> bool {
+    pub(super) fn is_worse(&self) -> bool {
         let (rest, control) = (self.canary.without_worst(), self.control);
-        let highest = control.mean().map(|control| threshold.above(control));
-        highest.is_some_and(|highest| rest.mean() > Some(highest))
+        self.threshold()
+            .is_some_and(|highest| rest.mean() > Some(highest))
             && fisher_test::chance(rest.to_rate(), control.to_rate()) < CHANCE
     }
 

@@ -31,7 +31,7 @@ impl Counts {
         let of_method = method.and_then(|method| self.state.methods.get_key_value(method));
         let (totals, when) = match of_method {
             Some((_, count)) => (&count.step, ""),
-            None if all.is_clearly_beyond(0.0) || minute.excess() <= 0.0 => (all, " in this step"),
+            None if all.is_clearly_beyond() || minute.excess() <= 0.0 => (all, " in this step"),
             None => (&minute, " most recently"),
         };
         let mut metrics = vec![totals.metric(method.unwrap_or(self.fault.noun()))];

@@ -96,6 +96,17 @@ pub(crate) static CASES: &[Case] = &[
         bucket: |draw, _| Some(if draw < 0.5 { 0 } else { 9_999 }),
         ..case("fails for its only user", RolledBack(5.0), "500", |call| call.answer_if(call.is_canary, 500))
     },
+    case("is twice as slow, and 5% of the calls are downloads", RolledBack(10.0), "mean latency", |call| {
+        call.body_ms = if call.draw < 0.05 { 10_000.0 } else { 0.1 };
+        call.slow_if(call.is_canary, 2.0);
+    }),
+    Case {
+        also: |end| !end.shares.contains(&90),
+        ..case("is twice as slow, and the control fails for ten seconds", RolledBack(45.0), "mean latency", |call| {
+            call.slow_if(call.is_canary, 2.0);
+            call.answer_if(!call.is_canary && (2.6..2.8).contains(&call.at.minute.rem_euclid(3.0)), 500);
+        })
+    },
     case("fails, and callers use only one instance", RolledBack(12.0), "500", |call| {
         call.instance = 0;
         call.answer_if(call.is_canary, 500);

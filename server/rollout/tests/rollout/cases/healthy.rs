@@ -149,6 +149,14 @@ pub(crate) static CASES: &[Case] = &[
         call.instance *= usize::from(call.is_canary);
         call.answer_if(call.draw < 0.1, 500);
     }),
+    Case {
+        instances: 40,
+        also: |end| end.minute < 20.0,
+        ..case("has 40 instances, and both releases fail 5%", Shipped, PASSED, |call| call.answer_if(call.draw < 0.05, 500))
+    },
+    case("lessens an outage that began two minutes before", Shipped, PASSED, |call| {
+        call.answer_if(call.at.minute > -2.0 && call.draw < if call.is_canary { 0.1 } else { 0.3 }, 500);
+    }),
     case("one machine fails each call", Held(1), "instance v2-0 of s v2 in zone z0 fails", |call| {
         call.answer_if(call.is_canary && call.instance == 0, 500);
     }),
