@@ -102,15 +102,17 @@ impl Bake {
         Some(Assessment::new(Standing::Inconclusive, message))
     }
 
-    /// The proof is complete when an upper confidence bound of the failures is allowed: that of all
-    /// calls, or that without the worst part.
+    /// The proof is complete when an upper confidence bound of the failures is allowed. The worst
+    /// part is left out only if it clearly fails more, because some part is always the worst.
     pub(super) fn missing_proof(&self, context: &Context<'_>, step: &Totals) -> Option<Assessment> {
         let (all, rest) = (self.failures.all, self.failures.without_worst());
+        let is_outlier = (all - rest).to_rate().is_clearly_above(rest.to_rate());
+        let rest = if is_outlier { rest } else { all };
         // Most calls must succeed, however many the control fails.
         let allowed = (self.allowed / all.calls).min(0.5);
         let bound =
             |failures: Tally| (failures.total + 3.0 + 2.0 * failures.total.sqrt()) / failures.calls;
-        if context.step.phase != Phase::Bake || bound(all).min(bound(rest)) <= allowed {
+        if context.step.phase != Phase::Bake || bound(rest) <= allowed {
             return None;
         }
         let (name, control) = (context.name(), context.canary.control_names());
@@ -131,7 +133,7 @@ impl Bake {
         } else {
             let message = format!(
                 "{failed}. Its true rate may be {}, and the bake waits until that is below {}",
-                percent(bound(all)),
+                percent(bound(rest)),
                 percent(allowed)
             );
             (Standing::TooFewCalls, message)
