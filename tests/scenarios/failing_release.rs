@@ -170,6 +170,43 @@ async fn faulty_instance_does_not_refuse_a_switch_and_is_named() {
     );
 }
 
+/// The failures are enough to show that v2 is worse than v1, but they are too few to show that
+/// the instance is worse than any single other one.
+#[tokio::test(flavor = "multi_thread")]
+async fn first_failures_of_one_of_many_instances_do_not_accuse_the_release() {
+    let cluster = Cluster::start(1).await;
+    let operator = cluster.operator();
+    register_releases(&cluster, &operator).await;
+    for id in ["c", "d", "e", "f", "g", "h", "i", "j", "k"] {
+        cluster.register(1, "catalog", "v2", id).await;
+    }
+    let mut watch = Watch::open(&cluster, 1, "web").await;
+    watch.follow("catalog", 11).await;
+    let Ask::LoadReports(mut reports) = report("catalog", [("v1", 0), ("v2", 12)]) else {
+        unreachable!("it reports");
+    };
+    reports.loads[0].calls = 6_000;
+    reports.instance_errors.push(InstanceErrors {
+        service: "catalog".to_owned(),
+        instance_id: "c".to_owned(),
+        errors: 12,
+        ..InstanceErrors::default()
+    });
+    watch.ask(Ask::LoadReports(reports)).await;
+    let status = eventually(
+        "the reported calls",
+        async || operator.describe("catalog").await.expect("described"),
+        |status| status.group("v2").is_some_and(|group| group.calls == 600),
+    )
+    .await;
+    let kinds = Vec::from_iter(status.alarms.iter().map(|alarm| alarm.kind()));
+    assert!(
+        kinds.contains(&AlarmKind::InstanceFails) && !kinds.contains(&AlarmKind::ReleaseFails),
+        "{:?}",
+        status.alarms
+    );
+}
+
 /// Callers may have ejected the other instance during an outage, so it is not known to be healthy.
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_is_no_outlier_if_the_only_other_one_may_have_had_no_calls() {

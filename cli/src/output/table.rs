@@ -152,7 +152,17 @@ impl Table {
 
 /// Formats a text after a label, such as `alarm:`, in lines that fit [`WIDTH`].
 pub(crate) fn wrapped(label: &str, style: Style, text: &str) -> String {
-    wrap(label, style, text.split_whitespace())
+    // An argument in single quotes is not broken, so that it can be copied.
+    let mut words: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match words.last_mut() {
+            Some(open) if open.starts_with('\'') && open.matches('\'').count() == 1 => {
+                open.extend([" ", word])
+            }
+            _ => words.push(word.to_owned()),
+        }
+    }
+    wrap(label, style, words.iter().map(String::as_str))
 }
 
 /// Like [`wrapped`], with a command at the end. The command is not broken, so that it can be

@@ -292,6 +292,8 @@ def slow_machine(client, stage):
     stage.serve(OLD, instances=3)
     stage.serve(NEW, instances=2)
     stage.serve(NEW, "--slow 3", instances=1, name="slow")
+    # Otherwise callers avoid the slow instance, and the mean stays within its threshold.
+    stage.must(f"policy {stage.service} --balancing round-robin")
     stage.call(client)
     stage.start("--steps 50% --step-time 2s --bake 2m")
     is_held(stage, 10 * MINUTE, f"trimtab instance drain {stage.service} slow-1", share=50)

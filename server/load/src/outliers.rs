@@ -1,8 +1,8 @@
 //! Tells a faulty instance from a bad release, for alarms and guards.
 //!
-//! An instance is an *outlier* if it is among the worst tenth of its group, and clearly has more
-//! faults than the next worst instance. Instances are compared by their rates. An instance without
-//! calls is not compared, because callers may have ejected it.
+//! An instance is an *outlier* if it is among the worst tenth of its group, its rate of faults
+//! is far above that of the next worst instance, and the calls of all the others exclude chance.
+//! An instance without calls is not compared, because callers may have ejected it.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::view::ServiceView;
 
 use crate::load::Load;
-use crate::rate::{FAILED_MIN, Fault, Rate};
+use crate::rate::{FAILED_MIN, FAULTS_ALARM, Fault, Rate};
 use crate::service_load::ServiceLoad;
 
 /// Callers may not name the instances of successful calls. An instance without named calls can
@@ -151,11 +151,15 @@ fn find(
     });
     let mut ranked: Vec<_> = rates.filter(|(_, rate)| rate.calls > 0).collect();
     ranked.sort_by(|(_, a), (_, b)| b.part().total_cmp(&a.part()).then(b.calls.cmp(&a.calls)));
-    let Some((worst, &[(_, next), ..])) = ranked.split_at_checked((ranked.len() / 10).max(1))
+    let Some((worst, others @ &[(_, next), ..])) =
+        ranked.split_at_checked((ranked.len() / 10).max(1))
     else {
         return Vec::new();
     };
-    let outliers = worst.iter().filter(|(_, rate)| rate.is_clearly_above(next));
+    let others: Rate = others.iter().map(|(_, rate)| *rate).sum();
+    let outliers = worst.iter().filter(|(_, rate)| {
+        rate.part() > FAULTS_ALARM.above(next.part()) && rate.is_clearly_above(others)
+    });
     outliers
         .map(|&(id, rate)| (id.clone(), rate, next))
         .collect()

@@ -30,14 +30,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         name: FAILURES,
         compares: "failed calls, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "+1% for one method",
+        exception: "at least +1% for one method",
         source: Source::Counts(Fault::Failure, Weights { all: 0.5, methods: 0.1 }),
     },
     Signal {
         name: SUCCESSES,
         compares: "calls without a success, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
-        exception: "+1% for one method",
+        exception: "at least +1% for one method",
         source: Source::Counts(Fault::NoSuccess, Weights { all: 0.1, methods: 0.1 }),
     },
     Signal {
@@ -64,7 +64,7 @@ pub(crate) const SIGNALS: &[Signal] = &[
     },
     Signal {
         name: SIZE,
-        compares: "mean size of each method's responses, which must not fall",
+        compares: "by how much the mean size of each method's responses has fallen",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
         exception: "",
         source: Source::Means(responses::size, Decides::Always),

@@ -74,11 +74,14 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::rollback(request, client.identity(), self.context.now_ms())
             .map_err(from_invalid)?;
+        let before = self.context.handle.registry();
         match self
             .decide_for(&client, Command::Rollback(command), dry_run)
             .await?
         {
-            Outcome::RolledBack(outcome) => {
+            Outcome::RolledBack(mut outcome) => {
+                let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+                outcome.warnings.extend(warnings);
                 let (revision, changes) = routed(&outcome);
                 Ok(RollbackResponse {
                     revision,

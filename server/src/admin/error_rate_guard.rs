@@ -2,6 +2,7 @@
 //! clearly more calls without a success (pure).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use trimtab_load::load::{Called, Load};
 use trimtab_load::outliers::Diagnosis;
@@ -9,7 +10,9 @@ use trimtab_load::rate::{FAILED_MIN, Fault};
 use trimtab_load::service_load::{ClusterLoad, ServiceLoad};
 use trimtab_registry::history::RouteChange;
 use trimtab_registry::name::GroupName;
+use trimtab_registry::state::Registry;
 use trimtab_registry::view::ServiceView;
+use trimtab_rollout::stored_checkpoint;
 
 use crate::admin::alarms;
 
@@ -47,6 +50,25 @@ pub(crate) fn warnings(
     let gaining = faulty
         .filter(|alarm| GroupName::parse(&alarm.group).is_ok_and(|group| gain(change, &group) > 0));
     gaining.map(|alarm| alarm.to_string()).collect()
+}
+
+/// Warns if a change takes calls from a canary whose rollout has found the control worse. A rollback
+/// is never refused for that, because the operator may know better.
+pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
+    let warnings = changes.iter().filter_map(|change| {
+        let newest = before.rollouts().of(&change.service).next();
+        let rollout = newest.filter(|rollout| rollout.is_judged())?;
+        let mut services = rollout
+            .canaries
+            .iter()
+            .zip(stored_checkpoint(rollout).services);
+        let (_, stored) = services.find(|(canary, _)| {
+            canary.service == change.service && gain(change, &canary.group) < 0
+        })?;
+        let problem = stored.analysis?.control_problem;
+        (!problem.is_empty()).then(|| format!("this may do harm, because {problem}"))
+    });
+    warnings.collect()
 }
 
 fn gain(change: &RouteChange, group: &GroupName) -> i64 {

@@ -25,6 +25,7 @@ use trimtab_registry::state::Registry;
 use crate::admin::Admin;
 use crate::admin::changes::{is_dry_run, routed};
 use crate::admin::describe_rollout::describe;
+use crate::admin::error_rate_guard;
 use crate::admin::principal::Principal;
 use crate::callers::connected::DNS;
 use crate::convert;
@@ -85,10 +86,13 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::steer_rollout(request, client.identity(), self.context.now_ms())
             .map_err(from_invalid)?;
+        let before = self.context.handle.registry();
         let outcome = self
             .decide_for(&client, Command::SteerRollout(command), dry_run)
             .await?;
-        let (rollout, _, outcome) = self.describe_outcome(outcome).await?;
+        let (rollout, _, mut outcome) = self.describe_outcome(outcome).await?;
+        let warnings = error_rate_guard::worse_controls(&before, &outcome.changes);
+        outcome.warnings.extend(warnings);
         Ok(SteerRolloutResponse {
             rollout: Some(rollout),
             changes: routed(&outcome).1,

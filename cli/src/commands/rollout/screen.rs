@@ -94,7 +94,13 @@ fn safety(rollout: &Rollout) -> String {
     if has_ended(rollout) || rollout.step.is_none() {
         return String::new();
     }
+    let analyses = || rollout.targets.iter().flat_map(|target| &target.analysis);
     let way_back = match controls(rollout, |target| !target.can_roll_back).as_str() {
+        "" if analyses().any(|analysis| !analysis.control_problem.is_empty()) => wrapped(
+            "rollback:",
+            NOTICE,
+            "it may do harm, because the control is worse",
+        ),
         "" => {
             let able = format!("{} can take all calls", controls(rollout, |_| true));
             wrapped("rollback:", PLAIN, &able)
@@ -105,8 +111,7 @@ fn safety(rollout: &Rollout) -> String {
         }
     };
     // The evidence is that of the counts. It would contradict a signal that is worse in a mean.
-    let analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
-    let mut signals = analyses.flat_map(|analysis| &analysis.signals);
+    let mut signals = analyses().flat_map(|analysis| &analysis.signals);
     if signals.any(|signal| signal.answer() == SignalAnswer::Worse) {
         return way_back;
     }
@@ -117,14 +122,14 @@ fn evidence(rollout: &Rollout) -> String {
     let mut analyses = rollout.targets.iter().flat_map(|target| &target.analysis);
     let has_calls = analyses.any(|analysis| analysis.canary_calls > 0);
     let result = if rollout.plan().report_only {
-        "held, because of --report-only"
+        "holds it, because of --report-only"
     } else {
-        "rolled back"
+        "rolls it back"
     };
     match rollout.evidence_percent {
         // "0%" would read like a good result.
         0 if !has_calls => "unknown: no call to the release was judged in this step".to_owned(),
-        percent => format!("{percent}% that the release fails more. At 100% it is {result}"),
+        percent => format!("{percent}% of a proof that the release fails more. A proof {result}"),
     }
 }
 
@@ -222,7 +227,7 @@ latency   passes      mean          21 ms  20 ms      40 ms
                       p95           58 ms  54 ms      81 ms
 service   not judged
 service: there is no baseline
-evidence: 0% that the release fails more. At 100% it is rolled back
+evidence: 0% of a proof that the release fails more. A proof rolls it back
 rollback: v41 can take all calls
   trimtab rollout pause catalog v42  to stay at this step
   trimtab rollout abort catalog v42  to go back

@@ -85,7 +85,14 @@ pub(super) async fn run(args: &StartArgs, context: &Context) -> Result<(), CliEr
     let rollout = started.rollout();
     if started.joined {
         let id = rollout.id;
-        output.note(&format!("joined rollout {id}, which keeps its plan"));
+        let advice = if has_ended(rollout) {
+            ""
+        } else {
+            ". To start again with other flags, add --replace"
+        };
+        output.note(&format!(
+            "joined rollout {id}, which keeps its plan{advice}"
+        ));
     }
     let waits = args.waiting.waits(output.is_attended()) || args.check.is_set();
     if waits && !started.dry_run {

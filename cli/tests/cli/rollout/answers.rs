@@ -145,6 +145,34 @@ fn alarm_about_the_control_or_the_only_release_advises_no_rollback() {
         (action["command"] == promote).then_some(())
     });
     assert_eq!(alarm("calls_fail")["severity"], "critical");
+
+    let shown = releases.expect(0, "rollout status catalog").stdout;
+    assert_says(&shown, &["rollback: it may do harm"]);
+    for command in ["rollback catalog", "rollout abort catalog"] {
+        let warned = releases.expect(0, &format!("{command} --dry-run")).stderr;
+        assert_says(
+            &warned,
+            &["this may do harm, because catalog v1 has no success"],
+        );
+    }
+}
+
+#[test]
+fn alarm_about_a_change_that_the_plan_accepts_advises_no_rollback() {
+    let releases = Releases::of(CATALOG);
+    let faults = Faults {
+        failed_percent: 4,
+        ..Faults::default()
+    };
+    let _caller = Caller::start(&releases, CATALOG, faults);
+    releases.expect(
+        0,
+        "rollout start catalog v2 --steps 50% --threshold failures=+10%",
+    );
+    let is_raised = |status: &Value| status["alarms"][0]["kind"] == "release_fails";
+    let status = releases.registry.until(&["status", "catalog"], is_raised);
+    let action = json!({"command": "trimtab rollout status catalog"});
+    assert_eq!(status["alarms"][0]["action"], action);
 }
 
 #[test]

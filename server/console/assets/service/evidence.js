@@ -83,6 +83,8 @@ function signalRows({ name, answer, message, metrics }, shown) {
       h('th', { scope: 'rowgroup' }, label(name)),
       h('td', { colspan: '3' }, badge(TONES[answer] ?? 'plain', label(answer)))),
     metrics.map(metricRow),
+    name === 'service' && metrics.length > 0 &&
+      h('tr', {}, h('td.reason', { colspan: '4' }, 'These columns show both releases together, and their baseline.')),
     !shown.includes(message) && h('tr', {}, h('td.reason', { colspan: '4' }, prose(message, []))));
 }
 

@@ -45,6 +45,13 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_instances());
+    // A signal that has not passed although it was judged could not stop the rollout, because the
+    // control was worse. The sentence above says that.
+    unknown.retain(|signal| {
+        let mut results = bakes.iter().flat_map(|bake| &bake.signals);
+        results
+            .any(|result| result.name == signal.name && result.answer() == SignalAnswer::NotJudged)
+    });
     unknown.retain(|signal| has_metrics || !signal.needs_metrics());
     if !unknown.is_empty() {
         sentences.push(format!("It has no result in {}", list(&unknown)));

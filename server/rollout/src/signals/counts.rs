@@ -243,6 +243,9 @@ impl Counts {
     fn worse(&self, context: &Context<'_>, method: Option<&str>) -> Assessment {
         let method = method.or_else(|| self.main_method());
         let mut assessment = self.describe(context, Standing::WorseCount, method);
+        if context.step.index > 0 && !self.state.all.step.is_worse() && method.is_none() {
+            assessment.remark("the proof also has the calls of earlier steps");
+        }
         if self.fault == Fault::Failure && self.unreachable > 0 {
             let calls = self.unreachable;
             assessment.remark(&format!("{calls} calls could use none of its instances"));

@@ -74,6 +74,19 @@ pub(crate) fn settings_of(plan: &Plan, name: &str) -> Settings {
     signal.unwrap_or(&SIGNALS[0]).settings(plan)
 }
 
+/// Adds the name that callers report for each path with an id, such as `GET /users/*` for
+/// `GET /users/4711`. The name as it was given stays, because the metrics of instances may have it.
+fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
+    for given in methods.clone() {
+        if let Some((verb, path)) = given.split_once(' ') {
+            let mut reported = String::new();
+            method::write_http(&mut reported, &verb.to_uppercase(), path);
+            methods.extend((!methods.contains(&reported)).then_some(reported));
+        }
+    }
+    methods
+}
+
 /// Finds the signal of an entry among those that are `allowed` in its field.
 fn find(
     field: &str,
@@ -114,7 +127,7 @@ impl Signal {
                 self.changed(old, &value).unwrap_or(old)
             }),
             is_ignored: plan.ignore.iter().any(|name| is_own(name)),
-            ignored_methods: own(&plan.ignore, ':'),
+            ignored_methods: with_ids_replaced(own(&plan.ignore, ':')),
         }
     }
 

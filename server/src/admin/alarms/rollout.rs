@@ -79,7 +79,8 @@ pub(in crate::admin) fn bypass(rollout: &Rollout, service: &Service) -> Option<A
     })
 }
 
-/// Corrects the advice to roll back a failing group, if that group is not a new release.
+/// Corrects the advice to roll back a failing group, if that group is not a new release, or if its
+/// rollout was told to accept the change.
 pub(super) fn correct_advice(alarm: &mut Alarm, stored: &StoredState) {
     let Some(Action::Rollback(GroupRef { service, group })) = alarm.action.clone() else {
         return;
@@ -101,9 +102,32 @@ pub(super) fn correct_advice(alarm: &mut Alarm, stored: &StoredState) {
                 (format!("{role}. To compare the two"), command(line))
             }
         }
+        None if may_be_intended(alarm.kind(), &group, stored) => (
+            format!(
+                "The rollout of {group} has --ignore or --threshold for this. To see its verdict"
+            ),
+            command(format!("trimtab rollout status {service}")),
+        ),
         None if stored.revocable.iter().any(|name| name.as_str() == group) => return,
         _ => Default::default(),
     };
+}
+
+/// Whether the group is the canary of a live rollout whose plan changes a signal of this alarm.
+fn may_be_intended(kind: AlarmKind, group: &str, stored: &StoredState) -> bool {
+    let signals: &[&str] = match kind {
+        AlarmKind::ReleaseFails => &["failures", "successes"],
+        AlarmKind::ReleaseSlow => &["latency"],
+        _ => &[],
+    };
+    let live = stored
+        .rollout
+        .iter()
+        .filter(|_| stored.rollout_alarms.is_some());
+    let own = live.filter(|rollout| rollout.targets.iter().any(|target| target.canary == group));
+    let plans = own.flat_map(|rollout| &rollout.plan);
+    let mut entries = plans.flat_map(|plan| plan.ignore.iter().chain(&plan.thresholds));
+    entries.any(|entry| signals.iter().any(|signal| entry.starts_with(signal)))
 }
 
 fn is_only_control_worse(verdict: &CanaryAnalysis) -> bool {

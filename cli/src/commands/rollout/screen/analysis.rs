@@ -79,6 +79,11 @@ pub(super) fn text(rollout: &Rollout, target: &RolloutTarget) -> String {
         }
     }
     table.fit(2, 14);
+    let mut signals = analysis.signals.iter();
+    if signals.any(|signal| signal.name == "service" && !signal.metrics.is_empty()) {
+        let legend = "its columns show both releases together, and their baseline";
+        reasons.push(("service".to_owned(), FAINT, legend));
+    }
     if !rollout.message.contains(&analysis.control_problem) {
         reasons.insert(
             0,

@@ -62,9 +62,9 @@ impl Counts {
                 )
             }
             None => {
-                let verb = match self.fault {
-                    Fault::Failure => "failed",
-                    Fault::NoSuccess => "had no success in",
+                let (verb, other) = match self.fault {
+                    Fault::Failure => ("failed", other),
+                    Fault::NoSuccess => ("had no success in", format!("in {other}")),
                 };
                 format!(
                     "{name} {verb} {total:.0} of {calls:.0} calls{when} ({own}), and {control} \

@@ -52,7 +52,7 @@ pub(crate) static CASES: &[Case] = &[
         call.slow_if(is_new, 15.0);
     }),
     Case {
-        plan: |plan| plan.ignore.push("successes:GET /m1".to_owned()),
+        plan: |plan| plan.ignore.push("successes:get /m1/".to_owned()),
         watched_until: 25.0,
         ..case("removes a method, with --ignore", Shipped, PASSED, |call| {
             let is_old = call.is_of_rare_method(0.6);
