@@ -52,8 +52,8 @@ pub(crate) fn warnings(
     gaining.map(|alarm| alarm.to_string()).collect()
 }
 
-/// Warns if a change takes calls from a canary whose rollout has found the control worse. A rollback
-/// is never refused for that, because the operator may know better.
+/// Warns if a change takes calls from a canary whose rollout has found the control worse. A
+/// rollback is never refused for that, because the operator may know better.
 pub(crate) fn worse_controls(before: &Registry, changes: &[Arc<RouteChange>]) -> Vec<String> {
     let warnings = changes.iter().filter_map(|change| {
         let newest = before.rollouts().of(&change.service).next();
