@@ -35,6 +35,15 @@ pub struct Scrape {
     has_overflow: bool,
     /// Whether some latencies are sums over all statuses.
     has_mixed_latency: bool,
+    /// The number of lines that each sum lacks, because their value was NaN or otherwise bad.
+    bad_values: BTreeMap<Part, u32>,
+}
+
+/// The sums that one line belongs to.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Part {
+    Route(String),
+    Metric(Metric),
 }
 
 impl Scrape {
@@ -47,12 +56,15 @@ impl Scrape {
 
     /// The growth of the counters. An absent series is 0. `None` if a counter has fallen.
     pub fn since(&self, earlier: &Scrape) -> Option<Scrape> {
+        // A sum seems to fall when a value becomes bad, and to jump when that is valid again.
+        let is_comparable = |part| self.bad_values.get(&part) == earlier.bad_values.get(&part);
+        let counts = |metric: Metric| metric.is_counter() && is_comparable(Part::Metric(metric));
         let mut metrics = self.metrics.clone();
-        metrics.retain(|metric, _| metric.is_counter());
+        metrics.retain(|metric, _| counts(*metric));
         for (metric, then) in earlier
             .metrics
             .iter()
-            .filter(|(metric, _)| metric.is_counter())
+            .filter(|(metric, _)| counts(**metric))
         {
             match metrics
                 .get_mut(metric)
@@ -64,7 +76,10 @@ impl Scrape {
                 None => return None,
             }
         }
-        let (mut calls, old) = (self.calls_known_to(earlier), earlier.calls_known_to(self));
+        let (mut calls, mut old) = (self.calls_known_to(earlier), earlier.calls_known_to(self));
+        for table in [&mut calls, &mut old] {
+            table.retain(|route, _| is_comparable(Part::Route(route.to_owned())));
+        }
         let has_grown = |route, old: &Row| {
             calls
                 .of(route)
@@ -82,9 +97,12 @@ impl Scrape {
         if self.has_mixed_latency {
             calls = with_mean_of_all(&calls);
         }
+        // A latency means nothing without its count.
+        calls.retain(|_, row| row.sums.calls > 0);
         Some(Scrape {
             calls,
             metrics,
+            bad_values: BTreeMap::new(),
             ..*self
         })
     }

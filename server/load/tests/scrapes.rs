@@ -11,10 +11,12 @@ use trimtab_load::scrape::parser::{Parser, ROUTES_MAX};
 use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
 
-fn parse(text: &str) -> Result<Scrape, ScrapeError> {
+fn parse(text: impl AsRef<[u8]>) -> Result<Scrape, ScrapeError> {
     let counters = Selector::parse_all(&[r#"orders_total{result="declined"}"#.to_owned()]).unwrap();
     let mut parser = Parser::new(vec!["/up".to_owned()], counters);
-    parser.feed(text.as_bytes())?;
+    text.as_ref()
+        .chunks(1_000)
+        .try_for_each(|part| parser.feed(part))?;
     parser.finish()
 }
 
@@ -34,7 +36,7 @@ fn figures_of_each_exporter_are_those_in_the_golden_file() {
     files.sort();
     let mut found = String::new();
     for file in files {
-        let scrape = parse(&fs::read_to_string(&file).unwrap()).unwrap();
+        let scrape = parse(fs::read_to_string(&file).unwrap()).unwrap();
         found += &format!(
             "{}: {}\n",
             file.file_stem().unwrap().display(),
@@ -61,19 +63,25 @@ fn figures_of_each_exporter_are_those_in_the_golden_file() {
 }
 
 #[test]
-fn bad_lines_are_skipped_and_bad_counters_are_named() {
+fn bad_lines_are_skipped_and_other_pages_are_errors() {
     let text = "\n<html>\nprocess_open_fds NaN\norders_total{result=\"x 9\n\
                 orders_total { a=\"\\\"}\\\\\", result=\"declined\", } 3 1700000000\r\n";
     assert_eq!(
         parse(text).unwrap().metrics,
         [(Metric::Named(0), 3.0)].into()
     );
-    for value in ["NaN", "-1", "+Inf"] {
-        let error = parse(&format!("process_cpu_seconds_total {value}")).unwrap_err();
-        assert_eq!(error, ScrapeError::BadValue("process_cpu_seconds_total"));
+    for page in [
+        "<html>\n<p>process_open_fds 3</p>\n</html>",
+        &format!(
+            "{{\"process_open_fds\": 3, \"a\": \"{}\"}}",
+            "a".repeat(20_000)
+        ),
+        "process_cpu_seconds_total NaN\nhttp_requests_total{code=\"200\"} NaN",
+    ] {
+        assert_eq!(parse(page).unwrap_err(), ScrapeError::NoMetrics);
     }
     assert_eq!(
-        parse(&"unknown_total{id=\"1\"} 1\n".repeat(1_000_000)).unwrap_err(),
+        parse("unknown_total{id=\"1\"} 1\n".repeat(1_000_000)).unwrap_err(),
         ScrapeError::TooLarge
     );
     // Calls without a status would all look like successes.
@@ -87,9 +95,68 @@ fn bad_lines_are_skipped_and_bad_counters_are_named() {
 }
 
 #[test]
+fn long_or_malformed_line_leaves_the_others_and_invalid_utf8_still_counts() {
+    let text = [
+        calls(&"/a".repeat(10_000), 404, 1).as_bytes(),
+        b"http_requests_total{handler=\"/b,code=200} 2\n",
+        b"http_requests_total{handler=\"/c\xff\",code=\"500\"} 4\n",
+        calls("/d", 200, 8).as_bytes(),
+    ]
+    .concat();
+    assert_eq!(
+        probes::busiest(&parse(text).unwrap().calls),
+        "/d (8), /c_ (4)"
+    );
+}
+
+#[test]
+fn counter_does_not_fall_when_its_value_makes_the_line_longer() {
+    for bytes in (15_300..15_400).chain(16_300..16_400) {
+        let [earlier, later] = [9, 1_000].map(|count| {
+            parse(calls(&"a".repeat(bytes), 200, count) + &calls("/b", 200, 1)).unwrap()
+        });
+        assert!(later.since(&earlier).is_some(), "{bytes}");
+    }
+}
+
+#[test]
+fn bad_value_neither_lowers_nor_raises_a_counter_and_hides_no_other() {
+    let scrape = |count: u32, value: &str| {
+        parse(format!(
+            r#"http_request_duration_seconds_count{{path="/a",code="500"}} {count}
+            http_request_duration_seconds_sum{{path="/a",code="500"}} {value}
+            http_request_duration_seconds_count{{path="/b",code="200"}} {value}
+            http_request_duration_seconds_sum{{path="/b",code="200"}} {count}
+            http_request_duration_seconds_count{{path="/c",code="200"}} {count}
+            process_cpu_seconds_total {value}
+            orders_total{{result="declined",shop="a"}} {value}
+            orders_total{{result="declined",shop="b"}} {count}"#
+        ))
+        .unwrap()
+    };
+    for bad in ["NaN", "-1", "+Inf", "1e300", "many", ""] {
+        let scrapes = [
+            scrape(1, "50"),
+            scrape(2, bad),
+            scrape(4, bad),
+            scrape(7, "60"),
+        ];
+        let found = scrapes.windows(2).map(|pair| {
+            let growth = pair[1].since(&pair[0]).unwrap();
+            format!("{} {:?}", probes::busiest(&growth.calls), growth.metrics)
+        });
+        assert_eq!(
+            Vec::from_iter(found),
+            ["/c (1) {}", "/a (2), /c (2) {Named(0): 2.0}", "/c (3) {}"],
+            "{bad}"
+        );
+    }
+}
+
+#[test]
 fn interval_is_dropped_if_a_counter_falls_or_the_process_is_another() {
     let scrape = |count, start| {
-        parse(&format!(
+        parse(format!(
             "{}process_start_time_seconds {start}",
             calls("/a", 200, count)
         ))
@@ -120,7 +187,7 @@ fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
                 .rev()
                 .map(|path| calls(&format!("/x{path}"), 404, 1)),
         );
-        parse(&(scanned + &calls("/real", 200, paths) + &calls("/up", 200, paths))).unwrap()
+        parse(scanned + &calls("/real", 200, paths) + &calls("/up", 200, paths)).unwrap()
     });
     assert!(later.calls.methods().len() <= ROUTES_MAX);
     assert_eq!(
@@ -132,7 +199,7 @@ fn paths_of_a_scanner_neither_grow_a_scrape_nor_hide_a_route() {
 #[test]
 fn probes_explain_a_call_each_second_only_without_a_route_of_its_own() {
     for (route, is_explained) in [("", true), ("/", true), ("/cart", false)] {
-        let calls = parse(&calls(route, 200, 60)).unwrap().calls;
+        let calls = parse(calls(route, 200, 60)).unwrap().calls;
         assert_eq!(
             [
                 probes::may_be_most(&calls, 60.0),

@@ -29,12 +29,8 @@ pub enum ScrapeError {
     Timeout,
     #[error("its response has more than 16 MiB")]
     TooLarge,
-    #[error("its response has a line of more than 16 KiB")]
-    LongLine,
     #[error("its response has no known metric in the text format of Prometheus")]
     NoMetrics,
-    #[error("its counter {0} is NaN, negative or too large")]
-    BadValue(&'static str),
     /// It does not count against a release.
     #[error("the registry skipped the scrape, because it had too many others")]
     Skipped,

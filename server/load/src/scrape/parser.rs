@@ -12,11 +12,17 @@ use super::names::{
     GRPC_METHOD, HTTP_METHOD, METRICS, Metric, Peer, ROUTE, SERVED, STATUS, Served,
 };
 use super::series::{Labels, Selector, split_name};
-use super::{Scrape, probes};
+use super::{Part, Scrape, probes};
 use crate::table::{Row, Sums};
 
 const BYTES_MAX: usize = 16 << 20;
+
+/// The rest of a longer line is not kept.
 const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// A series with longer labels is skipped. The length of its line does not decide, because that
+/// grows with the value, and the counter would then seem to fall.
+const LABELS_BYTES_MAX: usize = 15 << 10;
 
 /// Of each protocol. Routes that begin with a 404 get only half of these, because scanners make
 /// them.
@@ -36,6 +42,7 @@ pub struct Parser {
     /// The calls by the index of their row in `SERVED`.
     served: BTreeMap<usize, Scrape>,
     metrics: BTreeMap<Metric, f64>,
+    bad_values: BTreeMap<Part, u32>,
 }
 
 impl Parser {
@@ -51,7 +58,7 @@ impl Parser {
     /// Reads the next part of the response.
     ///
     /// # Errors
-    /// The response or a line is too long, or a known counter has no valid value.
+    /// The response is too long.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), ScrapeError> {
         self.bytes += bytes.len();
         if self.bytes > BYTES_MAX {
@@ -59,12 +66,9 @@ impl Parser {
         }
         let mut line = mem::take(&mut self.line);
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
-            if line.len() + part.len() > LINE_BYTES_MAX {
-                return Err(ScrapeError::LongLine);
-            }
-            line.extend_from_slice(part);
-            if line.ends_with(b"\n") {
-                self.read_line(&line)?;
+            line.extend_from_slice(&part[..part.len().min(LINE_BYTES_MAX - line.len())]);
+            if part.ends_with(b"\n") {
+                self.read_line(&line);
                 line.clear();
             }
         }
@@ -75,10 +79,10 @@ impl Parser {
     /// Ends the response.
     ///
     /// # Errors
-    /// As for [`Parser::feed`], or it had no known series.
+    /// It had no known series with a valid value.
     pub fn finish(mut self) -> Result<Scrape, ScrapeError> {
         let line = mem::take(&mut self.line);
-        self.read_line(&line)?;
+        self.read_line(&line);
         let rows = self.served.into_values().filter(|row| row.served.is_some());
         let (grpc, http): (Vec<_>, _) =
             rows.partition(|row| row.served.is_some_and(Served::is_grpc));
@@ -90,57 +94,59 @@ impl Parser {
         }
         Ok(Scrape {
             metrics: self.metrics,
+            bad_values: self.bad_values,
             ..served.unwrap_or_default()
         })
     }
 
-    fn read_line(&mut self, line: &[u8]) -> Result<(), ScrapeError> {
-        let (name, rest) = split_name(str::from_utf8(line).unwrap_or_default().trim_ascii_start());
+    fn read_line(&mut self, line: &[u8]) {
+        // A path with invalid UTF-8 must not hide its calls.
+        let line = String::from_utf8_lossy(line);
+        let (name, rest) = split_name(line.trim_ascii_start());
         // Only for the few lines with a known name.
         let sample = || {
-            let (labels, rest) = Labels::parse(rest)?;
-            let value: f64 = rest.split_ascii_whitespace().next()?.parse().ok()?;
-            Some((
-                labels,
-                Some(value).filter(|value| (0.0..=VALUE_MAX).contains(value)),
-            ))
+            let (labels, after) = Labels::parse(rest)?;
+            let value = after.split_ascii_whitespace().next();
+            let value = value
+                .and_then(|value| value.parse().ok())
+                .filter(|value| (0.0..=VALUE_MAX).contains(value));
+            (rest.len() - after.len() <= LABELS_BYTES_MAX).then_some((labels, value))
         };
         for (index, row) in SERVED.iter().enumerate() {
-            if let Some(name) = [row.count, row.seconds]
-                .into_iter()
-                .find(|known| *known == name)
+            if [row.count, row.seconds].contains(&name)
                 && let Some((labels, value)) = sample()
             {
-                self.add_served(
-                    index,
-                    name == row.count,
-                    &labels,
-                    value.ok_or(ScrapeError::BadValue(name))?,
+                self.add_served(index, name == row.count, &labels, value);
+            }
+        }
+        if let Some(&(_, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
+            && let Some((labels, value)) = sample()
+        {
+            self.add_metric(metric, &labels, value.map(|value| value * factor));
+        }
+        for index in 0..self.counters.len() {
+            if self.counters[index].name == name
+                && let Some((labels, value)) = sample()
+            {
+                let matches = self.counters[index].matches(&labels);
+                self.add(
+                    Metric::Named(index),
+                    if matches { value } else { Some(0.0) },
                 );
             }
         }
-        if let Some(&(name, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
-            && let Some((labels, value)) = sample()
-        {
-            match value {
-                Some(value) => self.add_metric(metric, &labels, value * factor),
-                None if metric.is_counter() => return Err(ScrapeError::BadValue(name)),
-                None => {}
-            }
-        }
-        for (index, counter) in self.counters.iter().enumerate() {
-            if counter.name == name
-                && let Some((labels, Some(value))) = sample()
-            {
-                *self.metrics.entry(Metric::Named(index)).or_default() +=
-                    if counter.matches(&labels) { value } else { 0.0 };
-            }
-        }
-        Ok(())
     }
 
-    fn add_metric(&mut self, metric: Metric, labels: &Labels<'_>, value: f64) {
-        *self.metrics.entry(metric).or_default() += value;
+    /// `None` is a bad value.
+    fn add(&mut self, metric: Metric, value: Option<f64>) {
+        match value {
+            Some(value) => *self.metrics.entry(metric).or_default() += value,
+            None => *self.bad_values.entry(Part::Metric(metric)).or_default() += 1,
+        }
+    }
+
+    fn add_metric(&mut self, metric: Metric, labels: &Labels<'_>, value: Option<f64>) {
+        self.add(metric, value);
         if let Metric::Outgoing(peer) = metric {
             let has_failed = match peer {
                 // A call without a response has no status, or a word in its place.
@@ -152,12 +158,18 @@ impl Parser {
                     .is_some_and(|error| error != "none"),
                 Peer::Sql => return,
             };
-            *self.metrics.entry(Metric::Failed(peer)).or_default() +=
-                if has_failed { value } else { 0.0 };
+            let failed = value.map(|value| if has_failed { value } else { 0.0 });
+            self.add(Metric::Failed(peer), failed);
         }
     }
 
-    fn add_served(&mut self, index: usize, is_count: bool, labels: &Labels<'_>, value: f64) {
+    fn add_served(
+        &mut self,
+        index: usize,
+        is_count: bool,
+        labels: &Labels<'_>,
+        value: Option<f64>,
+    ) {
         let (series, scrape) = (&SERVED[index], self.served.entry(index).or_default());
         let known = status(labels);
         let status = match known {
@@ -174,11 +186,14 @@ impl Parser {
             None => Status::OK,
         };
         // A series without any known status may use the label for something else.
-        scrape.served = scrape
-            .served
-            .or(known.filter(|_| is_count).and(Some(series)));
+        scrape.served = scrape.served.or(known
+            .filter(|_| is_count && value.is_some())
+            .and(Some(series)));
         scrape.has_mixed_latency = !series.has_latency_by_status();
-        let Some(mut route) = (value > 0.0).then(|| route(labels, &self.probes)).flatten() else {
+        let Some(mut route) = (value != Some(0.0))
+            .then(|| route(labels, &self.probes))
+            .flatten()
+        else {
             return;
         };
         let room = if status.is_unknown_method() {
@@ -189,6 +204,14 @@ impl Parser {
         if scrape.calls.of(&route).is_empty() && scrape.calls.methods().len() >= room {
             (route, scrape.has_overflow) = (method::OTHER.to_owned(), true);
         }
+        if value.is_none() {
+            *self
+                .bad_values
+                .entry(Part::Route(route.clone()))
+                .or_default() += 1;
+        }
+        // A bad value still takes the room of its route, so that `bad_values` is bounded too.
+        let value = value.unwrap_or_default();
         let sums = if is_count {
             Sums {
                 calls: value as u64,
