@@ -62,6 +62,36 @@ fn figures_of_each_exporter_are_those_in_the_golden_file() {
     assert_eq!(found, fs::read_to_string(golden).unwrap());
 }
 
+/// These lines follow published examples. They are not from a real scrape.
+#[test]
+fn calls_of_asp_net_core_count_once() {
+    let prometheus_net = r#"
+        http_requests_received_total{code="500",method="GET",endpoint="items/{id}"} 2
+        http_request_duration_seconds_count{code="500",method="GET",endpoint="items/{id}"} 2
+        http_request_duration_seconds_count{code="200",method="GET",endpoint="health"} 9"#;
+    let otel = r#"
+        http_server_request_duration_seconds_count{http_request_method="GET",http_response_status_code="500",http_route="items/{id}"} 2"#;
+    for text in [prometheus_net, otel, &[prometheus_net, otel].concat()] {
+        let calls = parse(text).unwrap().calls;
+        assert_eq!(probes::busiest(&calls), "GET items/{id} (2)");
+    }
+}
+
+#[test]
+fn name_of_a_handler_is_a_probe_if_it_is_that_of_the_path() {
+    let names = [
+        "UpHandler",
+        "shop.views.HealthView",
+        "user-metrics",
+        "/a.health",
+    ];
+    let text = String::from_iter(names.map(|name| calls(name, 200, 1)));
+    assert_eq!(
+        probes::busiest(&parse(text).unwrap().calls),
+        "/a.health (1), user-metrics (1)"
+    );
+}
+
 #[test]
 fn bad_lines_are_skipped_and_other_pages_are_errors() {
     let text = "\n<html>\nprocess_open_fds NaN\norders_total{result=\"x 9\n\

@@ -111,7 +111,7 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
             "latency",
             "latency",
             mean,
-            &format!("turn on {}, with the same routes", series.seconds),
+            &format!("turn on {}, with the same routes", series.sum),
         ),
     ]
 }

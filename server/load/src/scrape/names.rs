@@ -9,8 +9,8 @@ use self::Peer::{Grpc, Http, Redis, Sql};
 pub struct Served {
     /// The counter of the calls.
     pub count: &'static str,
-    /// The sum of their latencies, in seconds.
-    pub seconds: &'static str,
+    /// The sum of their latencies, in seconds unless its name has another unit.
+    pub sum: &'static str,
 }
 
 /// A number other than the served calls.
@@ -49,22 +49,30 @@ pub enum Peer {
 /// Of each protocol, only the first row with calls counts, because an instance can count a call in
 /// several.
 #[rustfmt::skip]
-pub(super) static SERVED: [Served; 8] = [
+pub(super) static SERVED: [Served; 13] = [
     // Spring Boot
     served("http_server_requests_seconds_count", "http_server_requests_seconds_sum"),
     // OpenTelemetry for HTTP; the same for Node.js
     served("http_server_request_duration_seconds_count", "http_server_request_duration_seconds_sum"),
     served("http_server_request_duration_count", "http_server_request_duration_sum"),
+    // OpenTelemetry's older name, which is the default in Python
+    served("http_server_duration_milliseconds_count", "http_server_duration_milliseconds_sum"),
+    // prometheus-flask-exporter; django-prometheus; aiohttp-prometheus-exporter; tornado-prometheus
+    served("flask_http_request_duration_seconds_count", "flask_http_request_duration_seconds_sum"),
+    served("django_http_responses_total_by_status_view_method_total", "django_http_requests_latency_seconds_by_view_method_sum"),
+    served("aiohttp_request_duration_seconds_count", "aiohttp_request_duration_seconds_sum"),
+    served("tornado_http_requests_total", "tornado_http_request_duration_seconds_sum"),
     // gRPC's own plugin; otelgrpc; go-grpc-prometheus
     served("grpc_server_call_duration_seconds_count", "grpc_server_call_duration_seconds_sum"),
     served("rpc_server_call_duration_seconds_count", "rpc_server_call_duration_seconds_sum"),
     served("grpc_server_handled_total", "grpc_server_handling_seconds_sum"),
-    // FastAPI's instrumentator and promhttp; express-prom-bundle
+    // FastAPI's instrumentator and promhttp; express-prom-bundle and prometheus-net
     served("http_requests_total", "http_request_duration_seconds_sum"),
     served("http_request_duration_seconds_count", "http_request_duration_seconds_sum"),
 ];
 
-/// Each series, its metric, and the factor to the unit of that.
+/// Each series, its metric, and the factor to the unit of that. Of several series of one
+/// metric, the largest counts, because they can count the same calls.
 pub(super) static METRICS: &[(&str, Metric, f64)] = &[
     ("process_cpu_seconds_total", Cpu, 1.0),
     ("process_cpu_time_ns_total", Cpu, 1e-9),
@@ -83,6 +91,11 @@ pub(super) static METRICS: &[(&str, Metric, f64)] = &[
     ),
     ("http_client_request_duration_count", Outgoing(Http), 1.0),
     (
+        "http_client_duration_milliseconds_count",
+        Outgoing(Http),
+        1.0,
+    ),
+    (
         "grpc_client_attempt_duration_seconds_count",
         Outgoing(Grpc),
         1.0,
@@ -97,12 +110,24 @@ pub(super) static METRICS: &[(&str, Metric, f64)] = &[
 ];
 
 /// The labels of calls. The first one that a series has counts.
-pub(super) const ROUTE: &[&str] = &["uri", "http_route", "route", "handler", "path", "endpoint"];
-pub(super) const HTTP_METHOD: &[&str] = &["method", "http_request_method"];
+pub(super) const ROUTE: &[&str] = &[
+    "uri",
+    "http_route",
+    "route",
+    "handler",
+    "path",
+    "endpoint",
+    "http_target",
+    "url_rule",
+    "path_template",
+    "view",
+];
+pub(super) const HTTP_METHOD: &[&str] = &["method", "http_request_method", "http_method"];
 pub(super) const GRPC_METHOD: &[&str] = &["grpc_method", "rpc_method"];
 pub(super) const STATUS: &[&str] = &[
     "status",
     "http_response_status_code",
+    "http_status_code",
     "code",
     "status_code",
     "grpc_status",
@@ -110,13 +135,22 @@ pub(super) const STATUS: &[&str] = &[
     "rpc_response_status_code",
 ];
 
-const fn served(count: &'static str, seconds: &'static str) -> Served {
-    Served { count, seconds }
+const fn served(count: &'static str, sum: &'static str) -> Served {
+    Served { count, sum }
 }
 
 impl Served {
     pub(super) fn is_grpc(&self) -> bool {
         self.count.contains("rpc_")
+    }
+
+    /// The unit of `sum`, in microseconds.
+    pub(super) fn unit_micros(&self) -> f64 {
+        if self.sum.contains("_milliseconds") {
+            1e3
+        } else {
+            1e6
+        }
     }
 
     /// Whether both series belong to one histogram, and so have the same labels.

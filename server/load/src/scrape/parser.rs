@@ -41,7 +41,8 @@ pub struct Parser {
     line: Vec<u8>,
     /// The calls by the index of their row in `SERVED`.
     served: BTreeMap<usize, Scrape>,
-    metrics: BTreeMap<Metric, f64>,
+    /// By the name of the series too, unless the plan names it.
+    metrics: BTreeMap<(Metric, &'static str), f64>,
     bad_values: BTreeMap<Part, u32>,
 }
 
@@ -92,8 +93,13 @@ impl Parser {
         if served.is_none() && self.metrics.is_empty() {
             return Err(ScrapeError::NoMetrics);
         }
+        let mut metrics = BTreeMap::new();
+        for ((metric, _), value) in self.metrics {
+            let largest = metrics.entry(metric).or_insert(value);
+            *largest = value.max(*largest);
+        }
         Ok(Scrape {
-            metrics: self.metrics,
+            metrics,
             bad_values: self.bad_values,
             ..served.unwrap_or_default()
         })
@@ -113,16 +119,16 @@ impl Parser {
             (rest.len() - after.len() <= LABELS_BYTES_MAX).then_some((labels, value))
         };
         for (index, row) in SERVED.iter().enumerate() {
-            if [row.count, row.seconds].contains(&name)
+            if [row.count, row.sum].contains(&name)
                 && let Some((labels, value)) = sample()
             {
                 self.add_served(index, name == row.count, &labels, value);
             }
         }
-        if let Some(&(_, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
+        if let Some(&(name, metric, factor)) = METRICS.iter().find(|(known, ..)| *known == name)
             && let Some((labels, value)) = sample()
         {
-            self.add_metric(metric, &labels, value.map(|value| value * factor));
+            self.add_metric(metric, name, &labels, value.map(|value| value * factor));
         }
         for index in 0..self.counters.len() {
             if self.counters[index].name == name
@@ -131,6 +137,7 @@ impl Parser {
                 let matches = self.counters[index].matches(&labels);
                 self.add(
                     Metric::Named(index),
+                    "",
                     if matches { value } else { Some(0.0) },
                 );
             }
@@ -138,15 +145,21 @@ impl Parser {
     }
 
     /// `None` is a bad value.
-    fn add(&mut self, metric: Metric, value: Option<f64>) {
+    fn add(&mut self, metric: Metric, name: &'static str, value: Option<f64>) {
         match value {
-            Some(value) => *self.metrics.entry(metric).or_default() += value,
+            Some(value) => *self.metrics.entry((metric, name)).or_default() += value,
             None => *self.bad_values.entry(Part::Metric(metric)).or_default() += 1,
         }
     }
 
-    fn add_metric(&mut self, metric: Metric, labels: &Labels<'_>, value: Option<f64>) {
-        self.add(metric, value);
+    fn add_metric(
+        &mut self,
+        metric: Metric,
+        name: &'static str,
+        labels: &Labels<'_>,
+        value: Option<f64>,
+    ) {
+        self.add(metric, name, value);
         if let Metric::Outgoing(peer) = metric {
             let has_failed = match peer {
                 // A call without a response has no status, or a word in its place.
@@ -159,7 +172,7 @@ impl Parser {
                 Peer::Sql => return,
             };
             let failed = value.map(|value| if has_failed { value } else { 0.0 });
-            self.add(Metric::Failed(peer), failed);
+            self.add(Metric::Failed(peer), name, failed);
         }
     }
 
@@ -219,7 +232,7 @@ impl Parser {
             }
         } else {
             Sums {
-                micros: (value * 1e6) as u64,
+                micros: (value * series.unit_micros()) as u64,
                 ..Sums::default()
             }
         };

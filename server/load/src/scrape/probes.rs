@@ -7,8 +7,9 @@ use trimtab_proto::calls::method::OTHER;
 use crate::rate::clearly_exceeds;
 use crate::table::{Sums, Table};
 
-const PATHS: [&str; 10] = [
+const PATHS: [&str; 11] = [
     "/metrics",
+    "/prometheus-django-metrics",
     "/health",
     "/healthz",
     "/ready",
@@ -27,9 +28,21 @@ const NAMED_PER_SECOND: f64 = 0.2;
 
 /// `own` has the paths that the instance names. A probe of `/` shares its route with users.
 pub(super) fn is_probe(route: &str, own: &[String]) -> bool {
-    PATHS.contains(&route)
-        || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
-        || route != "/" && own.iter().any(|path| path == route)
+    let matches = |route: &str| {
+        PATHS.contains(&route)
+            || PREFIXES.iter().any(|prefix| route.starts_with(prefix))
+            || route != "/" && own.iter().any(|path| path == route)
+    };
+    matches(route) || !route.starts_with('/') && matches(&guess_path(route))
+}
+
+/// Some exporters give no path, but a name such as `shop.views.health` or `HealthHandler`.
+fn guess_path(name: &str) -> String {
+    let name = name.rsplit('.').next().unwrap_or(name).to_ascii_lowercase();
+    format!(
+        "/{}",
+        name.trim_end_matches("handler").trim_end_matches("view")
+    )
 }
 
 /// Whether most of these calls may be probes that have no route of their own. `seconds` is the sum
