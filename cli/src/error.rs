@@ -62,9 +62,10 @@ run exits with the code of its program, or with 128 + the signal that ended the 
   127  the program does not exist";
 
 /// For each field that the registry names when it refuses a value: the flag that sets it.
-const FLAGS: [(&str, &str); 26] = [
+const FLAGS: [(&str, &str); 28] = [
     ("bake", "--bake"),
     ("canary.basis_points", "--share"),
+    ("counter", "--counter"),
     ("ignore", "--ignore"),
     ("instance.capacity", "--capacity"),
     ("instance.id", "--id"),
@@ -80,6 +81,7 @@ const FLAGS: [(&str, &str); 26] = [
     ("policy.slow_start", "--slow-start"),
     ("policy.subset_size", "--subset"),
     ("policy.warm_up", "--warm-up"),
+    ("query", "--query"),
     ("rules.cookie", "--cookie"),
     ("rules.group", "--to"),
     ("rules.header", "--header"),

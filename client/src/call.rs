@@ -417,6 +417,10 @@ impl Call {
             .or_else(|| is_whole.then(|| classify::of_end(status, None, is_grpc, self.limit).1));
         correct_late_status(&mut head.headers, self.limit);
         in_flight.response_started(outcome);
+        in_flight.sample_response(&head);
+        if is_whole {
+            in_flight.call.end_body();
+        }
         let channel = Arc::clone(&self.channel);
         let mut body = ResponseBody::new(incoming, channel, in_flight, is_grpc, self.limit);
         if let Some(outcome) = outcome {

@@ -44,6 +44,7 @@ pub struct ClientBuilder {
     cache_dir: Option<PathBuf>,
     tls_dir: Option<PathBuf>,
     instance_metrics: bool,
+    skips_bodies: bool,
 }
 
 // === impl Client ===
@@ -179,6 +180,14 @@ impl ClientBuilder {
         self
     }
 
+    /// Whether to read the first 8 KiB of some response bodies while a rollout compares two
+    /// releases. The rollout then finds a field that is missing. Only the name of such a field is
+    /// reported, and never a value. Default: on.
+    pub fn read_bodies(mut self, enabled: bool) -> Self {
+        self.skips_bodies = !enabled;
+        self
+    }
+
     /// Keeps the last view of each service in this directory. A process that starts while the
     /// registry is unavailable uses it. Default: no cache.
     ///
@@ -221,6 +230,7 @@ impl ClientBuilder {
             zone: self.zone.into(),
             connections_max: *CONNECTIONS_MAX,
             instance_metrics: self.instance_metrics,
+            reads_bodies: !self.skips_bodies,
         };
         caller.validate()?;
         // Clients with the same list start at different replicas.

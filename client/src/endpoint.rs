@@ -10,7 +10,7 @@ mod yielding_stream;
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::{Request, request};
+use http::{Request, request, response};
 use tonic::body::Body;
 pub(crate) use trimtab_client_core::balance::endpoint::Connection;
 use trimtab_client_core::balance::pick_endpoint::PickContext;
@@ -80,6 +80,12 @@ impl InFlight {
             self.endpoint
                 .response_started(&mut self.call, Instant::now());
         }
+    }
+
+    /// Call it after [`InFlight::response_started`], with the response that the caller gets.
+    pub(crate) fn sample_response(&mut self, head: &response::Parts) {
+        self.endpoint
+            .sample_response(&mut self.call, head, rand::random);
     }
 
     /// Sets the outcome. [`InFlight::end`] can replace it.

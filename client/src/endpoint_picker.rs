@@ -212,6 +212,10 @@ impl PickedEndpoint {
         self.in_flight.set_outcome(outcome);
     }
 
+    pub(crate) fn sample_response(&mut self, head: &http::response::Parts) {
+        self.in_flight.sample_response(head);
+    }
+
     pub(crate) fn call(&mut self) -> &mut OpenCall {
         &mut self.in_flight.call
     }

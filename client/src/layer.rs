@@ -30,7 +30,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::Buf as _;
 use http::uri::Scheme;
 use http::{HeaderMap, Request, Response, StatusCode, Uri};
 use http_body::{Body, Frame, SizeHint};
@@ -259,6 +258,7 @@ impl<B: Body> ResponseBody<B> {
         if let Some(endpoint) = &mut endpoint {
             endpoint.call().status = status;
             endpoint.response_started(outcome);
+            endpoint.sample_response(&head);
         }
         let mut body = Self {
             inner: Box::pin(inner),
@@ -275,6 +275,7 @@ impl<B: Body> ResponseBody<B> {
 
     fn complete(&mut self, trailers: Option<&HeaderMap>) {
         if let Some(call) = self.endpoint.as_mut().map(PickedEndpoint::call) {
+            call.end_body();
             let (status, outcome) = classify::of_end(call.status, trailers, self.is_grpc, None);
             if self.outcome.is_none() {
                 call.status = status;
@@ -300,9 +301,10 @@ impl<B: Body> Body for ResponseBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let frame = ready!(self.inner.as_mut().poll_frame(cx));
-        if let (Some(Ok(frame)), Some(endpoint)) = (&frame, &mut self.endpoint) {
-            endpoint.call().response_bytes +=
-                frame.data_ref().map_or(0, |data| data.remaining() as u64);
+        if let (Some(Ok(frame)), Some(endpoint)) = (&frame, &mut self.endpoint)
+            && let Some(data) = frame.data_ref()
+        {
+            endpoint.call().add_body(data);
         }
         match &frame {
             Some(Ok(frame)) if frame.is_data() && !self.inner.is_end_stream() => {}

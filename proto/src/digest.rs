@@ -21,6 +21,7 @@ pub fn head(view: &View) -> u64 {
         instances: Vec::new(),
         address_reuse_revision: view.address_reuse_revision,
         shared_metadata: Vec::new(),
+        canary: view.canary.clone(),
     };
     checksum(&head.encode_to_vec())
 }

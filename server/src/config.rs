@@ -17,6 +17,7 @@ use trimtab_tls::{Credentials, Identity, RoleMapping};
 pub use self::args::ServeArgs;
 use self::console::ConsoleSettings;
 use self::eureka::EurekaSettings;
+use self::prometheus::PrometheusSettings;
 use crate::auth::tls_settings::TlsSettings;
 use crate::config::addresses::{advertised, joined, parse_peers};
 use crate::config::error::{ConfigError, invalid};
@@ -29,6 +30,7 @@ mod args;
 pub mod console;
 pub mod error;
 pub mod eureka;
+pub mod prometheus;
 
 /// Default listen address.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:7070";
@@ -95,6 +97,7 @@ pub struct Config {
     pub audit: Option<PathBuf>,
     pub webhook_url_file: Option<PathBuf>,
     pub webhook_key_file: Option<PathBuf>,
+    pub prometheus: PrometheusSettings,
     /// Counts the log lines that the process has dropped, for the metrics.
     pub dropped_log_lines: Arc<AtomicU64>,
     /// How long the leader may be silent. An election starts after one to two times this duration.
@@ -203,6 +206,10 @@ impl ServeArgs {
             audit: self.audit,
             webhook_url_file: self.webhook_url_file,
             webhook_key_file: self.webhook_key_file,
+            prometheus: PrometheusSettings::of(
+                self.prometheus.as_deref(),
+                self.queries.as_deref(),
+            )?,
             dropped_log_lines: Arc::default(),
             election_timeout,
         })

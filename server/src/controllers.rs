@@ -2,5 +2,6 @@
 
 pub(crate) mod cluster_version;
 pub(crate) mod drain_expiry;
+mod http_client;
 pub(crate) mod rollouts;
 pub(crate) mod webhook;

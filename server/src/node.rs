@@ -323,6 +323,8 @@ impl Node {
             disruptions,
             timeline,
             rollouts: Arc::default(),
+            prometheus: Arc::new(config.prometheus.clone()),
+            failing: watch::Sender::default(),
             scraper: Scraper::new(
                 config.tls.as_ref().map(|tls| tls.credentials.clone()),
                 address.ip().is_loopback(),

@@ -46,5 +46,6 @@ mod slow_link;
 mod sources;
 mod standard_services;
 mod status;
+mod traits;
 mod watching;
 mod xds;

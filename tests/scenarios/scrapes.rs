@@ -185,9 +185,9 @@ async fn bad_endpoint_is_named_without_its_body() {
         ("/hangs", &["did not end in time"]),
         // The speed of the machine decides which limit comes first.
         ("/gigabyte", &["more than 16 MiB", "did not end in time"]),
-        ("/long-line", &["more than 16 KiB"]),
+        ("/long-line", &["no known metric"]),
         ("/redirects", &["status 302"]),
-        ("/nan", &["process_cpu_seconds_total is NaN"]),
+        ("/nan", &["no known metric"]),
         ("/page", &["no known metric"]),
     ];
     join_all(cases.map(check)).await;

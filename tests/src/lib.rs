@@ -24,6 +24,7 @@ pub mod server;
 pub mod simulated_caller;
 pub mod source;
 pub mod traffic;
+pub mod trait_vectors;
 pub mod watch_stream;
 
 /// Compiles the examples of `docs/start/rust.md`. A published crate cannot include a file outside

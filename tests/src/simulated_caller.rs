@@ -74,6 +74,7 @@ impl Caller {
             zone: zone.into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            reads_bodies: true,
             part_of: String::new(),
         };
         info.validate()?;

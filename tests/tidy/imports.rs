@@ -85,7 +85,14 @@ const CLIENT_CORE: &[&[&str]] = &[
     &["load_report"],
     &["metrics"],
     &["view"],
-    &["policy", "rules", "sticky", "caller_info", "outcome"],
+    &[
+        "policy",
+        "rules",
+        "sticky",
+        "caller_info",
+        "outcome",
+        "traits",
+    ],
 ];
 
 #[test]

@@ -24,6 +24,8 @@ pub(crate) const RULES_PART_OF_CALL: &str = "16 rules, % of a single call";
 pub(crate) const CHANNEL: &str = "tonic channel, us";
 /// CPU time of the caller for a call through the balancer.
 pub(crate) const BALANCER: &str = "balancer, us";
+/// The same while a rollout compares two releases.
+const IN_ROLLOUT: &str = "balancer in a rollout, us";
 /// Number of picks of one case in a round.
 const PICKS_PER_ROUND: usize = 4_000;
 /// Numbers of calls in flight: a sequential caller, and a busy process.
@@ -49,10 +51,11 @@ fn measure(rounds: usize) -> Result<Measured> {
     let calls = Calls::start()?;
     let mut call = f64::INFINITY;
     for in_flight in IN_FLIGHT {
-        let [channel, balancer] = calls.compare(in_flight, rounds)?;
+        let [channel, balancer, in_rollout] = calls.compare(in_flight, rounds)?;
         let case = format!("a call, {in_flight} in flight");
         measured.push((case.clone(), CHANNEL, channel / 1e3));
-        measured.push((case, BALANCER, balancer / 1e3));
+        measured.push((case.clone(), BALANCER, balancer / 1e3));
+        measured.push((case, IN_ROLLOUT, in_rollout / 1e3));
         if in_flight == 1 {
             call = balancer;
         }

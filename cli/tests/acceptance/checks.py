@@ -9,6 +9,7 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
+from responses import flask_cors, random_names
 from stage import NEW, OLD, free_addresses, require, share_of, until
 
 MINUTE = 60
@@ -359,6 +360,8 @@ CHECKS = {
     **{f"9-slow-machine-{client}": partial(slow_machine, client) for client in ("crate", "envoy")},
     "9-fails-one-tenant": fails_one_tenant,
     "9-ejection-in-outage": ejection_in_outage,
+    "responses-flask-cors": flask_cors,
+    "responses-random-names": random_names,
 }
 for client in ("crate", "grpcio"):
     CHECKS[f"6-shared-outage-{client}"] = partial(shared_outage, client)

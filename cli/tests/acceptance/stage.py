@@ -133,7 +133,7 @@ class Stage:
 
     def __init__(self, service, registry, processes):
         self.service, self.registry, self.processes = service, registry, processes
-        self.servers, self.ready = {}, {OLD: 0, NEW: 0}
+        self.servers, self.ready, self.envoy = {}, {OLD: 0, NEW: 0}, None
         self.calls, self.failed, self.first_new_call, self.started = 0, 0, None, None
 
     def must(self, line):
@@ -149,6 +149,12 @@ class Stage:
         self.servers[name] = self.processes.start(name, command)
         self.ready[group] += instances
         self.must(f"wait {self.service} {group} --ready {self.ready[group]} --timeout 2m")
+
+    def register(self, group, address):
+        """Registers a server that already runs."""
+        line = f"register {self.service} {group} {address} --endpoints {self.registry.endpoints}"
+        self.processes.start(group, [self.registry.trimtab, *line.split()])
+        self.must(f"wait {self.service} {group} --ready 1 --timeout 2m")
 
     def plant(self, faults, *names):
         for name in names:
@@ -176,10 +182,13 @@ class Stage:
     def start_envoy(self, config, options=""):
         [address] = free_addresses(1)
         config.write_text(self.must(f"xds bootstrap --for envoy --listen {address} {options} {self.service}"))
-        flags = "--disable-hot-restart --concurrency 1 --log-level warning".split()
-        self.processes.start("envoy", [CLIENTS / "envoy", "--config-path", config, *flags])
-        until("Envoy listens", 60, lambda: listens(address))
+        self.run_envoy(config, address)
         return f"http://{address}"
+
+    def run_envoy(self, config, address):
+        flags = "--disable-hot-restart --concurrency 1 --log-level warning".split()
+        self.envoy = self.processes.start("envoy", [CLIENTS / "envoy", "--config-path", config, *flags])
+        until("Envoy listens", 60, lambda: listens(address))
 
     def count(self, lines):
         for call in map(json.loads, lines):

@@ -15,11 +15,13 @@ mod policy;
 mod protos;
 mod proxy_loop;
 mod public_edge;
+mod queries;
 mod quiet_call;
 mod refusal;
 mod reports;
 mod rules;
 mod sticky;
+mod traits;
 mod tutorials;
 mod verdicts;
 mod without_quorum;
@@ -75,6 +77,18 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "call_quiet_for_25_s_to_stock_grpc_server_is_answered",
         play: quiet_call::play,
+    },
+    Scenario {
+        name: "edge_and_crate_report_traits_alike_and_change_no_response",
+        play: traits::play,
+    },
+    Scenario {
+        name: "rollout_judges_release_by_a_query_to_prometheus",
+        play: queries::play,
+    },
+    Scenario {
+        name: "rollout_takes_back_grpc_release_that_leaves_a_field_empty",
+        play: verdicts::empty_field,
     },
     Scenario {
         name: "tutorial_keeps_a_chain_in_the_new_release",

@@ -6,15 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, request};
+use http::{Request, Response, request};
 use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tower::{BoxError, Layer as _, ServiceExt as _};
-use trimtab_client::layer::{Resolve, ResolveLayer};
+use trimtab_client::layer::{Resolve, ResolveLayer, ResponseBody};
 use trimtab_client::{Client, Registration};
 use trimtab_tests::address::unused_address;
 
@@ -47,7 +48,7 @@ pub(crate) enum Fault {
 /// A running instance. It is registered until this is dropped.
 pub(crate) struct Instance {
     requests: Arc<AtomicUsize>,
-    _registration: Registration,
+    registration: Registration,
 }
 
 /// Calls through an Envoy, or with the client crate.
@@ -66,30 +67,40 @@ impl Caller {
         }
     }
 
+    pub(crate) fn get(&self, service: &str, path: &str) -> request::Builder {
+        let host = format!("{service}.trimtab");
+        let url = format!("http://{}{path}", self.edge.as_ref().unwrap_or(&host));
+        Request::get(url).header("host", host)
+    }
+
     /// A request that v1 and v2 answer alike.
     pub(crate) fn request(&self, service: &str, path: &str, answer: Answer) -> request::Builder {
-        let host = format!("{service}.trimtab");
-        let request = Request::get(format!(
-            "http://{}{path}",
-            self.edge.as_ref().unwrap_or(&host)
-        ));
-        request
-            .header("host", host)
+        self.get(service, path)
             .header("v2", script(answer))
             .header("v1", script(answer))
     }
 
+    /// Returns when the headers of the response have arrived.
+    pub(crate) async fn begin(
+        self,
+        request: request::Builder,
+    ) -> Result<Response<ResponseBody<Incoming>>, BoxError> {
+        self.http.oneshot(request.body(Empty::new())?).await
+    }
+
     /// Reads the whole response, unless it fails.
     pub(crate) async fn send(self, request: request::Builder) {
-        let call = async {
-            let response = self.http.oneshot(request.body(Empty::new())?).await?;
-            Ok::<_, BoxError>(response.into_body().collect().await?)
-        };
-        let _any_end = call.await;
+        if let Ok(response) = self.begin(request).await {
+            let _any_end = response.into_body().collect().await;
+        }
     }
 }
 
 impl Instance {
+    pub(crate) fn id(&self) -> &str {
+        self.registration.id()
+    }
+
     /// The number of requests that it has read.
     pub(crate) fn requests(&self) -> usize {
         self.requests.load(Ordering::SeqCst)
@@ -111,7 +122,7 @@ pub(crate) async fn instance(client: &Client, service: &str, group: &'static str
     let registration = client.register(service, group, address).start().await;
     Instance {
         requests,
-        _registration: registration.expect("registered"),
+        registration: registration.expect("registered"),
     }
 }
 

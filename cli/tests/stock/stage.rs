@@ -47,7 +47,8 @@ impl Stage {
         Stage::with(harness(1, directory).spawn(TRIMTAB), directory)
     }
 
-    fn with(registry: Registry, directory: &Path) -> Self {
+    /// Uses a running registry.
+    pub(crate) fn with(registry: Registry, directory: &Path) -> Self {
         Stage {
             callers: Vec::new(),
             instances: Instances::new(&registry, directory),

@@ -70,6 +70,12 @@ impl Cell {
         Cell::judged(format!("{CANNOT}{reason}"), true)
     }
 
+    /// For a check that has no row.
+    #[track_caller]
+    pub(crate) fn assert_held(&self, what: &str) {
+        assert!(self.held, "{what}: {}", self.text);
+    }
+
     pub(crate) fn not_tested() -> Self {
         Cell::judged(NOT_TESTED.to_owned(), true)
     }

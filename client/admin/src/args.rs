@@ -50,15 +50,20 @@ pub struct PlanArgs {
     #[arg(long)]
     report_only: bool,
 
-    /// Signals that do not count, such as latency, or single methods of them, such as
-    /// 'successes:GET /items'
+    /// Signals that do not count, such as latency, or single methods or traits of them, such as
+    /// 'successes:GET /items' or 'responses:field price'
     #[arg(long, value_name = "SIGNAL[:METHOD],...", value_delimiter = ',')]
     ignore: Vec<String>,
 
-    /// A counter in the instances' metrics that must not rise, such as
-    /// 'orders_total{result="declined"}'. Can be given several times
-    #[arg(long = "counter", value_name = "SELECTOR")]
+    /// A counter in the instances' metrics, and its bad change, such as
+    /// 'must-not-fall=orders_total{result="paid"}' or must-not-rise=retries_total. Can be given
+    /// several times
+    #[arg(long = "counter", value_name = "RULE=SELECTOR")]
     counters: Vec<String>,
+
+    /// A PromQL query from the file of `serve --queries`. Can be given several times
+    #[arg(long = "query", value_name = "NAME")]
+    queries: Vec<String>,
 
     /// The service also gets calls that ignore the weights. They raise no alarm, and refuse no
     /// teardown
@@ -104,6 +109,7 @@ impl PlanArgs {
             },
             report_only: self.report_only,
             counters: self.counters.clone(),
+            queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
             check_timeout: None,

@@ -47,8 +47,11 @@ pub struct Plan {
     pub if_no_data: wire::IfNoData,
     /// Hold the rollout where it would be rolled back.
     pub report_only: bool,
-    /// Counters of the instances that must not rise, such as `orders_total{result="declined"}`.
+    /// Counters of the instances and their bad changes, such as
+    /// `must-not-fall=orders_total{result="paid"}`.
     pub counters: Vec<String>,
+    /// The names of PromQL queries in the file of `trimtab serve --queries`.
+    pub queries: Vec<String>,
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
     /// The signals that do not count, such as `latency`, or single methods of them, such as
@@ -191,6 +194,7 @@ impl Plan {
             if_no_data: self.if_no_data.into(),
             report_only: self.report_only,
             counters: self.counters.clone(),
+            queries: self.queries.clone(),
             allow_bypass: self.allow_bypass,
             ignore: self.ignore.clone(),
             check_timeout: duration_to_wire("check_timeout", self.check_timeout)?,

@@ -28,6 +28,8 @@ pub struct CallerInfo {
     pub connections_max: usize,
     /// Whether calls are also counted for each instance.
     pub instance_metrics: bool,
+    /// Whether the samples for a rollout include the start of each body.
+    pub reads_bodies: bool,
 }
 
 impl CallerInfo {

@@ -24,5 +24,6 @@ pub mod policy;
 mod rules;
 mod serde_helpers;
 pub mod sticky;
+pub mod traits;
 pub mod view;
 pub mod watch;

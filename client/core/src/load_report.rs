@@ -8,11 +8,13 @@ use std::time::Instant;
 pub use self::group_load::OpenCall;
 use self::group_load::{Counts, Errors};
 pub(crate) use self::group_load::{GroupLoad, GroupReport};
+use crate::load_report::samples::Sampling;
 use crate::load_report::waits::Usual;
 use crate::metrics::GroupMetrics;
 
 mod group_load;
 mod methods;
+mod samples;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -25,6 +27,7 @@ pub struct Loads {
     /// Calls that found no instance since the last report.
     no_instance: AtomicU64,
     counts_instances: Arc<AtomicBool>,
+    sampling: Arc<Sampling>,
 }
 
 /// The calls by group, and by whether a rule routed them.
@@ -48,6 +51,7 @@ impl Loads {
             groups: Mutex::default(),
             no_instance: AtomicU64::new(0),
             counts_instances: Arc::default(),
+            sampling: Arc::default(),
         }
     }
 
@@ -58,6 +62,12 @@ impl Loads {
     /// Sets whether reports also have the successful calls of each instance.
     pub(crate) fn set_counts_instances(&self, counts: bool) {
         self.counts_instances.store(counts, Ordering::Relaxed);
+    }
+
+    /// Sets the canary that a rollout compares with the other groups. Without one, no response is
+    /// sampled.
+    pub(crate) fn set_canary(&self, canary: Option<&Arc<str>>, reads_bodies: bool) {
+        self.sampling.set_canary(canary, reads_bodies);
     }
 
     /// Records that a call waits for an instance. `counts`: it was not sent to any instance before.
@@ -94,7 +104,17 @@ impl Loads {
             .entry((Arc::clone(name), by_rule))
             .or_insert_with(|| {
                 let metrics = GroupMetrics::new(&self.service, name);
-                Arc::new(GroupLoad::new(metrics, Arc::clone(&self.counts_instances)))
+                // The calls of a rule differ from the others, so a rollout does not judge them.
+                let sampling = if by_rule {
+                    Arc::default()
+                } else {
+                    Arc::clone(&self.sampling)
+                };
+                Arc::new(GroupLoad::new(
+                    metrics,
+                    Arc::clone(&self.counts_instances),
+                    sampling,
+                ))
             });
         Arc::clone(load)
     }

@@ -20,6 +20,8 @@ pub struct View {
     /// The last revision at which an instance was removed because another process had registered
     /// its address.
     pub(crate) address_reuse: u64,
+    /// The group that a rollout judges.
+    pub(crate) canary: Option<Arc<str>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

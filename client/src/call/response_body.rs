@@ -155,7 +155,8 @@ impl Body for ResponseBody {
             Some(Ok(mut frame)) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     drop_unreadable(trailers);
-                    if let Some(in_flight) = &this.in_flight {
+                    if let Some(in_flight) = &mut this.in_flight {
+                        in_flight.call.end_body();
                         let head = in_flight.call.status;
                         this.end_with(classify::of_end(
                             head,
@@ -167,7 +168,10 @@ impl Body for ResponseBody {
                 } else if let Some((data, in_flight)) =
                     frame.data_ref().zip(this.in_flight.as_mut())
                 {
-                    in_flight.call.response_bytes += data.len() as u64;
+                    in_flight.call.add_body(data);
+                    if this.inner.is_end_stream() {
+                        in_flight.call.end_body();
+                    }
                 }
                 Some(Ok(frame))
             }
@@ -185,6 +189,9 @@ impl Body for ResponseBody {
                 Some(Err(this.broken(Outcome::Failure, reason)))
             }
             None => {
+                if let Some(in_flight) = &mut this.in_flight {
+                    in_flight.call.end_body();
+                }
                 this.end(Outcome::Success);
                 None
             }

@@ -21,6 +21,7 @@ pub struct FakeService {
     /// Groups that have or had weight.
     carried: BTreeSet<String>,
     retiring: BTreeSet<String>,
+    canary: String,
     /// The revision of the last change. `route_revision` is the revision of the last route change.
     revision: u64,
     route_revision: u64,
@@ -52,6 +53,7 @@ impl FakeService {
             rules: Vec::new(),
             carried: BTreeSet::new(),
             retiring: BTreeSet::new(),
+            canary: String::new(),
             revision: 0,
             route_revision: 0,
             bucket_order: Vec::new(),
@@ -83,6 +85,14 @@ impl FakeService {
     #[must_use]
     pub fn retiring(mut self, group: impl Into<String>) -> Self {
         self.retiring.insert(group.into());
+        self
+    }
+
+    /// Names the group that a rollout judges. While another group has weight too, callers read a
+    /// sample of their responses.
+    #[must_use]
+    pub fn canary(mut self, group: impl Into<String>) -> Self {
+        self.canary = group.into();
         self
     }
 
@@ -207,6 +217,7 @@ impl FakeService {
             }),
             route_revision: self.route_revision,
             groups: groups.collect(),
+            canary: self.canary.clone(),
             instances: self
                 .instances
                 .values()

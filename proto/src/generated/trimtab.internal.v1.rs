@@ -255,6 +255,8 @@ pub struct LoadTotals {
     pub earlier_errors: u64,
     #[prost(message, repeated, tag = "9")]
     pub methods: ::prost::alloc::vec::Vec<super::super::v1::MethodCalls>,
+    #[prost(message, repeated, tag = "10")]
+    pub samples: ::prost::alloc::vec::Vec<super::super::v1::ResponseSamples>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CallTotals {

@@ -288,6 +288,9 @@ pub struct View {
     #[prost(message, repeated, tag = "8")]
     #[serde(skip)]
     pub shared_metadata: ::prost::alloc::vec::Vec<SharedMetadata>,
+    #[prost(string, tag = "9")]
+    #[serde(serialize_with = "crate::json::null_if_empty")]
+    pub canary: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -350,6 +353,8 @@ pub struct ViewDelta {
     pub rules: ::core::option::Option<Rules>,
     #[prost(string, repeated, tag = "17")]
     pub bucket_order: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(string, optional, tag = "18")]
+    pub canary: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -581,6 +586,28 @@ pub struct GroupLoad {
     pub fallback_errors: u64,
     #[prost(uint64, tag = "15")]
     pub retried: u64,
+    #[prost(message, repeated, tag = "16")]
+    pub samples: ::prost::alloc::vec::Vec<ResponseSamples>,
+}
+#[derive(serde::Serialize)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ResponseSamples {
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub status: u32,
+    #[prost(uint32, optional, tag = "3")]
+    pub bucket_set: ::core::option::Option<u32>,
+    #[prost(string, tag = "4")]
+    pub instance_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "5")]
+    pub has_fields: bool,
+    #[prost(string, repeated, tag = "6")]
+    pub lost_traits: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(uint64, tag = "7")]
+    pub responses: u64,
+    #[prost(bool, tag = "8")]
+    pub is_compressed: bool,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2342,6 +2369,8 @@ pub struct RolloutPlan {
     pub counters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "14")]
     pub allow_bypass: bool,
+    #[prost(string, repeated, tag = "15")]
+    pub queries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, ::prost::Message)]

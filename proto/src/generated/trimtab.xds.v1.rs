@@ -119,10 +119,12 @@ pub struct RouteConfiguration {
         ::prost_types::Any,
     >,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LuaPerRoute {
     #[prost(message, optional, tag = "3")]
     pub source_code: ::core::option::Option<DataSource>,
+    #[prost(message, optional, tag = "4")]
+    pub filter_context: ::core::option::Option<::prost_types::Struct>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DataSource {
@@ -164,6 +166,11 @@ pub struct Route {
     pub route: ::core::option::Option<RouteAction>,
     #[prost(message, optional, tag = "7")]
     pub direct_response: ::core::option::Option<DirectResponseAction>,
+    #[prost(btree_map = "string, message", tag = "13")]
+    pub typed_per_filter_config: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost_types::Any,
+    >,
     #[prost(string, tag = "14")]
     pub name: ::prost::alloc::string::String,
 }
@@ -292,12 +299,17 @@ pub struct WeightedCluster {
     #[prost(message, optional, tag = "3")]
     pub total_weight: ::core::option::Option<u32>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ClusterWeight {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub weight: ::core::option::Option<u32>,
+    #[prost(btree_map = "string, message", tag = "10")]
+    pub typed_per_filter_config: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost_types::Any,
+    >,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Cluster {
@@ -563,6 +575,8 @@ pub struct LbEndpoint {
 pub struct Endpoint {
     #[prost(message, optional, tag = "1")]
     pub address: ::core::option::Option<Address>,
+    #[prost(string, tag = "3")]
+    pub hostname: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Address {

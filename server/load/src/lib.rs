@@ -11,6 +11,7 @@ pub mod methods;
 pub mod outliers;
 pub mod poll;
 pub mod rate;
+pub mod samples;
 pub mod scrape;
 pub mod service_load;
 pub mod summary;

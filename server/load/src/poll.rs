@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 
 use trimtab_proto::internal::v1::{CallTotals, LoadResponse, LoadTotals, ServiceLoadTotals};
 
+use crate::load::called;
+use crate::samples::Samples;
 use crate::service_load::{ClusterLoad, ServiceLoad};
 use crate::table::Table;
 use crate::totals;
@@ -21,7 +23,7 @@ pub struct Poll {
 #[derive(Debug, Default)]
 pub struct Cursor {
     replicas: BTreeMap<u64, Option<u64>>,
-    totals: HashMap<Row, (CallTotals, Table)>,
+    totals: HashMap<Row, (CallTotals, Table, Samples)>,
 }
 
 /// A replica, whether the calls named their group, and the names of a service, a group, an instance
@@ -114,24 +116,32 @@ impl Cursor {
                 let names = [service, &row.group, &row.instance_id, &row.identity];
                 let key = (replica, is_by_name, names.join(" "));
                 let table = Table::from_messages(&row.methods);
+                let samples = Samples::from_messages(&row.samples);
                 let process = poll.replicas.get(&replica).copied().flatten();
                 if process.is_some() && before.replicas.get(&replica) == Some(&process) {
                     let (earlier, mut growth) = (before.totals.get(&key), table.clone());
-                    if let Some((_, earlier)) = earlier {
-                        growth.subtract(earlier);
+                    let mut new_samples = samples.clone();
+                    if let Some((_, table, samples)) = earlier {
+                        growth.subtract(table);
+                        new_samples.subtract(samples);
                     }
-                    let load = totals::since(row, earlier.map(|(totals, _)| totals));
+                    let load = totals::since(row, earlier.map(|(totals, ..)| totals));
                     let sum = if is_by_name {
                         &mut by_name
                     } else {
                         &mut by_weight
                     };
                     sum.add(row, load, &growth, false);
+                    if let (1.., Ok(called)) = (new_samples.rows().len(), called(&row.group)) {
+                        sum.samples.entry(called).or_default().merge(&new_samples);
+                    }
                 } else {
                     period.is_partial = true;
                 }
-                self.totals
-                    .insert(key, (row.totals.clone().unwrap_or_default(), table));
+                self.totals.insert(
+                    key,
+                    (row.totals.clone().unwrap_or_default(), table, samples),
+                );
             }
             period.services.push(ServiceLoad {
                 by_name: by_name.groups,

@@ -7,6 +7,7 @@ use trimtab_registry::name::{GroupName, InstanceId, ServiceName};
 
 use crate::load::{Called, Load, called};
 use crate::rate::{Fault, Rate};
+use crate::samples::Samples;
 use crate::table::Table;
 
 /// The load of some services within [`LOAD_WINDOW`](crate::load::LOAD_WINDOW).
@@ -26,6 +27,8 @@ pub struct ServiceLoad {
     pub by_name: BTreeMap<Called, Load>,
     /// The calls of `groups` by method and status, as far as callers report that.
     pub tables: BTreeMap<Called, Table>,
+    /// The samples of their responses. Only a period of a rollout has them.
+    pub samples: BTreeMap<Called, Samples>,
     /// The calls to single instances. Successful ones may be missing.
     pub instances: BTreeMap<GroupName, BTreeMap<InstanceId, Load>>,
     /// The failures of the service in the minutes before the window.
@@ -38,6 +41,7 @@ static NO_LOAD: ServiceLoad = ServiceLoad {
     groups: BTreeMap::new(),
     by_name: BTreeMap::new(),
     tables: BTreeMap::new(),
+    samples: BTreeMap::new(),
     instances: BTreeMap::new(),
     earlier: Rate {
         calls: 0,

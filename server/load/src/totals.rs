@@ -11,6 +11,7 @@ use trimtab_proto::v1::MethodCalls;
 
 use crate::load::{LOAD_WINDOW, Load};
 use crate::methods::Methods;
+use crate::samples::SampleTotals;
 use crate::table::{Sums, Table};
 
 /// The most calls that one report adds. Totals wrap around, so a larger number could cancel the
@@ -43,6 +44,8 @@ pub struct Series {
     totals: CallTotals,
     /// Only of a group.
     table: Table,
+    /// Only of a group, during a rollout.
+    pub samples: SampleTotals,
     /// The times of recent reports, the totals before them, and their calls. The oldest is first.
     checkpoints: VecDeque<(Duration, CallTotals, Table)>,
     /// The totals at two earlier times, the older first.
@@ -77,6 +80,7 @@ impl Series {
             .is_none_or(|(last, ..)| *last + CHECKPOINT_INTERVAL <= now)
         {
             self.checkpoints.retain(|(at, ..)| is_in_window(*at, now));
+            self.samples.expire(now);
             self.checkpoints
                 .push_back((now, self.totals.clone(), Table::default()));
         }

@@ -12,7 +12,9 @@ use trimtab_load::scrape::series::Selector;
 use trimtab_load::scrape::{Scrape, probes};
 
 fn parse(text: impl AsRef<[u8]>) -> Result<Scrape, ScrapeError> {
-    let counters = Selector::parse_all(&[r#"orders_total{result="declined"}"#.to_owned()]).unwrap();
+    let counters =
+        Selector::parse_all(&[r#"must-not-rise=orders_total{result="declined"}"#.to_owned()])
+            .unwrap();
     let mut parser = Parser::new(vec!["/up".to_owned()], counters);
     text.as_ref()
         .chunks(1_000)
@@ -120,6 +122,12 @@ fn bad_lines_are_skipped_and_other_pages_are_errors() {
         ScrapeError::NoMetrics
     );
     for text in ["", "a{b=~\"c\"}", "a{b!=\"c\"}", "rate(a)"] {
+        assert!(
+            Selector::parse_all(&[format!("must-not-rise={text}")]).is_err(),
+            "{text}"
+        );
+    }
+    for text in ["orders_total", "must-rise=orders_total", r#"a{b="c"}"#] {
         assert!(Selector::parse_all(&[text.to_owned()]).is_err(), "{text}");
     }
 }

@@ -51,6 +51,7 @@ impl Registry {
              }| {
                 events.extend(self.route_changes(&events));
                 self.follow_route_changes(at, &events);
+                self.update_canaries(at, command, &outcome, &mut events);
                 Applied {
                     outcome: Ok(outcome),
                     events,

@@ -1,6 +1,7 @@
 //! Compares all signals for one service of a rollout.
 
 mod cold_start;
+mod compression;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -15,12 +16,14 @@ use trimtab_registry::rollout::{Canary, Cause, Finding, IfNoData, Plan, Rollout}
 use trimtab_registry::state::Registry;
 
 use self::cold_start::ColdStarts;
+use self::compression::Compression;
 use crate::assessment::{Assessment, Context, Standing};
 use crate::clock::Clock;
 use crate::health::{self, Health, HealthSettings};
 use crate::interval::{Interval, groups};
 use crate::metrics::Metrics;
 use crate::moves::Findings;
+use crate::queries::Windows;
 use crate::sides::Sides;
 use crate::signals::options::{settings_of, signals_of};
 use crate::signals::{CALLS, Comparison, FAILURES, LATENCY, SUCCESSES, Signal, Source};
@@ -38,6 +41,8 @@ pub(crate) struct Analysis {
     shared: Shared,
     health: Health,
     pub(crate) metrics: Metrics,
+    pub(crate) windows: Windows,
+    compression: Compression,
     /// The group that gets calls around the weights, and its numbers.
     bypass: Option<(String, String)>,
     /// The latest intervals in which the canary could take no calls, and the wall clock at the last
@@ -120,6 +125,8 @@ impl Analysis {
             shared,
             health: Health::new(health, (before, interval_seconds(plan)), settings),
             metrics: Metrics::default(),
+            windows: Windows::default(),
+            compression: Compression::default(),
             bypass: None,
             gone_intervals: 0,
             unready_at_ms: None,
@@ -159,6 +166,10 @@ impl Analysis {
         comparisons.for_each(|comparison| comparison.begin_step());
         self.health.begin_step();
         self.metrics.begin_step();
+        if step.phase >= Phase::Bake {
+            // Earlier steps can be shorter than a window, and only look for a query that fails.
+            self.windows = Windows::default();
+        }
         (self.shared.clock.counted, self.shared.clock.seen) = (0, 0);
         self.findings = None;
         (self.shared.old_streams).take_if(|_| step.share < self.verdict.basis_points);
@@ -196,6 +207,8 @@ impl Analysis {
         if let Some(step) = moment.step {
             let (plan, before) = (&moment.rollout.plan, self.notable_state());
             let mut interval = Interval::of(load, canary);
+            interval.newly_compressed = self.compression.add(&interval.sides);
+            interval.answers = std::mem::take(&mut self.windows.answers);
             let time = (moment.elapsed > 0, step::interval(plan).as_secs_f64());
             self.metrics.fill(&mut interval, load, canary, &step, time);
             self.bypass = self.metrics.bypass(canary).filter(|_| !plan.allow_bypass);
@@ -283,7 +296,9 @@ impl Analysis {
         shared.clock.since_shipped += u32::from(rollout.has_shipped);
         shared.canary_starts.remove_failures(own, &ready.canary);
         (shared.control_starts).remove_failures(control, &ready.control);
-        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64;
+        // Without any reported call, only time can tell.
+        let is_warm = shared.canary_calls >= WARM_CALLS * ready.canary.len() as u64
+            || shared.canary_calls == 0 && plan.if_no_data == IfNoData::Continue;
         shared.clock.advance(added, moment.elapsed, is_warm);
         let service = moment.registry.service(&canary.service);
         let route = service.and_then(|service| service.route());
@@ -337,7 +352,11 @@ impl Analysis {
         }
         results
             .sort_by_key(|(_, assessment)| Reverse(assessment.standing.max(Standing::NotJudged)));
+        let mut wrong_responses = 0.0;
         for (name, assessment) in results {
+            if assessment.standing == Standing::WorseCount {
+                wrong_responses += assessment.wrong_responses;
+            }
             let (standing, message) = (assessment.standing, assessment.message);
             let cause = match standing {
                 Standing::ServiceWorse | Standing::ServiceUnsettled => Cause::ServiceWorse,
@@ -356,7 +375,7 @@ impl Analysis {
         }
         // A slow answer is better than an error.
         let fails = findings.find(Standing::WorseCount).is_some();
-        let problem = self.health.worse_control(context, fails);
+        let problem = self.health.worse_control(context, fails, wrong_responses);
         self.verdict.control_problem = problem.clone().unwrap_or_default();
         findings.worse_control = problem.map(|problem| Finding::new(Cause::ControlWorse, problem));
         findings.only_side_beyond = self.health.only_side_beyond(context);
@@ -386,7 +405,10 @@ impl Judged {
         if self.signal.uses_served_calls(interval.origin) {
             assessment.remark("this is from the metrics of the instances");
         }
-        let is_count = matches!(self.signal.source, Source::Counts(..) | Source::Restarts(_));
+        let is_count = matches!(
+            self.signal.source,
+            Source::Counts(..) | Source::Restarts(_) | Source::Responses(_)
+        );
         if self.is_ignored {
             let message = "the plan ignores it";
             assessment = Assessment {

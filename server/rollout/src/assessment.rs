@@ -49,6 +49,8 @@ pub(crate) struct Assessment {
     pub(crate) evidence: f64,
     /// Whether the state has changed in a way that a new leader must not lose.
     pub(crate) must_store: bool,
+    /// The part of the canary's calls that got a wrong response without an error.
+    pub(crate) wrong_responses: f64,
 }
 
 /// The answer of a signal, in the detail that the table of moves needs. A later one is more urgent.

@@ -18,6 +18,7 @@ use trimtab_registry::state::Registry;
 use crate::checkpoint::finding_to_wire;
 use crate::judge::Judge;
 use crate::metrics::ScrapeTarget;
+use crate::queries::{Queries, QueryTarget};
 use crate::step::{MINUTE, interval_seconds};
 
 /// The time between two calls of [`Controller::tick`]. It may be longer, but not shorter.
@@ -131,6 +132,27 @@ impl Controller {
     ) {
         if let Some(tracked) = self.rollouts.get_mut(&target.rollout) {
             tracked.judge.add_scrape(target, at, result);
+        }
+    }
+
+    /// The queries to send now. `queries` are those that this replica knows.
+    pub fn due_queries(
+        &mut self,
+        registry: &Registry,
+        queries: &Queries,
+        now_ms: u64,
+    ) -> Vec<QueryTarget> {
+        let targets = self.rollouts.iter_mut().filter_map(|(id, tracked)| {
+            let rollout = registry.rollouts().get(*id)?;
+            Some(tracked.judge.due_queries(rollout, queries, now_ms))
+        });
+        targets.flatten().collect()
+    }
+
+    /// Adds the result of a query, whenever it has arrived. See [`Judge::add_answer`].
+    pub fn add_answer(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
+        if let Some(tracked) = self.rollouts.get_mut(&target.rollout) {
+            tracked.judge.add_answer(target, result);
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use trimtab_load::load::Load;
 use trimtab_load::rate::Fault;
+use trimtab_load::samples::Samples;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::table::{Row, Sums, Table};
 use trimtab_proto::calls::{Outcome, Status};
@@ -13,6 +14,7 @@ use trimtab_proto::latency::Latencies;
 use trimtab_registry::name::{GroupName, InstanceId};
 use trimtab_registry::rollout::Canary;
 
+use crate::queries::Answer;
 use crate::sides::{Side, Sides};
 use crate::statistics::tally::{Breakdown, Tally, instance_part};
 
@@ -23,6 +25,10 @@ pub(crate) struct Interval {
     /// The calls that found no instance of any group.
     pub(crate) no_instance: u64,
     pub(crate) origin: Origin,
+    /// The windows of queries that have ended.
+    pub(crate) answers: Vec<Answer>,
+    /// The methods that only the canary has compressed so far.
+    pub(crate) newly_compressed: Vec<String>,
 }
 
 /// Who has counted the calls of an interval.
@@ -41,6 +47,7 @@ pub(crate) struct Sample {
     pub(crate) load: Load,
     /// Only some callers report it.
     pub(crate) table: Table,
+    pub(crate) samples: Samples,
     /// Successful calls may be missing.
     pub(crate) instances: BTreeMap<InstanceId, Load>,
     /// The calls of each caller that reported faults. Empty without TLS.
@@ -67,7 +74,7 @@ impl Interval {
         Self {
             sides: groups(canary).map(|groups| Sample::of(service, groups)),
             no_instance: service.groups.get(&None).map_or(0, |load| load.calls),
-            origin: Origin::Callers,
+            ..Self::default()
         }
     }
 
@@ -78,6 +85,7 @@ impl Interval {
             let (own, mut served) = (&mut self.sides[side], std::mem::take(&mut served[side]));
             if origin == Origin::Instances {
                 served.load.unreachable = own.load.unreachable;
+                served.samples = std::mem::take(&mut own.samples);
                 *own = served;
             } else {
                 (own.table, own.load.latencies) = (served.table, Latencies::default());
@@ -170,6 +178,9 @@ impl Sample {
             (sample.instances).extend(instances.map(|(id, load)| (id.clone(), *load)));
             if let Some(table) = service.tables.get(&called) {
                 sample.table.merge(table);
+            }
+            if let Some(samples) = service.samples.get(&called) {
+                sample.samples.merge(samples);
             }
             for (name, loads) in &service.identities {
                 (sample.identities).extend(loads.get(&called).map(|load| (name.clone(), *load)));

@@ -12,7 +12,7 @@ use trimtab_load::service_load::ServiceLoad;
 use trimtab_proto::internal::v1::RolloutCheckpoint;
 use trimtab_proto::v1::SignalAnswer;
 use trimtab_registry::rejection::percent;
-use trimtab_registry::rollout::{Cause, Finding, Move, Rollout, State};
+use trimtab_registry::rollout::{Cause, Finding, IfNoData, Move, Rollout, State};
 use trimtab_registry::state::Registry;
 
 use crate::analysis::{Analysis, Moment};
@@ -20,6 +20,8 @@ use crate::assessment::Standing;
 use crate::checkpoint::{finding_to_wire, stored_checkpoint};
 use crate::metrics::ScrapeTarget;
 use crate::moves::{self, Action, Decided, Situation};
+use crate::queries::{Queries, QueryTarget};
+use crate::sides::Sides;
 use crate::signals::{EVIDENCE_THRESHOLD, SERVICE};
 use crate::step::{self, LONG_WINDOW, Phase, Step, WAIT_MAX};
 
@@ -116,7 +118,7 @@ impl Judge {
             .fold(0.0, f64::max);
         self.state.evidence_percent =
             (evidence.log(EVIDENCE_THRESHOLD).clamp(0.0, 1.0) * 100.0) as u32;
-        self.count_times();
+        self.count_times(rollout);
     }
 
     /// The instances to scrape. Call it once for each interval.
@@ -139,6 +141,47 @@ impl Judge {
     ) {
         if let Some(service) = self.services.get_mut(target.service) {
             service.metrics.add_scrape(target, at, result);
+        }
+    }
+
+    /// The queries whose window has ended. After the bake there are none.
+    pub fn due_queries(
+        &mut self,
+        rollout: &Rollout,
+        queries: &Queries,
+        now_ms: u64,
+    ) -> Vec<QueryTarget> {
+        let mut targets = Vec::new();
+        if !rollout.is_judged()
+            || self
+                .step(rollout)
+                .is_none_or(|step| step.phase > Phase::Bake)
+        {
+            return targets;
+        }
+        let services = self.services.iter_mut().zip(&rollout.canaries);
+        for (index, (analysis, canary)) in services.enumerate() {
+            let Some(control) = canary.controls.first() else {
+                continue;
+            };
+            for name in &rollout.plan.queries {
+                let releases = (&canary.service, Sides::new(&canary.group, control));
+                let query = (name.as_str(), queries.get(name));
+                targets.extend(
+                    analysis
+                        .windows
+                        .due(query, releases, (rollout.id, index), now_ms),
+                );
+            }
+        }
+        targets
+    }
+
+    /// Adds the values of the canary and its control to the current interval. `None` means that
+    /// the query has returned nothing.
+    pub fn add_answer(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
+        if let Some(service) = self.services.get_mut(target.service) {
+            service.windows.add(target, result);
         }
     }
 
@@ -218,7 +261,7 @@ impl Judge {
     }
 
     /// Counts for how long the states have lasted that the table of moves waits for.
-    fn count_times(&mut self) {
+    fn count_times(&mut self, rollout: &Rollout) {
         let findings = self.services.iter().flat_map(|service| &service.findings);
         let standings = Vec::from_iter(
             findings
@@ -237,7 +280,9 @@ impl Judge {
         ]);
         let is_worse = has(&[Standing::WorseMean, Standing::LastingWorseMean]);
         let state = &mut self.state;
-        state.worse_intervals += u32::from(is_worse && !is_silent);
+        // A query can be worse although no caller reports its calls.
+        let needs_calls = rollout.plan.if_no_data == IfNoData::Hold;
+        state.worse_intervals += u32::from(is_worse && !(is_silent && needs_calls));
         state.worse_intervals *= u32::from(is_worse || has(&[Standing::Inconclusive]));
         state.suspected_intervals =
             (state.suspected_intervals + 1) * u32::from(has(&[Standing::Suspected]));

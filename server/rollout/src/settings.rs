@@ -6,7 +6,8 @@ use trimtab_load::threshold::Threshold;
 pub(crate) struct Settings {
     pub(crate) threshold: Threshold,
     pub(crate) is_ignored: bool,
-    /// The calls of these methods do not count for the signal.
+    /// The calls of these methods do not count for the signal. For `responses`, an entry can also
+    /// be a trait.
     pub(crate) ignored_methods: Vec<String>,
 }
 

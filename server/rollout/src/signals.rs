@@ -1,14 +1,17 @@
 //! The table of signals. A new signal is a row here, and a source of its data in `signals/`.
 
 mod calls;
+mod count;
 mod counts;
 mod latency;
 mod means;
 pub(crate) mod options;
+mod queries;
 mod resources;
 mod responses;
 mod restarts;
 mod series;
+mod transfers;
 
 use std::fmt;
 
@@ -38,7 +41,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         compares: "calls without a success, in all and for each method",
         threshold: Some((Threshold::new(1.5, 0.001), MetricUnit::Ratio)),
         exception: "at least +1% for one method",
-        source: Source::Counts(Fault::NoSuccess, Weights { all: 0.1, methods: 0.1 }),
+        source: Source::Counts(Fault::NoSuccess, Weights { all: 0.1, methods: 0.05 }),
+    },
+    Signal {
+        name: RESPONSES,
+        compares: "responses that lack a usual header, cookie, media type or field of their method",
+        threshold: Some((Threshold::new(1.5, 0.05), MetricUnit::Ratio)),
+        exception: "",
+        source: Source::Responses(0.05),
     },
     Signal {
         name: "restarts",
@@ -60,14 +70,14 @@ pub(crate) const SIGNALS: &[Signal] = &[
         compares: "calls that have not ended, for the same number of calls",
         threshold: Some((Threshold::new(3.0, 20.0), MetricUnit::Count)),
         exception: "",
-        source: Source::Means(responses::open_calls, Decides::Always),
+        source: Source::Means(transfers::open_calls, Decides::Always),
     },
     Signal {
         name: SIZE,
         compares: "by how much the mean size of each method's responses has fallen",
         threshold: Some((Threshold::new(10.0, 0.0), MetricUnit::Bytes)),
         exception: "",
-        source: Source::Means(responses::size, Decides::Always),
+        source: Source::Means(transfers::size, Decides::Always),
     },
     Signal {
         name: "cpu",
@@ -98,6 +108,13 @@ pub(crate) const SIGNALS: &[Signal] = &[
         source: Source::Means(resources::counters, Decides::AtEndOfBake),
     },
     Signal {
+        name: QUERIES,
+        compares: "the value of each --query",
+        threshold: Some((Threshold::new(1.5, 0.0), MetricUnit::Count)),
+        exception: "at the end of the bake",
+        source: Source::Queries,
+    },
+    Signal {
         name: CALLS,
         compares: "the calls that the canary serves with its share",
         threshold: None,
@@ -115,11 +132,13 @@ pub(crate) const SIGNALS: &[Signal] = &[
 
 pub(crate) const FAILURES: &str = "failures";
 pub(crate) const SUCCESSES: &str = "successes";
+pub(crate) const RESPONSES: &str = "responses";
 pub(crate) const LATENCY: &str = "latency";
 pub(crate) const CALLS: &str = "calls";
 pub(crate) const SERVICE: &str = "service";
 const SIZE: &str = "size";
 const COUNTERS: &str = "counters";
+const QUERIES: &str = "queries";
 
 /// The evidence at which a canary is worse in a count. Its inverse bounds the probability of a
 /// false rollback.
@@ -143,10 +162,12 @@ pub(crate) struct Signal {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Source {
     Counts(Fault, Weights),
-    /// It has the weight of its evidence.
+    /// These two have the weight of their evidence.
+    Responses(f64),
     Restarts(f64),
     Latency,
     Means(Observe, Decides),
+    Queries,
     Calls,
     /// The analysis compares the service with its baseline anyway, for the table of moves.
     Baseline,
@@ -177,6 +198,10 @@ impl Signal {
             Source::Counts(fault, weights) => Box::new(counts::Counts::new(
                 self.name, fault, weights, settings, state,
             )),
+            Source::Responses(weight) => {
+                Box::new(responses::Responses::new(weight, settings, state))
+            }
+            Source::Queries => Box::new(queries::Queries::new(self.name, settings, state)),
             Source::Restarts(weight) => Box::new(restarts::Restarts::new(weight)),
             Source::Latency => Box::new(latency::Latency::new(self.name, settings, state)),
             Source::Means(observe, decides) => {
@@ -197,7 +222,9 @@ impl Signal {
         match self.source {
             Source::Counts(..) | Source::Calls | Source::Baseline => origin == Origin::Instances,
             Source::Latency => origin != Origin::Callers,
-            Source::Restarts(_) | Source::Means(..) => false,
+            Source::Responses(_) | Source::Restarts(_) | Source::Means(..) | Source::Queries => {
+                false
+            }
         }
     }
 
@@ -215,7 +242,7 @@ mod tests {
     fn weights_of_the_counts_add_up_to_one() {
         let weights = SIGNALS.iter().map(|signal| match signal.source {
             Source::Counts(_, weights) => weights.all + weights.methods,
-            Source::Restarts(weight) => weight,
+            Source::Responses(weight) | Source::Restarts(weight) => weight,
             _ => 0.0,
         });
         assert!((weights.sum::<f64>() - 1.0).abs() < 1e-9);

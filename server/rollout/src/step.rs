@@ -25,6 +25,10 @@ pub(crate) const DECAY: f64 = 1.0 - 1.0 / LONG_WINDOW as f64;
 /// No step waits longer than this beyond its time.
 pub(crate) const WAIT_MAX: u32 = 15 * MINUTE;
 
+/// With fewer observations of a mean, the sign test cannot even make a detail inconclusive. The
+/// window of a rare method keeps twice as many, however old they are.
+pub(crate) const OBSERVATIONS_MIN: usize = 10;
+
 /// The requirements of one step.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Step {

@@ -67,7 +67,7 @@ impl Admin {
             instance_id: instance.id().to_string(),
             group: instance.group().to_string(),
             endpoint: endpoint.to_string(),
-            metrics: [of_calls(&scrape), of_process(&scrape, &request.counters)].concat(),
+            metrics: [of_calls(&scrape), of_process(&scrape, &counters)].concat(),
         })
     }
 }
@@ -116,7 +116,7 @@ fn of_calls(scrape: &Scrape) -> Vec<InspectedMetric> {
     ]
 }
 
-fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedMetric> {
+fn of_process(scrape: &Scrape, counters: &[Selector]) -> Vec<InspectedMetric> {
     let value = |metric| {
         scrape.metrics.get(&metric).map(|value| match metric {
             Metric::Cpu => format!("{value:.1} s"),
@@ -146,9 +146,9 @@ fn of_process(scrape: &Scrape, counters: &[String]) -> Vec<InspectedMetric> {
     }
     rows.extend(Metric::LEVELS.map(|metric| known(metric, "growth")));
     let named = counters.iter().enumerate();
-    rows.extend(named.map(|(index, name)| {
+    rows.extend(named.map(|(index, counter)| {
         let mut row = row(
-            name,
+            &counter.series,
             "counters",
             value(Metric::Named(index)),
             "no series has this name",

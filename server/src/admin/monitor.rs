@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 use trimtab_load::history::History;
 use trimtab_proto::internal::v1::TablePeriod;
-use trimtab_proto::v1::{DescribeResponse, LoadHistory};
+use trimtab_proto::v1::{Alarm, AlarmKind, DescribeResponse, LoadHistory};
 use trimtab_registry::name::ServiceName;
 
 use self::alarm_times::AlarmTimes;
@@ -105,9 +105,27 @@ impl Admin {
             }
         }
         (survey.services.iter_mut()).for_each(|service| times.fill_in(service));
+        self.publish_failing(&survey);
         let survey = Arc::new(survey);
         self.monitor.survey.store(Some(Arc::clone(&survey)));
         Ok(survey)
+    }
+
+    /// Makes Envoys report the methods of the services whose calls fail, so that `status` can name
+    /// them.
+    fn publish_failing(&self, survey: &Survey) {
+        use AlarmKind::{CallsFail, InstanceFails, ReleaseFails};
+        let is_about_calls =
+            |alarm: &Alarm| matches!(alarm.kind(), CallsFail | ReleaseFails | InstanceFails);
+        let services = survey.services.iter();
+        let failing = services.filter(|service| service.alarms.iter().any(is_about_calls));
+        let failing = Arc::new(
+            failing
+                .flat_map(|service| ServiceName::parse(&service.service))
+                .collect(),
+        );
+        (self.context.failing)
+            .send_if_modified(|known| std::mem::replace(known, failing) != *known);
     }
 
     /// Sets `since` of the alarms whose start this replica has seen.

@@ -49,6 +49,8 @@ impl Admin {
         let dry_run = is_dry_run(request.options.as_ref());
         let command = convert::start_rollout(request, client.identity(), self.context.now_ms())
             .map_err(from_invalid)?;
+        trimtab_rollout::check_queries(&command.plan, &self.context.prometheus.queries)
+            .map_err(from_invalid)?;
         let unmoved = command
             .canaries
             .iter()

@@ -188,6 +188,13 @@ pub struct ServeArgs {
     /// Sign these requests with the key in this file, as Standard Webhooks specifies
     #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
     pub webhook_key_file: Option<PathBuf>,
+    /// The Prometheus server that answers the queries of rollouts [default: off]
+    #[arg(long, env = "TRIMTAB_PROMETHEUS", value_name = "URL")]
+    pub prometheus: Option<String>,
+    /// A TOML file with the PromQL queries that `rollout start --query` can name. Set it on all
+    /// replicas
+    #[arg(long, env = "TRIMTAB_QUERIES", value_name = "FILE")]
+    pub queries: Option<PathBuf>,
     /// Let clients without a certificate read everything over --xds, --http and --dns
     #[arg(long, env = "TRIMTAB_ALLOW_ANONYMOUS")]
     pub allow_anonymous: bool,
@@ -237,6 +244,8 @@ impl ServeArgs {
             audit: self.audit.or(file.audit),
             webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
             webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
+            prometheus: self.prometheus.or(file.prometheus),
+            queries: self.queries.or(file.queries),
             allow_anonymous: self.allow_anonymous || file.allow_anonymous,
             allow_plain_text: self.allow_plain_text || file.allow_plain_text,
             insecure: self.insecure || file.insecure,

@@ -1,5 +1,7 @@
-//! Runs the rollout controller while this replica leads: polls all replicas, scrapes instances, and
-//! proposes the moves. The decisions are in the crate `trimtab-rollout`.
+//! Runs the rollout controller while this replica leads: polls all replicas, scrapes instances,
+//! sends queries, and proposes the moves. The decisions are in the crate `trimtab-rollout`.
+
+mod prometheus;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +21,9 @@ use trimtab_registry::name::ServiceName;
 use trimtab_registry::revision::Revision;
 use trimtab_registry::rollout::Move;
 use trimtab_registry::state::Registry;
-use trimtab_rollout::{Controller, Decision, ScrapeTarget, TICK};
+use trimtab_rollout::{Controller, Decision, QueryTarget, ScrapeTarget, TICK};
 
+use self::prometheus::Prometheus;
 use crate::admin::Admin;
 use crate::admin::principal::Principal;
 use crate::replica::context::Context;
@@ -38,9 +41,19 @@ pub(crate) async fn run(context: Context, admin: Admin) {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Tasks of their own, so that a slow commit or teardown does not delay the analysis.
     let (mut tasks, mut scrapes) = (JoinSet::new(), Scrapes::new());
+    let prometheus = Arc::new(Prometheus::new(context.prometheus.url.clone()));
     loop {
         ticks.tick().await;
         while tasks.try_join_next().is_some() {}
+        for target in due_queries(&context) {
+            let (prometheus, controller) = (Arc::clone(&prometheus), Arc::clone(&context.rollouts));
+            tasks.spawn(async move {
+                let result = prometheus.ask(&target).await;
+                if let Some(controller) = controller.lock().as_mut() {
+                    controller.add_answer(&target, result);
+                }
+            });
+        }
         for decision in tick(&context, &admin, &mut scrapes).await {
             let context = context.clone();
             match decision {
@@ -115,6 +128,14 @@ async fn tick(context: &Context, admin: &Admin, scrapes: &mut Scrapes) -> Vec<De
         });
     }
     decisions
+}
+
+fn due_queries(context: &Context) -> Vec<QueryTarget> {
+    let (registry, queries) = (context.handle.registry(), &context.prometheus.queries);
+    match context.rollouts.lock().as_mut() {
+        Some(controller) => controller.due_queries(&registry, queries, context.now_ms()),
+        None => Vec::new(),
+    }
 }
 
 /// The services whose Eureka callers have not confirmed a recent change. A later caller raises an

@@ -89,6 +89,7 @@ fn parse_plan(wire: v1::RolloutPlan) -> Result<Plan, Invalid> {
         if_no_data,
         report_only: wire.report_only,
         counters: Selector::parse_all(&wire.counters).map(|_| wire.counters)?,
+        queries: Vec::from_iter(BTreeSet::from_iter(wire.queries)),
         allow_bypass: wire.allow_bypass,
         // They are sorted, so that equal plans are equal.
         ignore: Vec::from_iter(BTreeSet::from_iter(wire.ignore)),
@@ -151,6 +152,7 @@ pub(crate) fn rollout_plan(plan: &Plan) -> v1::RolloutPlan {
         if_no_data: if_no_data.into(),
         report_only: plan.report_only,
         counters: plan.counters.clone(),
+        queries: plan.queries.clone(),
         allow_bypass: plan.allow_bypass,
         ignore: plan.ignore.clone(),
         check_timeout: Some(time(plan.check_timeout_seconds)),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use trimtab_load::load::Load;
+use trimtab_load::samples::Samples;
 use trimtab_load::table::Table;
 use trimtab_proto::latency::{BUCKETS, Latencies};
 use trimtab_proto::v1;
@@ -65,5 +66,6 @@ pub(crate) fn load(reported: &v1::GroupLoad) -> Result<Reported, Invalid> {
     Ok(Reported {
         load: load.with_counts_of(&table),
         table,
+        samples: Samples::from_messages(&reported.samples),
     })
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use trimtab_load::load::{Called, Load};
 use trimtab_load::methods::Methods;
+use trimtab_load::samples::Samples;
 use trimtab_load::table::Table;
 use trimtab_load::totals::Series;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
@@ -48,6 +49,7 @@ pub struct Reported {
     pub load: Load,
     /// The same calls by method and status. Only for a group, and only from some callers.
     pub table: Table,
+    pub samples: Samples,
 }
 
 #[derive(Debug, Default)]
@@ -93,7 +95,7 @@ impl From<Load> for Reported {
     fn from(load: Load) -> Reported {
         Reported {
             load,
-            table: Table::default(),
+            ..Reported::default()
         }
     }
 }
@@ -131,7 +133,15 @@ impl Reports {
         // Faults come first, so that the other calls of the report count for the identity too.
         loads.sort_by_cached_key(|(_, reported)| Reverse(reported.load.faults()));
         let mut services = self.services.lock();
-        for (subject, Reported { load, table }) in loads {
+        for (
+            subject,
+            Reported {
+                load,
+                table,
+                samples,
+            },
+        ) in loads
+        {
             let service = services.entry(subject.service).or_default();
             if service.methods.count(now, &table) {
                 let groups = service
@@ -157,6 +167,7 @@ impl Reports {
             let series = totals.groups.entry(subject.called).or_default();
             series.add(now, &load);
             series.add_table(&table, &service.methods);
+            series.samples.add(now, &samples);
         }
     }
 
@@ -303,6 +314,10 @@ impl Totals {
         });
         let groups = self.groups.iter().map(move |(called, series)| LoadTotals {
             methods: series.table(now, table),
+            samples: match table {
+                TablePeriod::Total => series.samples.to_messages(),
+                _ => Vec::new(),
+            },
             ..of_group((called, series))
         });
         groups.chain(instances).chain(identities)

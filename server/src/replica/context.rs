@@ -1,5 +1,6 @@
 //! Handles to the parts of a replica that the API uses.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::callers::ack_collector::AckCollector;
 use crate::callers::connected::Callers;
 use crate::callers::poller::Poller;
 use crate::config::Listeners;
+use crate::config::prometheus::PrometheusSettings;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
 use crate::load::disruptions::Disruptions;
@@ -79,6 +81,9 @@ pub struct Context {
     /// The analysis of the rollouts, while this replica leads.
     pub rollouts: Arc<Mutex<Option<Controller>>>,
     pub scraper: Arc<Scraper>,
+    pub prometheus: Arc<PrometheusSettings>,
+    /// The services with an alarm about failed calls, as of the last survey.
+    pub failing: watch::Sender<Arc<BTreeSet<ServiceName>>>,
     /// Notices when callers lose their replica.
     pub poller: Arc<Poller>,
     /// Collects acks from all replicas.

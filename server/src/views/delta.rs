@@ -22,6 +22,7 @@ pub struct Step {
     pub route_revision: bool,
     /// The revision of the last reuse of an address.
     pub address_reuse: bool,
+    pub canary: bool,
     /// Groups that were added or removed, or whose state changed.
     pub groups: BTreeSet<GroupName>,
     /// Instances that were added, removed or changed.
@@ -60,6 +61,7 @@ impl Step {
             policy: !same_route && before.policy != after.policy,
             route_revision: old.route_revision != new.route_revision,
             address_reuse: old.address_reuse != new.address_reuse,
+            canary: old.canary != new.canary,
             groups,
             instances,
             is_routine,
@@ -73,6 +75,7 @@ impl Step {
         self.policy |= next.policy;
         self.route_revision |= next.route_revision;
         self.address_reuse |= next.address_reuse;
+        self.canary |= next.canary;
         self.is_routine &= next.is_routine;
         self.groups.extend(next.groups.iter().cloned());
         for (id, extent) in &next.instances {

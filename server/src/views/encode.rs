@@ -72,6 +72,7 @@ fn delta(step: &Step, view: &ServiceView, digest: u64) -> v1::ViewDelta {
         } else {
             0
         },
+        canary: step.canary.then(|| canary(view)),
         ..v1::ViewDelta::default()
     };
     if step.weights {
@@ -126,7 +127,15 @@ fn head(view: &ServiceView) -> v1::View {
         instances: Vec::new(),
         address_reuse_revision: view.address_reuse.0,
         shared_metadata: Vec::new(),
+        canary: canary(view),
     }
+}
+
+fn canary(view: &ServiceView) -> String {
+    view.canary
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -155,6 +164,7 @@ mod tests {
             groups: vec![(group, GroupState::Active)],
             instances: Default::default(),
             address_reuse: Revision(0),
+            canary: None,
         }
     }
 

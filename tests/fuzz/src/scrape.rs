@@ -37,7 +37,8 @@ fn run(input: &[u8]) -> Option<()> {
 
 fn parse(input: &[u8], part_bytes: usize) -> Option<Scrape> {
     let counters =
-        Selector::parse_all(&[r#"orders_total{result="declined"}"#.to_owned()]).expect("valid");
+        Selector::parse_all(&[r#"must-not-rise=orders_total{result="declined"}"#.to_owned()])
+            .expect("valid");
     let mut parser = Parser::new(Vec::new(), counters);
     input
         .chunks(part_bytes)

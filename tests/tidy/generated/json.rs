@@ -25,6 +25,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("RoutePolicy.subset_size", NULL_IF_EMPTY),
     ("StatusResponse.leader_id", NULL_IF_EMPTY),
     ("StockCaller.refusal", NULL_IF_EMPTY),
+    ("View.canary", NULL_IF_EMPTY),
     // The outer message only adds some fields to the inner one.
     ("AddReplicaResponse.members", "flatten"),
     ("GetRouteResponse.route", "flatten"),

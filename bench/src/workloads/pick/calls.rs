@@ -24,12 +24,12 @@ use crate::error::{Error, Result};
 /// Number of calls in a measurement. Measurements of the channel and of the balancer alternate.
 const CALLS: u64 = 500;
 
-/// Two clients of the same server: a tonic channel and a balancer.
+/// Three clients of the same server: a tonic channel, a balancer, and a balancer during a rollout.
 pub(super) struct Calls {
     /// Runs on the current thread only, so that [`thread_cpu`] measures all work of the clients.
     runtime: Runtime,
     channel: CatalogClient<Channel>,
-    balancer: CatalogClient<Balancer>,
+    balancers: [CatalogClient<Balancer>; 2],
     _registry: FakeRegistry,
 }
 
@@ -69,25 +69,26 @@ impl Calls {
                 served.map_err(std::io::Error::other)
             })
         });
-        let (channel, balancer) = runtime.block_on(connect(address, &registry))?;
+        let (channel, balancers) = runtime.block_on(connect(address, &registry))?;
         Ok(Self {
             runtime,
             channel,
-            balancer,
+            balancers,
             _registry: registry,
         })
     }
 
-    /// Returns the CPU time of a call over the channel and of a call through the balancer, in
-    /// nanoseconds. Both are medians of `rounds` measurements. The measurements alternate, so other
-    /// work on the machine affects both.
-    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 2]> {
-        let (mut channel, mut balancer) = (Vec::new(), Vec::new());
+    /// Returns the CPU time of a call of each client, in nanoseconds. Each is the median of
+    /// `rounds` measurements. The measurements alternate, so other work on the machine affects all.
+    pub(super) fn compare(&self, in_flight: u64, rounds: usize) -> Result<[f64; 3]> {
+        let mut times: [Vec<f64>; 3] = Default::default();
         for _ in 0..rounds {
-            channel.push(self.runtime.block_on(call(&self.channel, in_flight))?);
-            balancer.push(self.runtime.block_on(call(&self.balancer, in_flight))?);
+            times[0].push(self.runtime.block_on(call(&self.channel, in_flight))?);
+            for (times, balancer) in times[1..].iter_mut().zip(&self.balancers) {
+                times.push(self.runtime.block_on(call(balancer, in_flight))?);
+            }
         }
-        Ok([channel, balancer].map(median))
+        Ok(times.map(median))
     }
 }
 
@@ -99,23 +100,32 @@ fn runtime() -> Result<Runtime> {
 async fn connect(
     address: SocketAddr,
     registry: &FakeRegistry,
-) -> Result<(CatalogClient<Channel>, CatalogClient<Balancer>)> {
+) -> Result<(CatalogClient<Channel>, [CatalogClient<Balancer>; 2])> {
     let failed = "connecting a caller";
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(Error::other(failed))?;
     let channel = endpoint.tcp_nodelay(true).connect().await;
-    let service = FakeService::new("catalog").weight("v1", 10_000);
-    let instance = FakeInstance::new("i1", "v1", address.to_string());
-    let published = registry.publish(service.instance(instance));
-    published.map_err(Error::other(failed))?;
     let client = Client::new(&registry.endpoint()).map_err(Error::other(failed))?;
-    let balancer = client
-        .service("catalog")
-        .await
-        .map_err(Error::other(failed))?;
+    let balancer = async |name: &str, groups: &[&str]| {
+        let mut service = FakeService::new(name);
+        for group in groups {
+            service = service.weight(*group, 10_000 / groups.len() as u32);
+            service.put(FakeInstance::new(*group, *group, address.to_string()));
+        }
+        if let [_, canary] = groups {
+            service = service.canary(*canary);
+        }
+        registry.publish(service).map_err(Error::other(failed))?;
+        let balancer = client.service(name).await.map_err(Error::other(failed))?;
+        Ok::<_, Error>(CatalogClient::new(balancer))
+    };
+    let balancers = [
+        balancer("catalog", &["v1"]).await?,
+        balancer("judged", &["v1", "v2"]).await?,
+    ];
     Ok((
         CatalogClient::new(channel.map_err(Error::other(failed))?),
-        CatalogClient::new(balancer),
+        balancers,
     ))
 }
 

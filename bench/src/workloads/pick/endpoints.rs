@@ -50,6 +50,7 @@ impl Endpoints {
             zone: "".into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            reads_bodies: true,
             part_of: String::new(),
         };
         let (loads, now) = (Arc::new(Loads::new(&SERVICE.into())), Instant::now());

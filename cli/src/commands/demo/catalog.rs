@@ -98,7 +98,7 @@ impl Instance {
 
     async fn get_root(&self) -> http::Response<AxumBody> {
         let (status, text) = match self.work().await {
-            Ok(()) => (StatusCode::OK, format!("{} of {}", self.id, self.group)),
+            Ok(_) => (StatusCode::OK, format!("{} of {}", self.id, self.group)),
             Err(error) if error.code() == Code::NotFound => {
                 (StatusCode::NOT_FOUND, error.message().into())
             }
@@ -110,7 +110,8 @@ impl Instance {
         response
     }
 
-    async fn work(&self) -> Result<(), Status> {
+    /// Returns whether the response has its title.
+    async fn work(&self) -> Result<bool, Status> {
         let faults = *self.faults.borrow();
         let worker = if self.handling.serial {
             Some(self.worker.lock().await)
@@ -125,7 +126,8 @@ impl Instance {
             self.calls.fetch_add(1, Ordering::Relaxed)
         };
         match faults.of_call(number) {
-            None => Ok(()),
+            None => Ok(true),
+            Some(Fault::NoTitle) => Ok(false),
             Some(Fault::Fail) => Err(Status::internal("this release is broken")),
             Some(Fault::NotFound) => Err(Status::not_found("no such item")),
             Some(Fault::Hang) => std::future::pending().await,
@@ -151,12 +153,16 @@ impl Catalog for Instance {
         request: Request<GetItemRequest>,
     ) -> Result<Response<GetItemResponse>, Status> {
         let headers = MetadataMap::from_headers(self.headers.clone());
-        if let Err(mut status) = self.work().await {
-            *status.metadata_mut() = headers;
-            return Err(status);
-        }
+        let title = match self.work().await {
+            Ok(true) => format!("item {}", request.into_inner().item_id),
+            Ok(false) => String::new(),
+            Err(mut status) => {
+                *status.metadata_mut() = headers;
+                return Err(status);
+            }
+        };
         let mut response = Response::new(GetItemResponse {
-            title: format!("item {}", request.into_inner().item_id),
+            title,
             group: self.group.clone(),
             instance_id: self.id.clone(),
         });

@@ -27,6 +27,10 @@ pub(super) struct Faults {
     #[arg(long, default_value = "0%", value_name = "PERCENT")]
     not_found: Percent,
 
+    /// The share of calls that succeed, but whose gRPC response has no title
+    #[arg(long, default_value = "0%", value_name = "PERCENT")]
+    no_title: Percent,
+
     /// Multiply the latency by this factor
     #[arg(long, default_value_t = 1.0, value_name = "FACTOR", value_parser = factor)]
     slow: f64,
@@ -38,6 +42,7 @@ pub(super) enum Fault {
     Fail,
     Hang,
     NotFound,
+    NoTitle,
 }
 
 #[derive(Debug, Parser)]
@@ -56,6 +61,7 @@ impl Faults {
             (self.fail, Fault::Fail),
             (self.hang, Fault::Hang),
             (self.not_found, Fault::NotFound),
+            (self.no_title, Fault::NoTitle),
         ];
         let mut end = 0;
         shares.into_iter().find_map(|(share, fault)| {

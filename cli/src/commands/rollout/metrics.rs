@@ -16,7 +16,7 @@ pub(super) struct MetricsArgs {
     instance: Option<String>,
 
     /// Also look for this counter, as `rollout start` would. Can be given several times
-    #[arg(long = "counter", value_name = "SELECTOR")]
+    #[arg(long = "counter", value_name = "RULE=SELECTOR")]
     counters: Vec<String>,
 }
 

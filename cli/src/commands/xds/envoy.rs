@@ -57,9 +57,13 @@ pub(super) struct EnvoyArgs {
     /// Obey the header trimtab-bucket of callers on other machines. Not for the internet
     #[arg(long, conflicts_with_all = ["sticky_header", "sticky_cookie"])]
     keep_bucket_header: bool,
-    /// Report all methods as one. That saves CPU, and no path reaches the registry
+    /// Report all methods as one, so that no path reaches the registry
     #[arg(long, requires = "listen")]
     no_methods: bool,
+    /// Read no response body for a rollout. It then compares only headers, and no name of a field
+    /// reaches the registry
+    #[arg(long, requires = "listen")]
+    no_bodies: bool,
     /// Keep requests with the same value of this header on one release
     #[arg(long, value_name = "NAME", value_parser = name, conflicts_with = "sticky_cookie")]
     sticky_header: Option<String>,
@@ -184,6 +188,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         "listen": args.listen.filter(|_| !args.static_listener),
         "exports_calls": args.listen.is_some(),
         "no_methods": args.no_methods,
+        "no_bodies": args.no_bodies,
         "group_names": args.group_names,
         "hosts": hosts,
         "response_timeouts": BTreeMap::from_iter(timeouts),
@@ -205,6 +210,7 @@ fn listener(address: SocketAddr, args: &EnvoyArgs) -> Value {
         trusted_proxies: args.trusted_proxies.unwrap_or(0),
         exports_calls: true,
         has_no_methods: args.no_methods,
+        has_no_bodies: args.no_bodies,
         ..EdgeConfig::default()
     };
     json!({

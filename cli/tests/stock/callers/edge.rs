@@ -14,7 +14,7 @@ use crate::instances::SERVICE;
 #[derive(Debug)]
 pub(crate) struct Edge {
     address: String,
-    _process: Process,
+    process: Process,
 }
 
 impl Edge {
@@ -43,14 +43,26 @@ impl Edge {
 
     fn listening(address: String, process: Process) -> Self {
         wait_until("the edge to listen", || TcpStream::connect(&address).ok());
-        Edge {
-            address,
-            _process: process,
-        }
+        Edge { address, process }
     }
 
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// The most memory that it has had so far.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id()));
+        let status = status.expect("a running process");
+        let mut words = status
+            .split_whitespace()
+            .skip_while(|word| *word != "VmHWM:");
+        1_024
+            * words
+                .nth(1)
+                .expect("a size")
+                .parse::<u64>()
+                .expect("a number")
     }
 
     /// The address as a URL, for HTTP/1.1 calls.

@@ -118,7 +118,8 @@ fn assert_found<const N: usize>(stage: &Stage, expected: [(&str, &str); N]) {
     let expected = BTreeMap::from(expected.map(|(name, value)| (name, Value::from(value))));
     assert_becomes("the metrics of v1", &expected, || {
         let inspect = ["rollout", "metrics", SERVICE, "v1"];
-        let flags = ["--counter", COUNTER, "--output=json", "--timeout=1m"];
+        let counter = format!("must-not-rise={COUNTER}");
+        let flags = ["--counter", &counter, "--output=json", "--timeout=1m"];
         let printed = stage.registry.print(&[inspect, flags].concat());
         let answer: Value = serde_json::from_str(&printed).expect("JSON");
         let metrics = answer["metrics"].as_array().expect("metrics");

@@ -1,6 +1,7 @@
 //! Envoy and the client crate report each kind of call under the same method and status.
 
 use std::path::Path;
+use std::thread;
 use std::time::Duration;
 
 use tokio::task::JoinHandle;
@@ -63,6 +64,8 @@ const CALLS: [(&str, u16, Option<Fault>, &str); 8] = [
 struct Side<'a> {
     kind: Kind,
     service: &'static str,
+    /// Without details, Envoy reports all calls under the method "other".
+    has_details: bool,
     caller: Caller,
     v1: Instance,
     _v2: Instance,
@@ -75,37 +78,78 @@ pub(crate) fn play(installs: &Installs, directory: &Path) {
     let runtime = &stage.console.runtime;
     let _here = runtime.enter();
     let client = Client::new(&stage.registry.endpoints()).expect("a client");
-    let services = [(Kind::Crate, "by-crate"), (Kind::Envoy, "by-envoy")];
+    let services = [
+        (Kind::Crate, "by-crate"),
+        (Kind::Envoy, "by-envoy"),
+        (Kind::Envoy, "idle"),
+    ];
     let mut sides = services.map(|(kind, service)| Side {
         kind,
         service,
+        has_details: service != "idle",
         caller: Caller::new(&client, None),
         v1: runtime.block_on(instance(&client, service, "v1")),
         _v2: runtime.block_on(instance(&client, service, "v2")),
         reported: Reported::new(&stage, service),
         stage: &stage,
     });
+    // Envoy reports details while two groups have weight. The share of v3 goes to v1.
+    let v3 = runtime.block_on(instance(&client, "by-envoy", "v3"));
+    stage
+        .registry
+        .print(&["shift", "by-envoy", "v1=99%", "v3=1%"]);
+    let drain = ["instance", "drain", "by-envoy", v3.id()];
+    stage.registry.print(&drain);
     let flags = ["--static-listener", "--keep-bucket-header"];
     let edge = Edge::start_with(&stage.ground(installs), "edge", &flags);
-    sides[1].caller = Caller::new(&client, Some(&edge));
+    for side in &mut sides[1..] {
+        side.caller = Caller::new(&client, Some(&edge));
+    }
+    let (idle, sides) = sides.split_last().expect("three sides");
+    thread::scope(|scope| {
+        scope.spawn(|| without_details(idle));
+        with_details(sides);
+    });
+}
 
+fn with_details(sides: &[Side<'_>]) {
     // A scanner comes first. The real method must still get a name.
     scan(&sides[1]);
-    table::row("report of a success", &sides, success);
-    table::row("report of a call with a bucket", &sides, sticky_success);
-    table::row("report of a body that stalls", &sides, stalled_bodies);
+    table::row("report of a success", sides, success);
+    table::row("report of a call with a bucket", sides, sticky_success);
+    table::row("report of a body that stalls", sides, stalled_bodies);
     for (what, status, fault, expected) in CALLS {
-        let answer = Answer {
-            status,
-            fault,
-            latency: Duration::ZERO,
-            ..USUAL
-        };
         let what = format!("report of {what}");
-        table::row(&what, &sides, |side| one_call(side, answer, expected));
+        table::row(&what, sides, |side| {
+            one_call(side, (status, fault), expected)
+        });
     }
     let what = "a rule sends calls to a release that fails: it raises an alarm";
-    table::row(what, &sides, failures_by_rule);
+    table::row(what, sides, failures_by_rule);
+}
+
+/// Envoy finds the same statuses without its Lua filter. An alarm switches that filter on.
+fn without_details(side: &Side<'_>) {
+    scan(side);
+    for _ in 0..20 {
+        side.begin(PATH, USUAL, &[]);
+    }
+    let has_successes = |counts: &[CallCount]| {
+        counts
+            .iter()
+            .any(|count| (count.status, count.calls) == (0, 20))
+    };
+    side.judge("20 calls", has_successes)
+        .assert_held("successes");
+    let methods = side.reported.group("v1").methods;
+    assert!(
+        methods.iter().all(|calls| calls.method == "other"),
+        "{methods:?}"
+    );
+    for (what, status, fault, expected) in CALLS {
+        one_call(side, (status, fault), expected).assert_held(what);
+    }
+    failures_by_rule(side).assert_held("the method in the status");
 }
 
 /// Requests 200 paths that do not exist, and a page as if it were a gRPC method.
@@ -178,13 +222,22 @@ fn stalled_bodies(side: &Side<'_>) -> Cell {
     Cell::judged("in flight".to_owned(), is_timed.is_some())
 }
 
-fn one_call(side: &Side<'_>, answer: Answer, expected: &str) -> Cell {
+fn one_call(side: &Side<'_>, (status, fault): (u16, Option<Fault>), expected: &str) -> Cell {
+    let answer = Answer {
+        status,
+        fault,
+        latency: Duration::ZERO,
+        ..USUAL
+    };
     if (side.kind, answer.fault) == (Kind::Crate, Some(Fault::GrpcWeb)) {
         return Cell::cannot("reads only headers");
     }
     let calls = |counts: &[CallCount]| counts.iter().map(|count| count.calls).sum::<u64>();
     let (calls_before, requests_before) = (calls(&side.counts()), side.v1.requests());
-    let call = side.begin(PATH, answer, &[]);
+    // Without details, Envoy reads a body only if the request is gRPC-web too.
+    let is_web = fault == Some(Fault::GrpcWeb) && !side.has_details;
+    let headers = Vec::from_iter(is_web.then_some(("content-type", "application/grpc-web")));
+    let call = side.begin(PATH, answer, &headers);
     if expected == "cancelled" {
         wait_until("the request at its instance", || {
             (side.v1.requests() > requests_before).then_some(())
@@ -205,15 +258,19 @@ fn failures_by_rule(side: &Side<'_>) -> Cell {
         status: 500,
         ..USUAL
     };
-    for _ in 0..30 {
-        side.begin("/api/cart", fails, &[]);
-    }
+    let call = || (0..30).for_each(|_| drop(side.begin("/api/cart", fails, &[])));
+    // Without details, the first calls only raise the alarm.
+    let is_named = wait_at_most(PATIENCE, || {
+        call();
+        side.call("/api/cart", fails, &[]);
+        let screen = registry.print(&["status", side.service]);
+        screen.contains("GET /api/cart").then_some(())
+    });
     side.until("an alarm", |status| {
         let mut kinds = status.alarms.iter().map(|alarm| alarm.kind());
         kinds.any(|kind| matches!(kind, AlarmKind::ReleaseFails | AlarmKind::CallsFail))
     });
-    let screen = registry.print(&["status", side.service]);
-    Cell::judged("yes".to_owned(), screen.contains("GET /api/cart"))
+    Cell::judged("yes".to_owned(), is_named.is_some())
 }
 
 /// For example "503, failed".
@@ -242,11 +299,11 @@ impl Side<'_> {
         self.stage.console.runtime.block_on(call).expect("ended");
     }
 
-    /// The reported calls to [`METHOD`] of v1.
+    /// The reported calls to [`METHOD`] of v1. Without details, all its calls.
     fn counts(&self) -> Vec<CallCount> {
-        let mut methods = self.reported.group("v1").methods.into_iter();
-        let found = methods.find(|calls| calls.method == METHOD);
-        found.unwrap_or_default().counts
+        let methods = self.reported.group("v1").methods.into_iter();
+        let found = methods.filter(|calls| calls.method == METHOD || !self.has_details);
+        found.flat_map(|calls| calls.counts).collect()
     }
 
     /// Waits until the reported calls are right. If they never are, the cell has them.

@@ -32,6 +32,19 @@ pub(crate) fn from_grpcio(installs: &Installs, directory: &Path) {
     play(Kind::Grpcio, installs, directory);
 }
 
+pub(crate) fn empty_field(installs: &Installs, directory: &Path) {
+    let mut stage = Stage::single(directory);
+    stage.add("v1", "v1-1");
+    stage
+        .instances
+        .start(&stage.console, "v2", "v2-1", &["--no-title", "100%"]);
+    stage.call(&[Kind::Crate], installs);
+    let Rollout { state, message, .. } = roll_out(&stage, "1h");
+    assert_eq!(state, i32::from(RolloutState::RolledBack), "{message}");
+    let expected = "GetItem` lost the protobuf field number 1: v1 sends it in 100% of its responses, and v2 in 0%";
+    assert!(message.contains(expected), "{message}");
+}
+
 fn play(kind: Kind, installs: &Installs, directory: &Path) {
     let mut stage = Stage::single(directory);
     stage.add("v1", "v1-1");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::request;
+use http::{request, response};
 
 use crate::balance::endpoint_stats::{ConnectionState, EndpointStats};
 use crate::load_report::{GroupLoad, OpenCall};
@@ -119,6 +119,19 @@ impl<C: Connection> Endpoint<C> {
         self.group_load.response_started(&self.id, call, now);
         let latency = now.saturating_duration_since(call.started);
         self.stats().latency().record(now, latency);
+    }
+
+    /// Makes some responses samples while a rollout compares the releases. Call it after
+    /// [`Endpoint::response_started`]. `random` returns a number from 0 to 1.
+    pub fn sample_response(
+        &self,
+        call: &mut OpenCall,
+        head: &response::Parts,
+        random: impl FnOnce() -> f64,
+    ) {
+        let now = call.started + call.latency.unwrap_or_default();
+        self.group_load
+            .sample_response(&self.group, call, head, (now, random));
     }
 
     /// Records the end of a call. Call it once for each call.

@@ -205,6 +205,8 @@ impl<C: Connection> EndpointSet<C> {
         let instances: usize = view.groups.iter().map(|group| group.instances.len()).sum();
         self.loads
             .set_counts_instances(is_split && instances <= COUNTED_INSTANCES_MAX);
+        let canary = view.canary.as_ref().filter(|_| is_split);
+        self.loads.set_canary(canary, caller.reads_bodies);
         self.update_metrics(picker.fallback());
         self.log_fallback(picker.fallback());
         picker

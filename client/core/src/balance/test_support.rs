@@ -68,6 +68,7 @@ pub(crate) fn endpoint_set(zone: &str, now: Instant) -> EndpointSet<FakeConnecti
         zone: zone.into(),
         connections_max: CONNECTIONS_MAX,
         instance_metrics: false,
+        reads_bodies: true,
         part_of: String::new(),
     };
     let loads = Arc::new(Loads::new(&"catalog".into()));

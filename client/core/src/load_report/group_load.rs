@@ -5,16 +5,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use http::request;
+use bytes::Buf;
+use http::{request, response};
 use trimtab_proto::calls::{self, BUCKET_SETS, Status};
 use trimtab_proto::latency::Latencies;
-use trimtab_proto::v1::MethodCalls;
+use trimtab_proto::v1::{MethodCalls, ResponseSamples};
 
 use crate::load_report::methods::{Key, Methods};
+use crate::load_report::samples::{Sample, Sampling};
 use crate::load_report::waits::{Usual, Waiting, Waits};
 use crate::metrics::GroupMetrics;
 use crate::outcome::Outcome;
 use crate::sticky::Bucket;
+
+/// The most kinds of samples in one report.
+const SAMPLES_MAX: usize = 256;
 
 /// Calls to one group.
 #[derive(Debug)]
@@ -22,6 +27,7 @@ pub(crate) struct GroupLoad {
     pub(crate) metrics: GroupMetrics,
     /// Whether the successful calls of each instance are counted too.
     counts_instances: Arc<AtomicBool>,
+    sampling: Arc<Sampling>,
     state: Mutex<State>,
 }
 
@@ -50,6 +56,7 @@ pub(crate) struct Counts {
     pub(crate) latencies: Latencies,
     /// By instance id. Successful calls may be missing.
     pub(crate) instances: BTreeMap<Arc<str>, InstanceCounts>,
+    pub(crate) samples: Vec<ResponseSamples>,
 }
 
 /// As the fields of [`Counts`], for one instance.
@@ -92,11 +99,12 @@ pub struct OpenCall {
     /// The last status of the response, or the reason why it has none.
     pub status: Status,
     /// The bytes of the response body so far.
-    pub response_bytes: u64,
+    response_bytes: u64,
     /// Whether another attempt decides how the request ends.
     pub is_retried: bool,
     key: Key,
     phase: Phase,
+    sample: Option<Box<Sample>>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -113,10 +121,15 @@ enum Phase {
 // === impl GroupLoad ===
 
 impl GroupLoad {
-    pub(super) fn new(metrics: GroupMetrics, counts_instances: Arc<AtomicBool>) -> Self {
+    pub(super) fn new(
+        metrics: GroupMetrics,
+        counts_instances: Arc<AtomicBool>,
+        sampling: Arc<Sampling>,
+    ) -> Self {
         Self {
             metrics,
             counts_instances,
+            sampling,
             state: Mutex::default(),
         }
     }
@@ -154,6 +167,7 @@ impl GroupLoad {
             is_retried: false,
             key,
             phase,
+            sample: None,
         }
     }
 
@@ -170,6 +184,23 @@ impl GroupLoad {
         }
     }
 
+    pub(crate) fn sample_response(
+        &self,
+        group: &str,
+        call: &mut OpenCall,
+        head: &response::Parts,
+        (now, random): (Instant, impl FnOnce() -> f64),
+    ) {
+        if self.sampling.is_on() && matches!(call.phase, Phase::Answered) {
+            let state = self.state();
+            let names = (group, state.methods.name(call.key));
+            call.sample = self
+                .sampling
+                .begin(names, head, now, random())
+                .map(Box::new);
+        }
+    }
+
     pub(crate) fn call_ended(
         &self,
         instance: &Arc<str>,
@@ -177,7 +208,11 @@ impl GroupLoad {
         outcome: Outcome,
         now: Instant,
     ) {
+        let sample = self.compare_sample(instance, call, outcome);
         let mut state = self.state();
+        sample
+            .into_iter()
+            .for_each(|sample| state.counts.add_sample(sample));
         state.in_flight = state.in_flight.saturating_sub(1);
         state.has_changed = true;
         if outcome != Outcome::NotSent {
@@ -199,6 +234,31 @@ impl GroupLoad {
             count.response_bytes += call.response_bytes;
         }
         state.methods.close(call.key);
+    }
+
+    /// `None` unless the call has a sample, has not failed, and can be compared.
+    fn compare_sample(
+        &self,
+        instance: &str,
+        call: &OpenCall,
+        outcome: Outcome,
+    ) -> Option<ResponseSamples> {
+        let (sample, status) = (call.sample.as_ref()?, call.final_status(outcome)?);
+        let is_answer = matches!(
+            status.outcome(),
+            calls::Outcome::Success | calls::Outcome::Redirect
+        );
+        let comparison = is_answer.then(|| self.sampling.compare(sample))??;
+        Some(ResponseSamples {
+            method: sample.method.clone(),
+            status: status.number(),
+            bucket_set: call.key.bucket_set.map(u32::from),
+            instance_id: instance.to_owned(),
+            has_fields: comparison.has_fields,
+            is_compressed: comparison.is_compressed,
+            lost_traits: comparison.lost,
+            responses: 0,
+        })
     }
 
     /// Records that the request of a failed attempt has another attempt, after the first has ended.
@@ -313,6 +373,21 @@ impl State {
 // === impl OpenCall ===
 
 impl OpenCall {
+    /// Records the next part of the response body.
+    pub fn add_body(&mut self, data: &impl Buf) {
+        self.response_bytes += data.remaining() as u64;
+        if let Some(sample) = &mut self.sample {
+            sample.reader.add(data);
+        }
+    }
+
+    /// Records that the caller has read the response body to its end.
+    pub fn end_body(&mut self) {
+        if let Some(sample) = &mut self.sample {
+            sample.reader.end();
+        }
+    }
+
     /// `None` if the call was not sent, or was given up without a response.
     fn final_status(&self, outcome: Outcome) -> Option<Status> {
         let (class, has_response) = (self.status.outcome(), self.latency.is_some());
@@ -336,6 +411,19 @@ impl OpenCall {
 // === impl Counts ===
 
 impl Counts {
+    fn add_sample(&mut self, mut sample: ResponseSamples) {
+        for known in &mut self.samples {
+            sample.responses = known.responses;
+            if *known == sample {
+                known.responses += 1;
+                return;
+            }
+        }
+        sample.responses = 1;
+        self.samples
+            .extend((self.samples.len() < SAMPLES_MAX).then_some(sample));
+    }
+
     fn add(&mut self, instance: Option<&Arc<str>>, outcome: calls::Outcome, latency: Duration) {
         match outcome {
             calls::Outcome::Cancelled => return,

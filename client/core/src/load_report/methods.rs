@@ -26,6 +26,7 @@ pub(super) struct Methods {
 
 #[derive(Debug, Default)]
 struct Method {
+    name: Box<str>,
     counts: Vec<CallCount>,
     /// The calls that have its key.
     open: u32,
@@ -36,7 +37,7 @@ struct Method {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Key {
     method: usize,
-    bucket_set: Option<u8>,
+    pub(super) bucket_set: Option<u8>,
 }
 
 impl Methods {
@@ -53,13 +54,22 @@ impl Methods {
         };
         let method = self.keys.get(name).copied().unwrap_or_else(|| {
             let has_room = self.keys.len() < METHODS_MAX && method::is_valid(name);
-            let entry = self
+            let name = if has_room { name } else { method::OTHER };
+            let new = || Method {
+                name: name.into(),
+                ..Method::default()
+            };
+            *self
                 .keys
-                .entry(if has_room { name } else { method::OTHER }.into());
-            *entry.or_insert_with(|| self.methods.insert(Method::default()))
+                .entry(name.into())
+                .or_insert_with(|| self.methods.insert(new()))
         });
         self.methods[method].open += 1;
         Key { method, bucket_set }
+    }
+
+    pub(super) fn name(&self, key: Key) -> &str {
+        &self.methods[key.method].name
     }
 
     pub(super) fn close(&mut self, key: Key) {

@@ -67,6 +67,7 @@ fn merge(merged: &mut ViewDelta, later: Vec<ViewDelta>) {
         }
         merged.rules = delta.rules.or(merged.rules.take());
         merged.policy = delta.policy.or(merged.policy);
+        merged.canary = delta.canary.or(merged.canary.take());
         merged.route_revision = delta.route_revision.max(merged.route_revision);
         merged.address_reuse_revision =
             (delta.address_reuse_revision).max(merged.address_reuse_revision);

@@ -413,6 +413,7 @@ mod tests {
             zone: "".into(),
             connections_max: usize::MAX,
             instance_metrics: false,
+            reads_bodies: true,
             part_of: String::new(),
         };
         let accepted = AcceptedReplicas {

@@ -122,6 +122,9 @@ fn change_head(head: &mut wire::View, delta: &wire::ViewDelta) {
     if let Some(policy) = &delta.policy {
         route.policy = Some(*policy);
     }
+    if let Some(canary) = &delta.canary {
+        head.canary.clone_from(canary);
+    }
     if delta.route_revision > 0 {
         head.route_revision = delta.route_revision;
     }

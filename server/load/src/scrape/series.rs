@@ -10,9 +10,14 @@ const SELECTOR_BYTES_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(super) struct Labels<'a>(Vec<(&'a str, &'a str)>);
 
-/// Selects the series of one name that have some labels: `orders_total{result="declined"}`.
+/// Selects the series of one name that have some labels, and says which change is bad:
+/// `must-not-rise=orders_total{result="declined"}`.
 #[derive(Clone, Debug)]
 pub struct Selector {
+    /// The name and the labels, as they were written.
+    pub series: String,
+    /// Whether fewer are worse, as for paid orders. Otherwise more are worse.
+    pub must_not_fall: bool,
     pub(super) name: String,
     labels: Vec<(String, String)>,
 }
@@ -74,7 +79,8 @@ impl Selector {
         if texts.len() > SELECTORS_MAX {
             return Err(Invalid::new("counters", texts.len(), "must be at most 8"));
         }
-        let rule = r#"must be NAME or NAME{LABEL="VALUE",...}, in at most 256 bytes"#;
+        let rule = "must be must-not-rise= or must-not-fall=, and then NAME or \
+                    NAME{LABEL=\"VALUE\",...}, in at most 256 bytes";
         texts
             .iter()
             .map(|text| Selector::parse(text).ok_or_else(|| Invalid::new("counter", text, rule)))
@@ -82,9 +88,16 @@ impl Selector {
     }
 
     fn parse(text: &str) -> Option<Selector> {
-        let (name, rest) = split_name(Some(text).filter(|text| text.len() <= SELECTOR_BYTES_MAX)?);
+        let (direction, series) = text.split_once('=')?;
+        let must_not_fall = direction == "must-not-fall";
+        if text.len() > SELECTOR_BYTES_MAX || !must_not_fall && direction != "must-not-rise" {
+            return None;
+        }
+        let (name, rest) = split_name(series);
         let (Labels(labels), rest) = Labels::parse(rest)?;
         (!name.is_empty() && rest.is_empty() && text.chars().all(is_printable)).then(|| Selector {
+            series: series.to_owned(),
+            must_not_fall,
             name: name.to_owned(),
             labels: labels
                 .into_iter()

@@ -44,14 +44,16 @@ impl Registry {
             return Err(NotLater { asked: at, applied });
         }
         self.skip(at);
+        self.pause_restored_rollouts(at);
         for service in self.service_names() {
+            let canary = self.canary_for_view(&service);
             if let Some(service) = self.service_mut(&service) {
+                service.canary = canary;
                 service.revision = at.revision();
                 service.requests_since = at.revision();
                 service.expect_reports();
             }
         }
-        self.pause_restored_rollouts(at);
         Ok(())
     }
 

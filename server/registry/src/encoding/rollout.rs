@@ -148,6 +148,7 @@ message!(Plan {
     12 check_timeout_seconds: u32 = [uint32],
     13 counters: Vec<String> = [string, repeated],
     14 allow_bypass: bool = [bool],
+    15 queries: Vec<String> = [string, repeated],
 });
 
 enumeration!(IfHeld {

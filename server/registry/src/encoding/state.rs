@@ -93,6 +93,7 @@ message!(StoredService {
     16 address_reuse: u64 = [uint64],
     17 is_confirmed: bool = [bool],
     18 removed_rollbacks: BTreeMap<String, Wire<RouteChange>> = [btree_map = "string, message"],
+    19 canary: Option<String> = [string, optional],
 });
 
 message!(SharedAttributes {

@@ -40,6 +40,7 @@ pub(crate) struct StoredService {
     pub(crate) requests: VecDeque<Arc<AnsweredRequest>>,
     pub(crate) requests_since: Revision,
     pub(crate) address_reuse: Revision,
+    pub(crate) canary: Option<GroupName>,
 }
 
 /// See [`Instance`].
@@ -92,6 +93,7 @@ impl From<&Service> for StoredService {
             requests: service.requests.clone(),
             requests_since: service.requests_since,
             address_reuse: service.address_reuse,
+            canary: service.canary.clone(),
         }
     }
 }
@@ -175,6 +177,7 @@ impl TryFrom<StoredService> for Service {
         service.drains = stored.drains;
         service.requests = stored.requests;
         service.address_reuse = stored.address_reuse;
+        service.canary = stored.canary;
         check_groups(&service)?;
         check_limits(&service)?;
         Ok(service)

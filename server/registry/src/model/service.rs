@@ -57,6 +57,8 @@ pub struct Service {
     pub(crate) requests_since: Revision,
     /// See [`ServiceView::address_reuse`].
     pub(crate) address_reuse: Revision,
+    /// See [`ServiceView::canary`].
+    pub(crate) canary: Option<GroupName>,
 }
 
 /// A planned route that does not apply yet.
@@ -199,6 +201,7 @@ impl Service {
                 .collect(),
             instances: self.instances.clone(),
             address_reuse: self.address_reuse,
+            canary: self.canary.clone(),
         })
     }
 
@@ -234,6 +237,7 @@ impl Service {
             requests: VecDeque::new(),
             requests_since: at,
             address_reuse: Revision::default(),
+            canary: None,
         }
     }
 
@@ -433,6 +437,7 @@ impl Service {
         self.known_route = None;
         self.revision = at;
         self.baseline = None;
+        self.canary = None;
         self.last_raise = None;
     }
 

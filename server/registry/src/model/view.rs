@@ -44,6 +44,8 @@ pub struct ServiceView {
     /// The last revision at which an instance was removed because another
     /// process had registered its address. 0: never.
     pub address_reuse: Revision,
+    /// The group that a rollout judges, from its first step until its analysis ends.
+    pub canary: Option<GroupName>,
 }
 
 impl ServiceView {
@@ -58,6 +60,7 @@ impl ServiceView {
             group_of: Some(self.service.clone()),
             route: Arc::new(route),
             fallback_route: None,
+            canary: None,
             groups: vec![(group.clone(), GroupState::Active)],
             instances: self.instances.of_group(group),
             ..self.clone()

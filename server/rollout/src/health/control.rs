@@ -12,16 +12,24 @@ use crate::step::MINUTE;
 /// The control's calls without a success, against those of the canary.
 const CONTROL_FAULTS: Threshold = Threshold::new(1.5, 0.01);
 
+/// A trait may have been removed on purpose. So no lost trait justifies a rollback to a control
+/// with more calls without a success than this.
+const FAULTS_DESPITE_TRAITS_MAX: f64 = 0.05;
+
 impl Health {
     /// Says in what the control is worse than the canary. A slow answer is better than an error, so
-    /// its latency does not count if the `canary_fails`.
+    /// its latency does not count if the `canary_fails`. The canary's `wrong_responses` may be
+    /// errors with the status 200, so a few errors of the control do not count against more of
+    /// them.
     pub(crate) fn worse_control(
         &self,
         context: &Context<'_>,
         canary_fails: bool,
+        wrong_responses: f64,
     ) -> Option<String> {
         match self.state.control_problem.as_str() {
             "" => self.slow_control(context).filter(|_| !canary_fails),
+            _ if self.state.control_faults < wrong_responses.min(FAULTS_DESPITE_TRAITS_MAX) => None,
             problem => Some(problem.to_owned()),
         }
     }

@@ -5,7 +5,7 @@ use trimtab_registry::rollout::Rollout;
 
 use crate::analysis::Analysis;
 use crate::signals::options::signals_of;
-use crate::signals::{FAILURES, Signal};
+use crate::signals::{FAILURES, RESPONSES, Signal};
 
 /// Says which signals all services have passed in the bake, and then what is not known.
 pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
@@ -42,6 +42,21 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
     if let Some(problem) = problems.into_iter().find(|problem| !problem.is_empty()) {
         sentences.push(format!("A rollback may do harm, because {problem}"));
     }
+    let responses = bakes.iter().flat_map(|bake| &bake.signals);
+    let compared = Vec::from_iter(
+        responses
+            .filter(|result| result.name == RESPONSES && result.answer() == SignalAnswer::Passes),
+    );
+    sentences.extend(
+        compared
+            .iter()
+            .map(|result| format!("In the bake, {}", result.message)),
+    );
+    sentences.push(if compared.is_empty() {
+        "The content of responses was not looked at".to_owned()
+    } else {
+        "The values in responses were not looked at".to_owned()
+    });
     let has_metrics = services
         .iter()
         .any(|service| service.metrics.has_instances());
@@ -52,7 +67,7 @@ pub(super) fn of_shipped(rollout: &Rollout, services: &[Analysis]) -> String {
         results
             .any(|result| result.name == signal.name && result.answer() == SignalAnswer::NotJudged)
     });
-    unknown.retain(|signal| has_metrics || !signal.needs_metrics());
+    unknown.retain(|signal| signal.name != RESPONSES && (has_metrics || !signal.needs_metrics()));
     if !unknown.is_empty() {
         sentences.push(format!("It has no result in {}", list(&unknown)));
     }

@@ -8,7 +8,6 @@
 //! | inconclusive | the bake lacks its proof of few failures |
 
 mod bake;
-mod count;
 mod describe;
 
 use std::collections::BTreeMap;
@@ -20,7 +19,7 @@ use trimtab_load::table::{Row, Table};
 use trimtab_load::window::Window;
 
 use self::bake::Bake;
-use self::count::{Count, Totals};
+use super::count::{Count, Totals};
 use super::{Comparison, EVIDENCE_THRESHOLD};
 use crate::assessment::{Assessment, Context, Standing, with_one_point};
 use crate::interval::{Interval, faults_of};
@@ -28,13 +27,10 @@ use crate::settings::Settings;
 use crate::sides::{Side, Sides};
 use crate::statistics::outliers::Outliers;
 use crate::statistics::tally::{Breakdown, PARTS_MAX, describe_part};
-use crate::step::{MINUTE, Phase};
+use crate::step::MINUTE;
 
 /// A checkpoint is stored often, so it has only so many methods, and so many parts of each count.
 const STORED_MAX: usize = 3;
-
-/// A method is rare if the canary has fewer calls of it than this in an average interval.
-const RARE_CALLS: f64 = 2.0;
 
 /// The weight of the evidence of all calls, and that of all methods together.
 #[derive(Clone, Copy, Debug)]
@@ -111,8 +107,7 @@ impl Comparison for Counts {
         methods.sort_by(|(_, a), (_, b)| b.test.evidence().total_cmp(&a.test.evidence()));
         state.methods.extend(methods.into_iter().take(STORED_MAX));
         for count in state.methods.values_mut().chain([&mut state.all]) {
-            count.test.keep_worst(STORED_MAX);
-            count.step.canary.keep_worst(STORED_MAX);
+            count.keep_worst(STORED_MAX);
         }
         state.bake.failures.keep_worst(STORED_MAX);
         state.encode_to_vec()
@@ -225,18 +220,9 @@ impl Counts {
         strongest
     }
 
-    /// A rare method has too few calls for its sequential test. So its totals are compared when the
-    /// time of the bake is over, and again whenever the bake has lasted that time once more.
-    /// That comparison is not safe for a frequent method, because one burst could decide it.
     fn worse_rare_method(&self, context: &Context<'_>) -> Option<&str> {
-        let (clock, step) = (context.clock, context.step);
-        let is_due = step.phase == Phase::Bake
-            && context.is_time_over()
-            && clock.counted % step.intervals < clock.added;
-        let is_rare = |step: &Totals| step.canary.all.calls < RARE_CALLS * f64::from(clock.counted);
-        let mut methods = self.state.methods.iter().filter(|_| is_due);
-        let (method, _) =
-            methods.find(|(_, count)| is_rare(&count.step) && count.step.is_worse())?;
+        let mut methods = self.state.methods.iter();
+        let (method, _) = methods.find(|(_, count)| count.is_rare_and_worse(context))?;
         Some(method)
     }
 

@@ -171,7 +171,9 @@ impl Verdict {
         if assessment.standing <= Standing::NotJudged {
             for compared in &others {
                 if let Some(remark) = &compared.remark {
-                    let beyond = if compared.metric.is_beyond {
+                    let beyond = if compared.standing == Standing::NotJudged {
+                        "is not judged, because"
+                    } else if compared.metric.is_beyond {
                         "is beyond its threshold, but"
                     } else {
                         "passes, and"

@@ -6,7 +6,7 @@ use trimtab_proto::v1::{MetricUnit, SignalRule};
 use trimtab_registry::rejection::Invalid;
 use trimtab_registry::rollout::Plan;
 
-use super::{COUNTERS, FAILURES, SIGNALS, SIZE, SUCCESSES, Signal, Source};
+use super::{COUNTERS, FAILURES, QUERIES, RESPONSES, SIGNALS, SIZE, SUCCESSES, Signal, Source};
 use crate::settings::Settings;
 
 const OPTIONS_MAX: usize = 32;
@@ -46,8 +46,19 @@ pub fn check_options(plan: &Plan) -> Result<(), Invalid> {
             let rule = "must name a method as the verdict does, such as 'successes:GET /items/*'";
             return Err(Invalid::new("ignore", entry, rule));
         }
+        if name == RESPONSES && !is_method_or_trait(ignored) {
+            let rule = "must name a method or a trait, such as 'responses:GET /items' or 'responses:field price'";
+            return Err(Invalid::new("ignore", entry, rule));
+        }
     }
     Ok(())
+}
+
+fn is_method_or_trait(name: &str) -> bool {
+    let kind = name.split_once(' ').map(|(kind, _)| kind);
+    name.contains('/')
+        || matches!(name, method::OTHER | "utf-8")
+        || matches!(kind, Some("header" | "cookie" | "type" | "field"))
 }
 
 /// Describes each signal of a plan, with its threshold.
@@ -62,10 +73,12 @@ pub fn signal_rules(plan: &Plan) -> Vec<SignalRule> {
 
 /// The signals in the verdict of a plan.
 pub(crate) fn signals_of(plan: &Plan) -> impl Iterator<Item = &'static Signal> {
-    let has_counters = !plan.counters.is_empty();
-    SIGNALS
-        .iter()
-        .filter(move |signal| signal.name != COUNTERS || has_counters)
+    let (has_counters, has_queries) = (!plan.counters.is_empty(), !plan.queries.is_empty());
+    SIGNALS.iter().filter(move |signal| match signal.name {
+        COUNTERS => has_counters,
+        QUERIES => has_queries,
+        _ => true,
+    })
 }
 
 /// What a plan says about the signal with this name.
@@ -78,7 +91,9 @@ pub(crate) fn settings_of(plan: &Plan, name: &str) -> Settings {
 /// `GET /users/4711`. The name as it was given stays, because the metrics of instances may have it.
 fn with_ids_replaced(mut methods: Vec<String>) -> Vec<String> {
     for given in methods.clone() {
-        if let Some((verb, path)) = given.split_once(' ') {
+        if let Some((verb, path)) = given.split_once(' ')
+            && path.starts_with('/')
+        {
             let mut reported = String::new();
             method::write_http(&mut reported, &verb.to_uppercase(), path);
             methods.extend((!methods.contains(&reported)).then_some(reported));
@@ -132,7 +147,10 @@ impl Signal {
     }
 
     fn has_methods(&self) -> bool {
-        matches!(self.source, Source::Counts(..) | Source::Latency) || self.name == SIZE
+        matches!(
+            self.source,
+            Source::Counts(..) | Source::Responses(_) | Source::Latency
+        ) || self.name == SIZE
     }
 
     /// Applies a value such as "1.5x" or "+20ms". `None` if it is not valid.

@@ -2,6 +2,7 @@
 //! count themselves.
 
 use trimtab_load::scrape::names::{Metric, Peer};
+use trimtab_load::scrape::series::Selector;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::MetricUnit;
 
@@ -117,11 +118,12 @@ pub(super) fn growth(context: &Context<'_>, _: &Interval, settings: &Settings) -
 
 pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings) -> Observations {
     let releases = releases(context)?;
-    let counters = context.rollout.plan.counters.iter().enumerate();
-    let observed = counters.map(|(index, name)| {
+    let counters = Selector::parse_all(&context.rollout.plan.counters).unwrap_or_default();
+    let observed = counters.iter().enumerate().map(|(index, counter)| {
         let metric = Metric::Named(index);
-        let mut observed = per_call(name, metric, releases, settings.threshold);
-        // Many exporters create a series when it first counts, so the control may lack it.
+        let mut observed = per_call(&counter.series, metric, releases, settings.threshold);
+        observed.rule.must_not_fall = counter.must_not_fall;
+        // Many exporters create a series when it first counts, so a missing one counts as 0.
         let missing = match releases.map(|release| release.window.counters.get(&metric)) {
             Sides {
                 canary: None,
@@ -130,7 +132,7 @@ pub(super) fn counters(context: &Context<'_>, _: &Interval, settings: &Settings)
             Sides {
                 canary: None,
                 control: Some(1.0..),
-            } => "only the control has that counter",
+            } if !counter.must_not_fall => "only the control has that counter",
             _ => return observed,
         };
         observed.rule.caveat = Some((Standing::NotJudged, missing.to_owned()));

@@ -1,99 +1,297 @@
-//! The sources of `open-calls` and `size`. They find responses that never end, and empty pages with
-//! the status 200.
+//! The signal `responses`: the canary's responses have the traits that those of the control nearly
+//! always have. It finds wrong responses with the status 200.
+//!
+//! Callers sample the responses, and report which usual traits each sample lacks. For each method,
+//! status and trait, that is a count like the failed calls, with the same sequential test.
 
-use std::collections::BTreeSet;
+mod describe;
 
-use trimtab_load::threshold::Threshold;
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use trimtab_load::methods::METHODS_MAX;
+use trimtab_load::samples::{Sampled, Samples};
+use trimtab_load::table::{Row, Sums};
 use trimtab_proto::calls::Status;
-use trimtab_proto::v1::MetricUnit;
+use trimtab_proto::calls::method::OTHER;
 
-use super::LATENCY;
-use super::means::Observed;
-use super::options::settings_of;
-use super::series::{Rule, Scope};
-use crate::assessment::Context;
-use crate::interval::{Interval, Origin};
+use super::count::Count;
+use super::{Comparison, EVIDENCE_THRESHOLD};
+use crate::assessment::{Assessment, Context, Standing};
+use crate::interval::{Interval, Sample};
 use crate::settings::Settings;
-use crate::sides::Sides;
-use crate::statistics::tally::{Breakdown, Tally};
-use crate::step::interval_seconds;
+use crate::sides::{Side, Sides};
+use crate::statistics::outliers::Outliers;
+use crate::statistics::tally::{Breakdown, Tally, instance_part};
 
-const NO_REPORTS: &str = "only callers report this, and these do not";
+/// The most pairs of a method and a status, and the most traits of each, that are compared.
+const KINDS_MAX: usize = 5 * METHODS_MAX;
+const TRAITS_MAX: usize = 32;
 
-/// The calls in flight. Those of the control are scaled to the calls of the canary.
-pub(super) fn open_calls(
-    context: &Context<'_>,
-    interval: &Interval,
-    settings: &Settings,
-) -> Result<Vec<Observed>, String> {
-    if context.origin == Origin::Instances {
-        return Err(NO_REPORTS.to_owned());
-    }
-    let seconds = f64::from(interval_seconds(&context.rollout.plan));
-    let mut open =
-        (interval.sides.as_ref()).map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
-    // A sticky user can give the canary more calls than its share.
-    let (share, calls) = (context.step.part(), context.calls.map(|calls| calls as f64));
-    let scale = (share / (1.0 - share)).max(calls.canary / calls.control.max(1.0));
-    // Callers sample their open calls, so a count of 0 may have missed one.
-    open.control = (open.control + 1.0) * scale + context.old_streams;
-    // A canary that may be slower also has more calls in flight.
-    let slower = settings_of(&context.rollout.plan, LATENCY).threshold.ratio;
-    let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
-    let (name, subject) = ("open calls", "number of open calls");
-    let observed = Observed {
-        rule: Rule::new(name, subject, MetricUnit::Count, threshold),
-        sides: open.map(|open| Tally::new(open, 1.0).into()),
-    };
-    Ok(Vec::from_iter((interval.calls() > 0).then_some(observed)))
+/// The samples of one release are dropped if so many kinds of them wait for the other release.
+const PENDING_MAX: usize = 256;
+
+/// A checkpoint is stored often, so it has only so many traits, and so many parts of each.
+const STORED_MAX: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Responses {
+    weight: f64,
+    settings: Settings,
+    kinds: BTreeMap<(String, Status), Kind>,
+    outliers: Outliers,
+    step: StepTotals,
+    /// The methods of the canary in this step, and whether each has had a sample.
+    methods: BTreeMap<String, bool>,
 }
 
-/// The bytes of each method's responses with the status OK.
-pub(super) fn size(
-    context: &Context<'_>,
-    interval: &Interval,
-    settings: &Settings,
-) -> Result<Vec<Observed>, String> {
-    let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
-    if context.origin != Origin::Callers
-        || interval.sides.control.load.calls > 0 && control.calls() == 0
-    {
-        return Err("only the client crate and Envoy report the size of responses".to_owned());
+/// The responses with one method and status.
+#[derive(Debug)]
+struct Kind {
+    /// Samples wait here until both releases have one.
+    pending: Sides<Samples>,
+    /// The count of a trait that no sample has lacked. Each other count begins as a copy of it.
+    never_lost: Count,
+    traits: BTreeMap<String, Count>,
+}
+
+/// What was seen of the canary in this step.
+#[derive(Clone, PartialEq, Message)]
+struct StepTotals {
+    /// Its samples, and those of them whose fields were compared.
+    #[prost(uint64, tag = "1")]
+    samples: u64,
+    #[prost(uint64, tag = "2")]
+    with_fields: u64,
+    /// An estimate of its calls whose response lacked a trait.
+    #[prost(message, required, tag = "3")]
+    wrong: Tally,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct State {
+    #[prost(message, required, tag = "1")]
+    step: StepTotals,
+    #[prost(message, repeated, tag = "2")]
+    traits: Vec<StoredTrait>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct StoredTrait {
+    #[prost(string, tag = "1")]
+    method: String,
+    #[prost(uint32, tag = "2")]
+    status: u32,
+    #[prost(string, tag = "3")]
+    name: String,
+    #[prost(message, required, tag = "4")]
+    count: Count,
+}
+
+/// One trait of one kind of response.
+#[derive(Clone, Copy)]
+struct Trait<'a> {
+    method: &'a str,
+    status: Status,
+    name: &'a str,
+    count: &'a Count,
+}
+
+impl Comparison for Responses {
+    fn begin_step(&mut self) {
+        for kind in self.kinds.values_mut() {
+            let counts = kind.traits.values_mut().chain([&mut kind.never_lost]);
+            counts.for_each(Count::begin_step);
+            kind.pending = Sides::default();
+        }
+        self.step = StepTotals::default();
+        self.methods.clear();
     }
-    let methods = BTreeSet::from_iter(
-        canary
-            .methods()
-            .chain(control.methods())
-            .map(|(name, _)| name),
-    );
-    let methods = methods
-        .into_iter()
-        .filter(|method| !settings.ignores(method));
-    let observed = methods.map(|method| Observed {
-        rule: Rule {
-            must_not_fall: true,
-            scope: Scope::Method,
-            ..Rule::new(
-                method,
-                &format!("mean response size for `{method}`"),
-                MetricUnit::Bytes,
-                settings.threshold,
-            )
-        },
-        sides: Sides::new(canary, control).map(|table| {
-            let mut bytes = Breakdown::default();
-            for row in table
-                .of(method)
-                .iter()
-                .filter(|row| row.status == Status::OK)
-            {
-                bytes.count(
-                    row.set,
-                    Tally::new(row.sums.bytes as f64, row.sums.calls as f64),
-                );
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        let before = self.evidence(context);
+        self.add_samples(context, interval);
+        let (evidence, ranked) = (self.evidence(context), self.ranked());
+        let find = |holds: &dyn Fn(&Count) -> bool| ranked.iter().find(|each| holds(each.count));
+        let worse = (ranked.first().filter(|_| evidence >= EVIDENCE_THRESHOLD))
+            .or_else(|| find(&|count| count.is_rare_and_worse(context)));
+        let assessment = if let Some(worse) = worse {
+            self.describe_loss(context, Standing::WorseCount, *worse)
+        } else if let Some(message) = self.faulty_instance(context) {
+            Assessment::new(Standing::Suspected, message)
+        } else if let Some(unclear) = find(&|count| count.step.is_clearly_beyond()) {
+            self.describe_loss(context, Standing::Inconclusive, *unclear)
+        } else {
+            self.describe_samples(context)
+        };
+        Assessment {
+            evidence,
+            must_store: evidence > before.max(0.5),
+            wrong_responses: self.step.wrong.mean().unwrap_or(0.0),
+            ..assessment
+        }
+    }
+
+    fn state(&self) -> Vec<u8> {
+        let traits = self.ranked().into_iter().take(STORED_MAX).map(|each| {
+            let mut count = each.count.clone();
+            count.keep_worst(STORED_MAX);
+            StoredTrait {
+                method: each.method.to_owned(),
+                status: each.status.number(),
+                name: each.name.to_owned(),
+                count,
             }
-            bytes
-        }),
-    });
-    Ok(observed.collect())
+        });
+        let (step, traits) = (self.step.clone(), traits.collect());
+        State { step, traits }.encode_to_vec()
+    }
+}
+
+impl Responses {
+    pub(super) fn new(weight: f64, settings: Settings, state: &[u8]) -> Self {
+        let State { step, traits } = State::decode(state).unwrap_or_default();
+        let mut kinds = BTreeMap::new();
+        for stored in traits {
+            let kind = kinds.entry((stored.method, Status::from_number(stored.status)));
+            (kind.or_insert_with(Kind::new).traits).insert(stored.name, stored.count);
+        }
+        Self {
+            weight,
+            settings,
+            kinds,
+            outliers: Outliers::default(),
+            step,
+            methods: BTreeMap::new(),
+        }
+    }
+
+    fn add_samples(&mut self, context: &Context<'_>, interval: &Interval) {
+        let mut of_canary = Samples::default();
+        for side in Side::BOTH {
+            for (sampled, responses) in interval.sides[side].samples.rows() {
+                let key = (sampled.method.clone(), sampled.status);
+                let has_room = self.kinds.len() < KINDS_MAX || self.kinds.contains_key(&key);
+                if !has_room || self.settings.ignores(&sampled.method) {
+                    continue;
+                }
+                let mut sampled = sampled.clone();
+                sampled.lost.retain(|name| !self.settings.ignores(name));
+                // The only instance of a release is the release.
+                (sampled.instance).take_if(|_| context.ready[side].len() <= 1);
+                if side == Side::Canary {
+                    of_canary.add(sampled.clone(), responses);
+                }
+                let kind = self.kinds.entry(key).or_insert_with(Kind::new);
+                kind.pending[side].add(sampled, responses);
+            }
+        }
+        for kind in self.kinds.values_mut() {
+            kind.compare_pending(&self.settings);
+        }
+        let lacking = count(&of_canary, |sampled| !sampled.lost.is_empty());
+        self.outliers.add(&lacking, 0.0, &context.ready.canary);
+        self.step.add(&of_canary, &interval.sides.canary);
+        let called = interval.sides.canary.table.methods();
+        let called =
+            called.filter(|(name, rows)| ***name != *OTHER && rows.iter().any(Row::is_success));
+        let sampled = of_canary
+            .rows()
+            .map(|(sampled, _)| (&*sampled.method, true));
+        for (name, has_sample) in called.map(|(name, _)| (&**name, false)).chain(sampled) {
+            let has_room = self.methods.len() < KINDS_MAX || self.methods.contains_key(name);
+            if has_room && !self.settings.ignores(name) {
+                *self.methods.entry(name.to_owned()).or_default() |= has_sample;
+            }
+        }
+    }
+
+    /// The traits that any sample has lacked. The one with most evidence is first.
+    fn ranked(&self) -> Vec<Trait<'_>> {
+        let traits = self.kinds.iter().flat_map(|((method, status), kind)| {
+            kind.traits.iter().map(|(name, count)| Trait {
+                method,
+                status: *status,
+                name,
+                count,
+            })
+        });
+        let mut ranked = Vec::from_iter(traits);
+        ranked.sort_by(|a, b| b.count.test.evidence().total_cmp(&a.count.test.evidence()));
+        ranked
+    }
+
+    fn evidence(&self, context: &Context<'_>) -> f64 {
+        let counts = self.kinds.values().flat_map(|kind| kind.traits.values());
+        let strongest = counts
+            .map(|count| count.test.evidence())
+            .fold(0.0, f64::max);
+        // More methods and services must not cause more false rollbacks.
+        self.weight * strongest / (METHODS_MAX * context.rollout.canaries.len()) as f64
+    }
+}
+
+impl Kind {
+    fn new() -> Self {
+        let mut never_lost = Count::default();
+        never_lost.begin_step();
+        Self {
+            pending: Sides::default(),
+            never_lost,
+            traits: BTreeMap::new(),
+        }
+    }
+
+    fn compare_pending(&mut self, settings: &Settings) {
+        if (Side::BOTH.into_iter()).any(|side| self.pending[side].rows().len() == 0) {
+            if (Side::BOTH.into_iter()).any(|side| self.pending[side].rows().len() > PENDING_MAX) {
+                self.pending = Sides::default();
+            }
+            return;
+        }
+        let samples = std::mem::take(&mut self.pending);
+        let rows = samples.canary.rows().chain(samples.control.rows());
+        for name in BTreeSet::from_iter(rows.flat_map(|(sampled, _)| &sampled.lost)) {
+            if self.traits.len() < TRAITS_MAX && !self.traits.contains_key(name) {
+                self.traits.insert(name.clone(), self.never_lost.clone());
+            }
+        }
+        let counts = self.traits.iter_mut().map(|(name, own)| (Some(name), own));
+        for (name, own) in counts.chain([(None, &mut self.never_lost)]) {
+            let lacks = |sampled: &Sampled| name.is_some_and(|name| sampled.lost.contains(name));
+            let Sides { canary, control } = samples.as_ref().map(|side| count(side, lacks));
+            let responses = Sides::new(canary.all.calls, control.all.calls);
+            own.add(settings.threshold, canary, control.all, responses);
+        }
+    }
+}
+
+impl StepTotals {
+    fn add(&mut self, samples: &Samples, calls: &Sample) {
+        let mut by_method = BTreeMap::<&str, Tally>::new();
+        for (sampled, responses) in samples.rows() {
+            self.samples += responses;
+            self.with_fields += responses * u64::from(sampled.has_fields);
+            let tally = Tally::new((!sampled.lost.is_empty()).into(), 1.0) * responses as f64;
+            *by_method.entry(&sampled.method).or_default() += tally;
+        }
+        // A frequent method has no more samples than a rare one.
+        for (method, lacking) in by_method {
+            let of_method: Sums = calls.table.of(method).iter().sum();
+            self.wrong += lacking.scaled_to(of_method.calls as f64);
+        }
+    }
+}
+
+/// Counts the samples for which `lacks` holds, with their instances and their sets of users.
+fn count(samples: &Samples, lacks: impl Fn(&Sampled) -> bool) -> Breakdown {
+    let mut lacking = Breakdown::default();
+    for (sampled, responses) in samples.rows() {
+        let tally = Tally::new(lacks(sampled).into(), 1.0) * responses as f64;
+        lacking.count(sampled.set, tally);
+        if let Some(id) = &sampled.instance {
+            *lacking.parts.entry(instance_part(id)).or_default() += tally;
+        }
+    }
+    lacking
 }

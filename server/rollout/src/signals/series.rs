@@ -13,11 +13,7 @@ use crate::assessment::{Context, Standing, metric};
 use crate::sides::{Side, Sides};
 use crate::statistics::sign_test;
 use crate::statistics::tally::{Breakdown, Part, Tally, describe_part};
-use crate::step::{LONG_WINDOW, TREND};
-
-/// With fewer observations, the sign test cannot even make a detail inconclusive. The window of a
-/// rare method keeps twice as many, however old they are.
-const OBSERVATIONS_MIN: usize = 10;
+use crate::step::{LONG_WINDOW, OBSERVATIONS_MIN, TREND};
 
 /// The results of the sign test below which a mean is inconclusive, and below which it is worse.
 /// A service has dozens of details, and each is looked at again and again. So they need more.
@@ -155,11 +151,11 @@ impl Rule {
             Some(_) => (Standing::Passes, Some("chance can explain that")),
         };
         let mut remark = remark.map(str::to_owned);
-        if let Some((highest, reason)) = self
-            .caveat
-            .as_ref()
-            .filter(|(highest, _)| is_beyond && standing >= *highest)
-        {
+        if let Some((highest, reason)) = self.caveat.as_ref().filter(|(highest, _)| {
+            // Two zeros do not pass if the series may not exist at all.
+            let has_no_data = values == Sides::default() && *highest == Standing::NotJudged;
+            is_beyond && standing >= *highest || has_no_data
+        }) {
             (standing, remark) = (*highest, Some(reason.clone()));
         }
         let metric = Metric {

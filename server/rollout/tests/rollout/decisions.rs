@@ -19,7 +19,7 @@ fn healthy_release_is_done_after_15_minutes_with_a_verdict() {
     let times: Vec<u32> = (0..5).map(|_| world.run_to_next_stage()).collect();
     assert_eq!(times, [61, 61, 61, 601, 121]);
     assert_eq!(world.stage(), "done at 9000");
-    world.assert_says("it has passed in failures, successes, restarts, latency, open-calls, size, calls and service. To compare CPU");
+    world.assert_says("it has passed in failures, successes, restarts, latency, open-calls, size, calls and service. The content of responses was not looked at. To compare CPU");
     assert_eq!(world.signal("calls").metrics[0].canary, Some(30_000.0));
 }
 

@@ -61,10 +61,15 @@ fn with_metrics(instances: usize) -> Log {
 
 impl Bake {
     fn start() -> Bake {
+        Bake::with_counters(&[])
+    }
+
+    fn with_counters(counters: &[&str]) -> Bake {
         let mut log = with_metrics(2);
         log.start(Plan {
             steps: vec![5_000],
             bake_seconds: 100,
+            counters: counters.iter().map(|text| (*text).to_owned()).collect(),
             ..Plan::default()
         });
         let judge = Judge::new(&log.rollout(), &History::default());
@@ -88,7 +93,7 @@ impl Bake {
                 .iter()
                 .zip(work)
             {
-                let mut parser = Parser::default();
+                let mut parser = Parser::new(Vec::new(), target.counters.clone());
                 if let Some(Work {
                     calls,
                     failed,
@@ -250,6 +255,28 @@ fn one_instance_whose_counters_fall_is_left_out() {
             [COSTLY, COSTLY, USUAL, Work { cpu: -1.0, ..USUAL }].map(Some),
         )
         .assert("cpu", Worse, "CPU time");
+}
+
+#[test]
+fn counter_is_worse_only_in_its_direction() {
+    let idle = Work { cpu: 0.0, ..USUAL };
+    for (rule, work, answer) in [
+        ("must-not-fall", idle, Worse),
+        ("must-not-fall", COSTLY, Passes),
+        ("must-not-rise", idle, Passes),
+        ("must-not-rise", COSTLY, Worse),
+    ] {
+        Bake::with_counters(&[&format!("{rule}=process_cpu_seconds_total")])
+            .run(25, canary(work))
+            .assert("counters", answer, "");
+    }
+}
+
+#[test]
+fn counter_that_no_release_has_does_not_pass() {
+    Bake::with_counters(&["must-not-fall=orders_total"])
+        .run(25, canary(USUAL))
+        .assert("counters", NotJudged, "neither release has that counter");
 }
 
 #[test]

@@ -14,6 +14,7 @@ use flate2::read::GzDecoder;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_client_core::traits::Traits;
 use trimtab_load::service_load::ServiceLoad;
 use trimtab_load::summary::median;
 use trimtab_load::table::{Row, Sums};
@@ -21,24 +22,29 @@ use trimtab_proto::calls::Status;
 use trimtab_registry::rollout::{Plan, State};
 
 use crate::registry::Log;
-use crate::releases::count;
+use crate::responses::Caller;
 use crate::run::{End, Moment, Run};
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/releases");
 
 /// What the rollback of each bad release must name.
-const CAUSES: [(&str, &str); 4] = [
+const CAUSES: [(&str, &str); 6] = [
     ("bad-aiohttp-route", "`GET /invoices/*` of s v2 answers 404"),
     (
         "bad-express-redirect",
         "`GET /auth/sso` of s v2 answers 500",
     ),
+    ("bad-axios-garbage", "`GET /rates` lost the field"),
     ("bad-fastapi-cpu", "latency"),
+    (
+        "bad-flask-cors",
+        "`GET /public/widget` lost the header `access-control-allow-origin`: v1 sends it in 100% of its responses, and v2 in 0%",
+    ),
     ("bad-uvicorn-upload", "503"),
 ];
 
-/// The calls of one recorded minute to v1 and to v2, each with its method.
-type Minute = [Vec<(String, Row)>; 2];
+/// The calls of one recorded minute to v1 and to v2, each with its method and its traits.
+type Minute = [Vec<(String, Row, String)>; 2];
 
 #[test]
 fn each_recorded_release_gets_its_verdict() {
@@ -84,25 +90,24 @@ fn check(seeds: u64) {
         }
         files += 1;
     }
-    assert!(problems.is_empty() && files == 16, "{files}: {problems:#?}");
+    assert!(problems.is_empty() && files == 18, "{files}: {problems:#?}");
 }
 
 /// Draws the calls of both releases from the same minute, because the load of the machine changed.
 fn run(minutes: &[Minute], seed: u64) -> End {
-    let mut random = SmallRng::seed_from_u64(seed);
+    let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
+    let mut sampling = SmallRng::seed_from_u64(!seed);
     let mut interval = |log: &Log, at: Moment| {
         let index = (at.minute + seed as f64).rem_euclid(minutes.len() as f64) as usize;
         let (minute, mut load) = (&minutes[index], ServiceLoad::default());
         let instances = [log.group("v1"), log.group("v2")];
         for _ in 0..minute.iter().map(Vec::len).sum::<usize>() / 12 {
             let side = usize::from(random.random_bool(at.share));
-            let (method, row) = &minute[side][random.random_range(0..minute[side].len())];
-            count(
-                &mut load,
-                instances[side][random.random_range(0..2)],
-                method,
-                *row,
-            );
+            let (method, row, names) = &minute[side][random.random_range(0..minute[side].len())];
+            let called = (instances[side][random.random_range(0..2)], &**method, *row);
+            caller.report((&mut load, at), called, sampling.random(), || {
+                traits(names, row)
+            });
         }
         load
     };
@@ -110,12 +115,27 @@ fn run(minutes: &[Minute], seed: u64) -> End {
         .finish(0.0, |run, at| interval(&run.log, at))
 }
 
+/// A recorded body without the trait `UTF-8` was compressed, or was no text.
+fn traits(recorded: &str, row: &Row) -> Traits {
+    let names = recorded
+        .split(',')
+        .filter(|name| !["", "header x-powered-by"].contains(name));
+    let names = Vec::from_iter(names.map(|name| name.replace("UTF-8", "utf-8")));
+    let was_read = recorded.contains("UTF-8");
+    Traits {
+        names,
+        knows_fields: was_read && recorded.contains("type json") && row.sums.bytes <= 8 << 10,
+        was_read: was_read,
+        is_compressed: false,
+    }
+}
+
 /// The minutes in which each release had enough calls to draw from.
 fn read(path: &Path) -> Vec<Minute> {
     let text = io::read_to_string(GzDecoder::new(File::open(path).unwrap())).unwrap();
     let mut minutes = BTreeMap::<u64, Minute>::new();
     for line in text.lines().skip(1) {
-        let [second, instance, method, status, end, ms, bytes, _] =
+        let [second, instance, method, status, end, ms, bytes, traits] =
             Vec::from_iter(line.split('\t')).try_into().unwrap();
         let number = |text: &str| text.parse::<u64>().unwrap();
         let row = Row {
@@ -133,7 +153,11 @@ fn read(path: &Path) -> Vec<Minute> {
             },
         };
         let side = usize::from(instance.starts_with("v2"));
-        minutes.entry(number(second) / 60).or_default()[side].push((method.to_owned(), row));
+        minutes.entry(number(second) / 60).or_default()[side].push((
+            method.to_owned(),
+            row,
+            traits.to_owned(),
+        ));
     }
     let minutes = minutes.into_values();
     minutes

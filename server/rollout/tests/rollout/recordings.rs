@@ -122,7 +122,7 @@ fn bake(names: [&str; 2]) -> Vec<SignalResult> {
         bake_seconds: 5 * (end - EARLIER_STEPS) as u32,
         // At 1 call/s, the bake would need more calls than some recordings have.
         if_no_data: IfNoData::Continue,
-        counters: vec![r#"orders_total{result="declined"}"#.to_owned()],
+        counters: vec![r#"must-not-rise=orders_total{result="declined"}"#.to_owned()],
         ..Plan::default()
     });
     let rollout = log.rollout();

@@ -66,6 +66,7 @@ fn count(ends: &[End], state: State) -> usize {
 }
 
 #[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
 fn at_most_15_of_1000_identical_releases_are_stopped() {
     let case = Case {
         watched_until: 0.0,

@@ -38,6 +38,8 @@ pub struct EdgeConfig {
     pub exports_calls: bool,
     /// `no_methods`: whether these count all methods as one.
     pub has_no_methods: bool,
+    /// `no_bodies`: whether the samples for a rollout have only headers.
+    pub has_no_bodies: bool,
     /// `sticky_header` or `sticky_cookie`.
     pub sticky: Option<Sticky>,
     /// `trusted_proxies`: the number of proxies before the Envoy.
@@ -97,6 +99,7 @@ impl EdgeConfig {
             keeps_bucket_header: is_set("trimtab.keep_bucket_header")?,
             exports_calls: is_set("trimtab.exports_calls")?,
             has_no_methods: is_set("trimtab.no_methods")?,
+            has_no_bodies: is_set("trimtab.no_bodies")?,
             hosts: hosts.unwrap_or_default(),
             sticky: header.map(Sticky::Header).or(cookie.map(Sticky::Cookie)),
             trusted_proxies: proxies.unwrap_or_default(),

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_load::load::{Called, Load};
+use trimtab_load::samples::Sampled;
 use trimtab_load::table::Row;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_proto::calls::Status;
@@ -84,6 +85,12 @@ impl Target {
 impl Report {
     /// Adds calls that reached a locality.
     pub(super) fn add_calls(&mut self, target: &Target, sub_zone: &str, load: Load) {
+        self.add_to_instance(target, sub_zone, load);
+        self.add_to_group(target, load);
+    }
+
+    /// Adds calls only to their instance, if the sub-zone names one.
+    pub(super) fn add_to_instance(&mut self, target: &Target, sub_zone: &str, load: Load) {
         if let Some((subject, has_all)) = target.instance(sub_zone) {
             let of_instance = Load {
                 calls: if has_all { load.calls } else { load.faults() },
@@ -94,6 +101,10 @@ impl Report {
             };
             self.add(subject, of_instance);
         }
+    }
+
+    /// Adds calls only to their group.
+    pub(super) fn add_to_group(&mut self, target: &Target, load: Load) {
         self.add(target.subject(Some(target.group.clone())), load);
         if target.routed.as_ref() != Some(&target.group) {
             self.add_unreachable(target, load.calls);
@@ -130,11 +141,19 @@ impl Report {
     pub(super) fn add_row(&mut self, target: &Target, method: &str, row: Row) {
         let subject = target.subject(Some(target.group.clone()));
         if subject.is_by_name || row.status != Status::NO_INSTANCE {
-            let Reported { load, table } = self.loads.entry(subject).or_default();
+            let Reported { load, table, .. } = self.loads.entry(subject).or_default();
             load.sticky_calls = load
                 .sticky_calls
                 .saturating_add(row.set.map_or(0, |_| row.sums.calls));
             table.add(method, row);
+        }
+    }
+
+    /// After a fallback, Envoy has taken the response for one of the wrong release.
+    pub(super) fn add_samples(&mut self, target: &Target, sampled: Sampled, responses: u64) {
+        if target.routed.as_ref() == Some(&target.group) {
+            let subject = target.subject(Some(target.group.clone()));
+            (self.loads.entry(subject).or_default().samples).add(sampled, responses);
         }
     }
 

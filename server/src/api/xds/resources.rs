@@ -28,6 +28,8 @@ mod matchers;
 mod routes;
 mod sticky;
 
+const LUA_PER_ROUTE: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.LuaPerRoute";
+
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Resource {
     /// Hash of the content.

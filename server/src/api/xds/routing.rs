@@ -31,8 +31,34 @@ pub struct Routing {
     pub group_names: Vec<(ServiceName, Split)>,
     /// Clusters that get no calls yet. The route names them so that the client subscribes to them.
     pub announced: Split,
+    pub details: Details,
     /// All clusters of the other fields.
     clusters: BTreeSet<String>,
+}
+
+/// What an Envoy reports besides the status and the latency of each call. Details cost it much CPU
+/// time, so it reports them only while they are needed.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Details {
+    None,
+    /// The method, the set of sticky users, the instance and the size.
+    Methods,
+    /// Also samples of the responses.
+    Samples {
+        canary: GroupName,
+    },
+}
+
+impl Details {
+    /// `has_alarm`: the calls of the service fail, and `status` should name their methods.
+    pub(super) fn of(view: &ServiceView, has_alarm: bool) -> Details {
+        let is_split = view.effective_route().weights.only().is_none();
+        match view.canary.clone() {
+            Some(canary) if is_split => Details::Samples { canary },
+            None if !is_split && !has_alarm => Details::None,
+            _ => Details::Methods,
+        }
+    }
 }
 
 impl Routing {
@@ -41,6 +67,7 @@ impl Routing {
         coverage: &Coverage<'_>,
         shares: &Shares<'_>,
         has_group_names: bool,
+        details: Details,
     ) -> Routing {
         let route = view.effective_route();
         let split = |groups: &[(&GroupName, u32)], chosen| {
@@ -75,6 +102,7 @@ impl Routing {
             weights: split(&weights, Chosen::ByWeight),
             group_names: group_names.collect(),
             announced: Split::new(),
+            details,
             clusters: BTreeSet::new(),
         };
         routing.with_clusters()

@@ -164,6 +164,7 @@ async fn open(listener: TcpListener, acceptor: Acceptor, context: &Context) {
             callers: Arc::clone(&context.callers),
             reports: Arc::clone(&context.reports),
             snapshots: Arc::clone(&snapshots),
+            failing: context.failing.subscribe(),
         },
     };
     let answer = service_fn(move |request: Request<axum::body::Body>| {

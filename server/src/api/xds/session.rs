@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::{Stream as _, stream};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_stream::wrappers::WatchStream;
 use tokio_util::task::AbortOnDropHandle;
@@ -47,6 +48,8 @@ pub(super) struct SharedState {
     pub(super) callers: Arc<Callers>,
     pub(super) reports: Arc<Reports>,
     pub(super) snapshots: Arc<SnapshotCache>,
+    /// The services with an alarm about failed calls.
+    pub(super) failing: watch::Receiver<Arc<BTreeSet<ServiceName>>>,
 }
 
 /// An xDS stream. Dropped when the client disconnects.
@@ -62,6 +65,9 @@ pub(super) struct Session {
     /// Services with host names, to be updated after each round of lookups.
     with_host_names: BTreeSet<ServiceName>,
     lookups: WatchStream<u64>,
+    /// The last value of [`SharedState::failing`] if the client is an Envoy, and its changes.
+    failing: Arc<BTreeSet<ServiceName>>,
+    failing_changes: WatchStream<Arc<BTreeSet<ServiceName>>>,
     /// Changes of the list of services. Set for clients that want all.
     service_list: Option<WatchStream<u64>>,
     connection: Option<ConnectionId>,
@@ -105,6 +111,8 @@ impl Session {
         let new_until = shared.new_until.unwrap_or(shared.started);
         Session {
             with_host_names: BTreeSet::new(),
+            failing: Arc::default(),
+            failing_changes: WatchStream::new(shared.failing.clone()),
             lookups: WatchStream::from_changes(shared.snapshots.hosts.rounds()),
             timer: Box::pin(sleep_until(shared.started)),
             stream: Stream::new(new_until.saturating_duration_since(shared.started)),
@@ -279,6 +287,15 @@ impl Session {
                 .filter_map(|name| self.services.get(name));
             with_host_names.for_each(|watched| watched.subscription.notify());
         }
+        while self.stream.client().is_some_and(|client| client.is_envoy())
+            && let Poll::Ready(Some(failing)) =
+                Pin::new(&mut self.failing_changes).poll_next(context)
+        {
+            let changed = failing.symmetric_difference(&self.failing);
+            let changed = changed.filter_map(|name| self.services.get(name));
+            changed.for_each(|watched| watched.subscription.notify());
+            self.failing = failing;
+        }
         // Services can change faster than their snapshots are built.
         for _ in 0..CHANGES_PER_POLL {
             let Some(service) = self.notifier.pop() else {
@@ -290,8 +307,9 @@ impl Session {
                 continue;
             };
             let (latest, now) = (watched.subscription.latest(), self.shared.started.elapsed());
+            let moment = (now, self.failing.contains(&service));
             let has_names =
-                match (self.shared.snapshots).of(&latest, &watched.followed, client, now) {
+                match (self.shared.snapshots).of(&latest, &watched.followed, client, moment) {
                     CacheLookup::Ready {
                         snapshot,
                         has_names,

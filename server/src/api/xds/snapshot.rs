@@ -14,7 +14,7 @@ use trimtab_registry::view::ServiceView;
 use super::names::{self, Chosen, Transport};
 use super::ramp::STEPS;
 use super::resources::{self, ClusterPolicy, Member, Resource, Weighting};
-use super::routing::{Routing, Shares};
+use super::routing::{Details, Routing, Shares};
 use super::zone_preference;
 use crate::views::fallback::{Coverage, CoveredGroup, Level};
 
@@ -38,13 +38,15 @@ pub struct Audience {
     pub has_ring_hash: bool,
 }
 
-/// What the weight of an instance depends on, besides its capacity.
+/// What a snapshot depends on, besides its view and its audience.
 #[derive(Debug, Default)]
 pub struct Preferences<'a> {
     /// The zone of the client, if it is preferred.
     pub zone: Option<&'a str>,
     /// The step of each instance that starts slowly.
     pub steps: BTreeMap<InstanceId, u32>,
+    /// Whether the service has an alarm about failed calls.
+    pub has_alarm: bool,
 }
 
 /// One service at one revision.
@@ -166,7 +168,12 @@ impl ServiceSnapshot {
             for instance in &group.members {
                 let part = parts.entry(audience.transport(instance)).or_default();
                 let step = preferences.steps.get(instance.id()).copied();
-                part.extend(member(group, instance, is_named, step, &find));
+                let member = member(group, instance, is_named, step, &find);
+                let has_host_name = audience.is_envoy;
+                part.extend(member.map(|member| Member {
+                    has_host_name,
+                    ..member
+                }));
             }
             let all: u64 = parts.values().map(|members| capacity(members)).sum();
             for (transport, members) in parts {
@@ -185,7 +192,12 @@ impl ServiceSnapshot {
                 });
             }
         }
-        let routing = Routing::new(view, &coverage, &shares, audience.has_group_names);
+        let details = if audience.is_envoy {
+            Details::of(view, preferences.has_alarm)
+        } else {
+            Details::None
+        };
+        let routing = Routing::new(view, &coverage, &shares, audience.has_group_names, details);
         let weighting = audience.weighting(route.policy.balancing);
         let mut clusters = BTreeMap::new();
         for (transport, parts) in by_transport {
@@ -256,6 +268,7 @@ fn member<'a>(
         address: find(instance.address())?,
         group: group.name.as_str(),
         id: is_named.then(|| instance.id().as_str()),
+        has_host_name: false,
         zone: instance.zone().as_str(),
         capacity: instance.capacity(),
         step,

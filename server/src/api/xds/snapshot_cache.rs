@@ -46,6 +46,7 @@ struct CachedSnapshot {
     round: Option<u64>,
     /// When the next step of a ramp replaces it.
     expires: Option<Duration>,
+    has_alarm: bool,
 }
 
 #[derive(Debug)]
@@ -78,12 +79,13 @@ impl SnapshotCache {
     }
 
     /// Returns the snapshot of a view for a client. Clients of one kind and zone share it.
+    /// `has_alarm` must be false for other clients than Envoy.
     pub(super) fn of(
         &self,
         published: &Published,
         followed: &Mutex<FollowedService>,
         client: &ClientInfo,
-        now: Duration,
+        (now, has_alarm): (Duration, bool),
     ) -> CacheLookup {
         let Some(view) = published.present().map(|present| &present.view) else {
             *followed.lock() = FollowedService::default();
@@ -109,8 +111,8 @@ impl SnapshotCache {
         let key = (view.service.clone(), audience, zone.map(str::to_owned));
         let mut known = self.known.entry(key).or_default();
         let round = self.hosts.round(&view.service);
-        let is_old =
-            known.round.is_some_and(|made_in| made_in != round) || known.expires != expires;
+        let is_old = known.round.is_some_and(|made_in| made_in != round)
+            || (known.expires, known.has_alarm) != (expires, has_alarm);
         let is_same =
             |snapshot: &Arc<ServiceSnapshot>| snapshot.revision == view.revision.0 && !is_old;
         if let Some(snapshot) = known.snapshot.upgrade().filter(is_same) {
@@ -125,7 +127,11 @@ impl SnapshotCache {
             let ramp = &followed.lock().ramp;
             (ramp.view_at(view, now), ramp.steps_at(view, now))
         };
-        let preferences = Preferences { zone, steps };
+        let preferences = Preferences {
+            zone,
+            steps,
+            has_alarm,
+        };
         let snapshot = ServiceSnapshot::of(&ramped, audience, &preferences, |address| {
             let (found, is_name) = self.hosts.find(&view.service, address);
             has_names.set(has_names.get() || is_name);
@@ -149,6 +155,7 @@ impl SnapshotCache {
             snapshot: Arc::downgrade(&snapshot),
             round: has_names.get().then_some(round),
             expires,
+            has_alarm,
         };
         CacheLookup::Ready {
             snapshot: Some(snapshot),

@@ -58,6 +58,7 @@ mod tests {
     fn shares(own: &str, capacities: &[(&'static str, u32)]) -> Vec<(&'static str, u32)> {
         let members = capacities.iter().map(|&(zone, capacity)| Member {
             address: ([127, 0, 0, 1], 80).into(),
+            has_host_name: false,
             group: "v1",
             id: None,
             zone,

@@ -1,22 +1,19 @@
 //! Sends one request to the webhook, signed as in the specification Standard Webhooks.
 
 use std::error::Error;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
-use std::{io, iter};
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{Request, StatusCode, Uri};
-use hyper_rustls::HttpsConnectorBuilder;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
-use rustls::crypto::aws_lc_rs::default_provider;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+
+use crate::controllers::http_client;
 
 /// The time limit of one attempt.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -76,23 +73,10 @@ impl Sender {
     pub(super) async fn send(&self, id: &str, body: &str) -> Result<(), WebhookError> {
         let _permit = self.requests.acquire().await;
         let request = self.request(id, body).await?;
-        let client = Client::builder(TokioExecutor::new());
-        let response = if request.uri().scheme_str() == Some("https") {
-            let tls = spawn_blocking(|| {
-                HttpsConnectorBuilder::new().with_provider_and_native_roots(default_provider())
-            })
-            .await;
-            let tls = tls.map_err(failed)?.map_err(failed)?;
-            client
-                .build(tls.https_only().enable_http1().build())
-                .request(request)
-        } else {
-            client.build_http().request(request)
-        };
-        let status = timeout(TIMEOUT, response)
-            .await
+        let response = timeout(TIMEOUT, http_client::send(request)).await;
+        let status = response
             .map_err(failed)?
-            .map_err(failed)?
+            .map_err(WebhookError::Request)?
             .status();
         status
             .is_success()
@@ -147,6 +131,5 @@ async fn read(path: &Path) -> Result<String, WebhookError> {
 }
 
 fn failed(error: impl Error) -> WebhookError {
-    let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
-    WebhookError::Request(Vec::from_iter(causes.map(ToString::to_string)).join(": "))
+    WebhookError::Request(http_client::with_causes(error))
 }

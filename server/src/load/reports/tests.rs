@@ -134,6 +134,7 @@ fn random_paths_statuses_and_buckets_neither_grow_the_table_nor_replace_a_method
             [(
                 subject(v1()),
                 Reported {
+                    samples: Default::default(),
                     load: calls(1, 0, 0),
                     table,
                 },

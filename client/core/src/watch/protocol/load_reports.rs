@@ -165,5 +165,6 @@ fn load_to_wire(service: &str, report: GroupReport) -> wire::GroupLoad {
         fallback_calls: counts.fallback_calls,
         fallback_errors: counts.fallback_errors,
         retried: counts.retried,
+        samples: report.counts.samples,
     }
 }

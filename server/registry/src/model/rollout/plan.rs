@@ -5,6 +5,7 @@ use crate::model::route::WHOLE;
 use crate::model::validation_error::Invalid;
 
 const STEPS_MAX: usize = 20;
+const QUERIES_MAX: usize = 8;
 const DAY_SECONDS: u32 = 24 * 60 * 60;
 
 /// The highest share of the bake. Above it, instances of the canary have more load than those of
@@ -36,8 +37,10 @@ pub struct Plan {
     pub report_only: bool,
     /// The signals that do not count, or single methods of them, such as `successes:GET /items`.
     pub ignore: Vec<String>,
-    /// Selectors of the instances' counters that must not rise.
+    /// Selectors of the instances' counters, each after `must-not-rise=` or `must-not-fall=`.
     pub counters: Vec<String>,
+    /// The names of the operator's PromQL queries that it compares.
+    pub queries: Vec<String>,
     /// Whether the service may get calls that ignore the weights.
     pub allow_bypass: bool,
     /// The time from the end of the last step to the teardown of the controls. `None`: they stay.
@@ -79,6 +82,7 @@ impl Default for Plan {
             report_only: false,
             ignore: Vec::new(),
             counters: Vec::new(),
+            queries: Vec::new(),
             allow_bypass: false,
             teardown_after_seconds: None,
         }
@@ -114,6 +118,10 @@ impl Plan {
                 self.list()
             );
             return Err(Invalid::new("pause_at", as_percent(*share), rule));
+        }
+        if self.queries.len() > QUERIES_MAX {
+            let rule = format!("must be at most {QUERIES_MAX}");
+            return Err(Invalid::new("queries", self.queries.len(), rule));
         }
         check_time("step_time", self.step_seconds, 1)?;
         check_time("bake", self.bake_seconds, 1)?;

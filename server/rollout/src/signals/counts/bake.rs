@@ -7,8 +7,8 @@ use trimtab_load::threshold::Threshold;
 use trimtab_proto::COUNTED_INSTANCES_MAX;
 use trimtab_registry::instance::Instance;
 
-use super::count::Totals;
 use crate::assessment::{Assessment, Context, Standing, percent};
+use crate::signals::count::Totals;
 use crate::statistics::outliers::Outliers;
 use crate::statistics::sequential_test::Tolerance;
 use crate::statistics::tally::{Breakdown, PARTS_MAX, Tally, instance_part};
@@ -116,7 +116,9 @@ impl Bake {
             return None;
         }
         let (name, control) = (context.name(), context.canary.control_names());
-        let (calls, needed) = (step.canary.all.calls, 3.0 / MARGIN_MIN);
+        // Without any call, `allowed` is only its upper bound.
+        let margin = if all.calls > 0.0 { allowed } else { MARGIN_MIN };
+        let (calls, needed) = (step.canary.all.calls, 3.0 / margin.max(MARGIN_MIN));
         let [own, other] =
             [step.canary.all, step.control].map(|side| percent(side.mean().unwrap_or(0.0)));
         let failed = format!("{name} failed {own} of its calls, and {control} {other}");

@@ -1,11 +1,19 @@
 //! The parts of Envoy's configuration that count and export calls (pure).
 //!
 //! Each series has one tag, because that is cheaper than several. It has these fields:
-//! `METHOD|SET|INSTANCE|WAIT|CODE|FLAGS|GRPC|GROUP|CLUSTER`. Those that it does not need are empty.
-//! `GRPC` starts with `=` if the response is gRPC or gRPC-web.
+//! `METHOD#SET|INSTANCE|EXTRA|CODE|FLAGS|GRPC|GROUP|CLUSTER`. It leaves out the values
+//! that it does not need.
+//!
+//! Lua and CEL each cost a third of a plain request. So a successful call usually needs neither,
+//! and only adds to one histogram. A route switches the Lua filter on when details are needed.
 
 use serde_json::{Value, json};
 use trimtab_proto::latency::BOUNDS_US;
+
+use crate::api::xds::edge_config::EdgeConfig;
+
+/// The name of the Lua filter.
+pub(in crate::api::xds) const FILTER: &str = "trimtab.calls";
 
 /// A call without a response is exported when it has waited for one of these times, in seconds.
 pub(super) const WAITS_SECONDS: [u64; 3] = [5, 30, 120];
@@ -15,19 +23,25 @@ const CANCEL_WAITS_MS: [u64; 10] = [
     100, 200, 400, 900, 1_900, 5_000, 9_000, 19_000, 30_000, 120_000,
 ];
 
-const METHOD_AND_SET: &str =
-    "%DYNAMIC_METADATA(trimtab:method)%|%CEL(int(request.headers['trimtab-bucket']) % 10)%";
+const METHOD_AND_SET: &str = "%DYNAMIC_METADATA(trimtab:method)%";
 const INSTANCE: &str = "%CEL(upstream.locality.sub_zone)%";
-const STATUS: &str =
-    "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%%GRPC_STATUS_NUMBER%";
-const TARGET: &str = "%CEL(upstream.locality.region)%|%UPSTREAM_CLUSTER_RAW%";
+
+/// Envoy invents a gRPC status if the response has none. So `GRPC` also has a `=` before it if the
+/// Lua filter has seen a gRPC response, and after it the status that the instance has sent.
+const STATUS: &str = "%RESPONSE_CODE%|%RESPONSE_FLAGS%|%DYNAMIC_METADATA(trimtab:grpc)%\
+                      %GRPC_STATUS_NUMBER%=%RESP(grpc-status):1%%TRAILER(grpc-status):1%";
+
+/// The host name of an endpoint is its group.
+const TARGET: &str = "%UPSTREAM_HOST_NAME%|%UPSTREAM_CLUSTER_RAW%";
 
 /// "0" if the instance has the whole request, otherwise empty. A slow upload is no hang.
 const IS_SENT: &str = "%COMMON_DURATION(US_TX_END:US_TX_END:ms)%";
 
 /// A full logger drops new series. Callers choose paths, so methods have a logger of their own.
 const SERIES_MAX: u32 = 50_000;
-const POINTS_PER_EXPORT_MAX: u32 = 5_000;
+
+/// A point of a histogram has a kilobyte, and a replica accepts exports of 4 MiB.
+const POINTS_PER_EXPORT_MAX: u32 = 2_500;
 
 /// An extension of Envoy. `kind` is its type, without `envoy.extensions.`.
 pub fn extension(name: &str, kind: &str, mut config: Value) -> Value {
@@ -75,16 +89,21 @@ pub fn bootstrap_fields(cluster: &str) -> [(&'static str, Value); 4] {
     ]
 }
 
-/// The HTTP filter that finds what the loggers cannot read by themselves.
-pub(in crate::api::xds) fn filter(has_methods: bool) -> Value {
-    let methods = if has_methods {
-        include_str!("method.lua")
+/// The HTTP filter that finds what the loggers cannot read by themselves. It runs only on routes
+/// that have a configuration for it.
+pub(in crate::api::xds) fn filter(edge: &EdgeConfig) -> Value {
+    let methods = if edge.has_no_methods {
+        "local function method_of() return 'other' end\nlocal function on_not_found() end\n"
     } else {
-        "local function on_not_found() end\n"
+        include_str!("method.lua")
     };
-    let script = [methods, include_str!("response.lua")].concat();
+    let setting = format!("local READS_BODIES = {}\n", !edge.has_no_bodies);
+    let (traits, filter) = (include_str!("traits.lua"), include_str!("filter.lua"));
+    let script = [&setting, methods, traits, filter].concat();
     let config = json!({ "default_source_code": { "inline_string": script } });
-    extension("trimtab.calls", "filters.http.lua.v3.Lua", config)
+    let mut filter = extension(FILTER, "filters.http.lua.v3.Lua", config);
+    filter["disabled"] = json!(true);
+    filter
 }
 
 /// The access loggers of a connection manager. It must flush them each second.
@@ -106,22 +125,30 @@ pub(in crate::api::xds) fn loggers() -> Vec<Value> {
         json!({ "counters": [stat(name, &key, None)] })
     };
     let latency = latency();
-    let by_instance = format!("||{INSTANCE}||{STATUS}|{TARGET}");
-    let calls = json!({
-        "counters": [stat("calls", &by_instance, None), stat("micros", &by_instance, Some(&latency))],
-        "histograms": [stat("latency", &format!("||||{STATUS}|{TARGET}"), Some(&latency))],
-    });
+    // Only a route with the Lua filter has a name.
+    let by_group = format!("||%ROUTE_NAME%|{STATUS}|{TARGET}");
+    let calls = json!({ "histograms": [stat("calls", &by_group, Some(&latency))] });
+    let by_instance = format!("|{INSTANCE}||{STATUS}|{TARGET}");
+    let instances = json!({ "counters": [
+        stat("instance_calls", &by_instance, None),
+        stat("instance_micros", &by_instance, Some(&latency)),
+    ] });
     let methods = json!({ "counters": [
         stat("method_calls", &by_method, None),
         stat("method_micros", &by_method, Some(&latency)),
         stat("method_body_micros", &by_method, Some(&body_time())),
         stat("method_bytes", &by_method, Some("%BYTES_SENT%")),
     ] });
-    let long_calls = json!({ "counters": [stat("open", &format!("|||||||{TARGET}"), None)] });
+    let by_traits =
+        format!("{METHOD_AND_SET}|{INSTANCE}|%DYNAMIC_METADATA(trimtab:sample)%|{STATUS}|{TARGET}");
+    let samples = json!({ "counters": [stat("samples", &by_traits, None)] });
+    let long_calls = json!({ "counters": [stat("open", &format!("||||||{TARGET}"), None)] });
     let mut loggers = vec![
         logger(&[&ended, &answered], calls),
+        logger(&[&ended, &names_instance(), &answered], instances),
+        logger(&[&ended, &has_metadata("method"), &answered], methods),
+        logger(&[&ended, &has_metadata("sample")], samples),
         logger(&[&open], long_calls),
-        logger(&[&ended, &answered], methods),
         logger(&[&ended, &unanswered], by_wait("cancelled", &cancel_wait())),
     ];
     for millis in WAITS_SECONDS.map(|seconds| seconds * 1_000) {
@@ -134,6 +161,35 @@ pub(in crate::api::xds) fn loggers() -> Vec<Value> {
         ));
     }
     loggers
+}
+
+/// Whether the Lua filter has set this key.
+fn has_metadata(key: &str) -> Value {
+    let matcher = json!({
+        "filter": "trimtab",
+        "path": [{ "key": key }],
+        "value": { "present_match": true },
+    });
+    json!({ "metadata_filter": { "matcher": matcher, "match_if_key_not_found": false } })
+}
+
+/// The calls whose instance is reported: those with details, and those that may be no success.
+fn names_instance() -> Value {
+    let content_type = json!({
+        "name": "content-type",
+        "string_match": { "prefix": "application/grpc" },
+    });
+    // For a call that is not gRPC, Envoy derives a gRPC status from the HTTP status.
+    let grpc_error = json!({ "and_filter": { "filters": [
+        { "header_filter": { "header": content_type } },
+        { "grpc_status_filter": { "statuses": ["OK"], "exclude": true } },
+    ] } });
+    json!({ "or_filter": { "filters": [
+        has_metadata("method"),
+        compare("status_code_filter", "GE", 300),
+        { "response_flag_filter": {} },
+        grpc_error,
+    ] } })
 }
 
 /// The microseconds from the end of the request to the final response headers. An instance can
@@ -178,7 +234,7 @@ fn logger(filters: &[&Value], mut stats: Value) -> Value {
         "prefix": "trimtab",
         "enable_eviction": true,
         "max_counters": SERIES_MAX,
-        "max_histograms": SERIES_MAX / 10,
+        "max_histograms": SERIES_MAX / 5,
     });
     let mut logger = extension("trimtab", "access_loggers.stats.v3.Config", stats);
     logger["filter"] = match filters {

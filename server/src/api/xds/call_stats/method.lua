@@ -47,13 +47,14 @@ local function admits(service, name)
   return service.calls[name]
 end
 
-function envoy_on_request(request)
-  local headers, stream = request:headers(), request:streamInfo()
+-- Returns the name under which the request is counted.
+local function method_of(headers, stream)
   local name, route = name_of(headers), stream:routeName()
+  if not name or #name > NAME_BYTES_MAX then return "other" end
   services[route] = services[route] or { calls = {}, names = 0, seen = {}, candidates = 0, full_until = 0 }
-  if name and #name <= NAME_BYTES_MAX then
-    stream:dynamicMetadata():set("trimtab", admits(services[route], name) and "method" or "candidate", name)
-  end
+  if admits(services[route], name) then return name end
+  stream:dynamicMetadata():set("trimtab", "candidate", name)
+  return "other"
 end
 
 -- A scanner repeats paths that do not exist. They must not take the places of real methods.

@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use trimtab_load::load::Load;
+use trimtab_load::samples::Sampled;
 use trimtab_load::table::{Row, Sums};
-use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status};
+use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
 use trimtab_proto::latency::Latencies;
 use trimtab_proto::xds::v1::{ExportMetricsServiceRequest, HistogramDataPoint, KeyValue};
 use trimtab_registry::name::ServiceName;
 
 use super::hangs::{PERIOD, Waits};
+use crate::api::xds::names;
 use crate::api::xds::report::{Report, Target};
 use crate::views::encoded_view::Published;
 
@@ -27,8 +29,8 @@ struct Key<'a> {
     method: &'a str,
     set: Option<u8>,
     sub_zone: &'a str,
-    /// `None` while the request was not sent completely.
-    wait: Option<Duration>,
+    /// Its meaning depends on the metric.
+    extra: &'a str,
     status: Status,
     group: &'a str,
     cluster: &'a str,
@@ -52,20 +54,21 @@ impl Reader {
             .flat_map(|resource| &resource.instrumentation_library_metrics);
         let metrics = scopes.flat_map(|scope| &scope.metrics);
         let (mut report, mut targets) = (Report::default(), HashMap::new());
-        // Latencies come first, because they decide which calls hang.
+        // Answers come first, because their latencies decide which calls hang.
         for point in metrics
             .clone()
             .flat_map(|metric| &metric.histogram)
             .flat_map(|histogram| &histogram.data_points)
         {
             if let Some(key) = Key::parse(&point.attributes)
-                && key.status.outcome() == Outcome::Success
                 && let Some(target) = Target::find(key.cluster, key.group, &latest)
-                && let Some(load) = latencies(point)
+                && let Some(timed) = latencies(point)
             {
-                self.waits(&target)
-                    .add_answers(now, &target.group, &load.latencies);
-                report.add_calls(&target, "", load);
+                if key.status.outcome() == Outcome::Success {
+                    self.waits(&target)
+                        .add_answers(now, &target.group, &timed.latencies);
+                }
+                count_calls(&mut report, &key, &target, timed);
             }
         }
         for metric in metrics {
@@ -99,7 +102,7 @@ impl Reader {
         key: &Key<'_>,
         target: &Target,
     ) -> Option<Status> {
-        match (metric, key.wait) {
+        match (metric, key.wait()) {
             ("trimtab.waiting", wait) => {
                 let (wait, waits) = (wait?, self.waits(target));
                 waits.add_waiting(now, &target.group);
@@ -120,30 +123,40 @@ impl Reader {
     }
 }
 
+/// Adds a point of the histogram, which has all calls that got a response.
+fn count_calls(report: &mut Report, key: &Key<'_>, target: &Target, timed: Load) {
+    let (status, calls) = (key.status, timed.latencies.calls());
+    if status == Status::NO_INSTANCE {
+        report.add_refused(target, calls);
+    } else {
+        let load = load(status, calls, status.is_overload());
+        let is_success = status.outcome() == Outcome::Success;
+        report.add_to_group(target, if is_success { load.merge(timed) } else { load });
+    }
+    // The calls of a route with a name are also in the series by method.
+    if key.extra.is_empty() {
+        let sums = Sums {
+            calls,
+            micros: timed.latency_total.as_micros() as u64,
+            ..Sums::default()
+        };
+        report.add_row(target, method::OTHER, key.row(sums));
+    }
+}
+
 fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, value: u64) {
     let (status, mut sums) = (key.status, Sums::default());
-    // Some callers always exceed a rate limit, or give up a long poll.
-    let load = |may_be_usual| {
-        let load = Load::of_status(status, value);
-        Load {
-            ambiguous_errors: if may_be_usual { load.errors } else { 0 },
-            last_call_age: Some(Duration::ZERO),
-            ..load
-        }
-    };
     match metric {
         "trimtab.open" => return report.add_in_flight(target, value),
-        "trimtab.calls" if status == Status::NO_INSTANCE => {
-            return report.add_refused(target, value);
+        "trimtab.instance_calls" if status != Status::NO_INSTANCE => {
+            return report.add_to_instance(target, key.sub_zone, load(status, value, false));
         }
-        "trimtab.calls" => {
-            return report.add_calls(target, key.sub_zone, load(status.is_overload()));
-        }
-        "trimtab.micros" if status.outcome() == Outcome::Success => {
+        "trimtab.instance_micros" if status.outcome() == Outcome::Success => {
             return report.add_instance_latency(target, key.sub_zone, Duration::from_micros(value));
         }
+        "trimtab.samples" => return report.add_samples(target, key.sampled(), value),
         "trimtab.cancelled" | "trimtab.waiting" => {
-            report.add_calls(target, key.sub_zone, load(true));
+            report.add_calls(target, key.sub_zone, load(status, value, true));
             sums.calls = value;
         }
         "trimtab.method_calls" => sums.calls = value,
@@ -152,15 +165,17 @@ fn count(report: &mut Report, metric: &str, key: &Key<'_>, target: &Target, valu
         "trimtab.method_bytes" => sums.bytes = value,
         _ => return,
     }
-    report.add_row(
-        target,
-        key.method,
-        Row {
-            status,
-            set: key.set,
-            sums,
-        },
-    );
+    report.add_row(target, key.method, key.row(sums));
+}
+
+/// Failures `may_be_usual` if some callers always exceed a rate limit, or give up a long poll.
+fn load(status: Status, calls: u64, may_be_usual: bool) -> Load {
+    let load = Load::of_status(status, calls);
+    Load {
+        ambiguous_errors: if may_be_usual { load.errors } else { 0 },
+        last_call_age: Some(Duration::ZERO),
+        ..load
+    }
 }
 
 fn latencies(point: &HistogramDataPoint) -> Option<Load> {
@@ -183,16 +198,13 @@ impl Key<'_> {
     /// The user's configuration can add tags of its own.
     fn parse(tags: &[KeyValue]) -> Option<Key<'_>> {
         tags.iter().flat_map(|tag| &tag.value).find_map(|tag| {
-            let mut fields = tag.string_value.splitn(9, '|');
+            let mut fields = tag.string_value.splitn(8, '|');
+            let (method, set) = fields.next()?.split_once('#').unwrap_or_default();
             Some(Key {
-                method: fields.next()?,
-                set: fields.next()?.parse().ok().filter(|set| *set < BUCKET_SETS),
+                method,
+                set: set.parse().ok().filter(|set| *set < BUCKET_SETS),
                 sub_zone: fields.next()?,
-                wait: fields
-                    .next()?
-                    .strip_prefix("0+")
-                    .and_then(|millis| millis.parse().ok())
-                    .map(Duration::from_millis),
+                extra: fields.next()?,
                 status: classify(
                     fields.next()?.parse().unwrap_or(0),
                     fields.next()?,
@@ -203,12 +215,39 @@ impl Key<'_> {
             })
         })
     }
+
+    /// The wait of a call without a response. `None` while the request was not sent completely.
+    fn wait(&self) -> Option<Duration> {
+        let millis = self.extra.strip_prefix("0+")?.parse().ok()?;
+        Some(Duration::from_millis(millis))
+    }
+
+    /// Reads the result of `compare` in `traits.lua`.
+    fn sampled(&self) -> Sampled {
+        let mut parts = self.extra.split(',');
+        let body = parts.next();
+        Sampled {
+            method: self.method.to_owned(),
+            status: self.status,
+            set: self.set,
+            instance: names::instance(self.sub_zone),
+            has_fields: body == Some("fields"),
+            is_compressed: body == Some("compressed"),
+            lost: parts.map(str::to_owned).collect(),
+        }
+    }
+
+    fn row(&self, sums: Sums) -> Row {
+        let (status, set) = (self.status, self.set);
+        Row { status, set, sums }
+    }
 }
 
 /// `flags` are Envoy's response flags, separated by commas.
 fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
     let has = |wanted: &[&str]| flags != "-" && flags.split(',').any(|flag| wanted.contains(&flag));
-    let grpc = grpc_field.trim_start_matches('=').parse().ok();
+    let (number, _sent) = grpc_field.rsplit_once('=').unwrap_or_default();
+    let grpc = number.trim_start_matches('=').parse().ok();
     let status = grpc
         .filter(|_| code == 200)
         .map_or(Status::http(code), Status::grpc);
@@ -223,7 +262,7 @@ fn classify(code: u16, flags: &str, grpc_field: &str) -> Status {
         Outcome::Failure if has(&["UC", "UR", "UPE"]) => Status::RESET,
         _ if is_unfinished && has(&["DC", "DR", "DPE", "SI"]) => Status::STREAM_CLOSED,
         // Any visitor can send a gRPC request to a web page. That is no failure of the instance.
-        _ if code == 200 && grpc_field == "2" => Status::CLIENT_ERROR,
+        _ if code == 200 && grpc_field == "2=" => Status::CLIENT_ERROR,
         _ => status,
     }
 }

@@ -23,6 +23,8 @@ pub struct Member<'a> {
     pub group: &'a str,
     /// The instance id, if the instance gets a locality of its own.
     pub id: Option<&'a str>,
+    /// Whether the endpoint has its group as its host name. Envoy reads that fastest for reports.
+    pub has_host_name: bool,
     pub zone: &'a str,
     pub capacity: u32,
     /// The step of its slow start, if it does not have its full share yet.
@@ -134,6 +136,12 @@ fn locality(
     let endpoints = members.iter().map(|member| LbEndpoint {
         endpoint: Some(Endpoint {
             address: Some(address(member.address)),
+            hostname: if member.has_host_name {
+                member.group
+            } else {
+                ""
+            }
+            .to_owned(),
         }),
         health_status: HealthStatus::Healthy.into(),
         load_balancing_weight: Some(if has_endpoint_weights {

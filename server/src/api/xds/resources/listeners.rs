@@ -74,7 +74,7 @@ fn edge_manager(edge: &EdgeConfig) -> Value {
     let mut manager = http_options::downstream();
     let mut filters = Vec::from_iter(edge.sticky.iter().map(|_| sticky::filter()));
     if edge.exports_calls {
-        filters.push(call_stats::filter(!edge.has_no_methods));
+        filters.push(call_stats::filter(edge));
         manager["access_log"] = json!(call_stats::loggers());
         manager["access_log_options"] = json!({ "access_log_flush_interval": "1s" });
     }
@@ -121,7 +121,7 @@ fn connection_manager(route: &str) -> prost_types::Any {
     }
 }
 
-fn to_struct(object: &Value) -> Struct {
+pub(super) fn to_struct(object: &Value) -> Struct {
     let fields = object.as_object().into_iter().flatten();
     Struct {
         fields: fields

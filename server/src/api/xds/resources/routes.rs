@@ -1,5 +1,6 @@
 //! Builds routes (RDS).
 
+mod details;
 mod gateway;
 
 use std::collections::BTreeSet;
@@ -108,7 +109,7 @@ fn service_host(host: Host<'_>) -> VirtualHost {
 }
 
 fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
-    let mut service = with_settings(service_host(host), host.service, edge);
+    let mut service = with_settings(service_host(host), host, edge);
     let names = edge
         .hosts
         .iter()
@@ -117,14 +118,12 @@ fn public_host(host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
     service
 }
 
-fn with_settings(mut host: VirtualHost, service: &str, edge: &EdgeConfig) -> VirtualHost {
+fn with_settings(mut virtual_host: VirtualHost, host: Host<'_>, edge: &EdgeConfig) -> VirtualHost {
     let timeout = edge
         .response_timeouts
-        .get(service)
+        .get(host.service)
         .or_else(|| edge.response_timeouts.get("*"));
-    for route in &mut host.routes {
-        // `method.lua` keeps the methods of each service apart by this name.
-        service.clone_into(&mut route.name);
+    for route in &mut virtual_host.routes {
         // Unlike the timeout of the route, this one ends with the response headers.
         if let Some(retries) = route
             .route
@@ -134,13 +133,16 @@ fn with_settings(mut host: VirtualHost, service: &str, edge: &EdgeConfig) -> Vir
             retries.per_try_timeout = timeout.copied().map(convert::duration);
         }
     }
-    host
+    if edge.exports_calls {
+        details::add(&mut virtual_host.routes, host);
+    }
+    virtual_host
 }
 
 fn group_hosts(host: Host<'_>, edge: &EdgeConfig) -> impl Iterator<Item = VirtualHost> {
     host.routing.group_names.iter().map(move |(name, split)| {
         let route = forward(matchers::any_request(), split);
-        with_settings(virtual_host(name.as_str(), vec![route]), host.service, edge)
+        with_settings(virtual_host(name.as_str(), vec![route]), host, edge)
     })
 }
 
@@ -195,14 +197,13 @@ fn for_envoy(name: &str, mut hosts: Vec<VirtualHost>, edge: &EdgeConfig) -> Rout
 fn direct_response(matcher: RouteMatch, status: StatusCode, reason: &str) -> Route {
     Route {
         r#match: Some(matcher),
-        name: String::new(),
-        route: None,
         direct_response: Some(DirectResponseAction {
             status: status.as_u16().into(),
             body: Some(DataSource {
                 inline_string: reason.to_owned(),
             }),
         }),
+        ..Route::default()
     }
 }
 
@@ -210,6 +211,7 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
     let clusters = split.iter().map(|(name, weight)| ClusterWeight {
         name: name.clone(),
         weight: Some(*weight),
+        ..ClusterWeight::default()
     });
     let action = RouteAction {
         weighted_clusters: Some(WeightedCluster {
@@ -225,8 +227,7 @@ fn forward(matcher: RouteMatch, split: &Split) -> Route {
     };
     Route {
         r#match: Some(matcher),
-        name: String::new(),
         route: Some(action),
-        direct_response: None,
+        ..Route::default()
     }
 }

@@ -8,11 +8,11 @@ use prost::Message;
 use serde_json::{Value, json};
 use trimtab_proto::xds::v1::{DataSource, LuaPerRoute};
 
+use super::LUA_PER_ROUTE;
 use crate::api::xds::call_stats::config::extension;
 use crate::api::xds::edge_config::Sticky;
 
 const FILTER: &str = "trimtab.sticky";
-const LUA_PER_ROUTE: &str = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.LuaPerRoute";
 
 /// The filter of the listener, without a script.
 pub(super) fn filter() -> Value {
@@ -29,6 +29,7 @@ pub(super) fn script(sticky: &Sticky) -> (String, prost_types::Any) {
         source_code: Some(DataSource {
             inline_string: setting + include_str!("sticky.lua"),
         }),
+        filter_context: None,
     };
     let script = prost_types::Any {
         type_url: LUA_PER_ROUTE.to_owned(),

@@ -24,7 +24,7 @@ pub(super) fn virtual_hosts(
 
 /// Takes each form of the DNS name of a Service, in any cluster domain.
 fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> VirtualHost {
-    let mut internal = with_settings(service_host(host), host.service, edge);
+    let mut internal = with_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
     internal.domains.extend(names);
     internal
@@ -50,7 +50,7 @@ fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
         name: format!("{}:public", host.service),
         domains,
         request_headers_to_remove: vec![matchers::BUCKET_HEADER.to_owned()],
-        ..with_settings(by_weights, host.service, edge)
+        ..with_settings(by_weights, host, edge)
     })
 }
 

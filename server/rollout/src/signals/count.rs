@@ -1,4 +1,5 @@
-//! The faults of all calls, or of one method: their evidence, and their totals in a step.
+//! The faults of all calls, of one method, or of one trait: their evidence, and their totals in a
+//! step.
 
 use prost::Message;
 use trimtab_load::fisher_test;
@@ -6,13 +7,17 @@ use trimtab_load::rate::clearly_exceeds;
 use trimtab_load::threshold::Threshold;
 use trimtab_proto::v1::{Metric, MetricUnit};
 
-use crate::assessment::metric;
+use crate::assessment::{Context, metric};
 use crate::sides::Sides;
 use crate::statistics::sequential_test::{SequentialTest, Tolerance};
 use crate::statistics::tally::{Breakdown, Tally};
+use crate::step::Phase;
 
 /// The totals of a method prove it worse if chance explains them less often than this.
 const CHANCE: f64 = 0.001;
+
+/// A method is rare if the canary has fewer calls of it than this in an average interval.
+const RARE_CALLS: f64 = 2.0;
 
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Count {
@@ -58,6 +63,24 @@ impl Count {
         };
         self.step.merge(&totals);
         (totals, tolerance)
+    }
+
+    /// A rare method has too few calls for its sequential test. So its totals are compared when the
+    /// time of the bake is over, and again whenever the bake has lasted that time once more.
+    /// That comparison is not safe for a frequent method, because one burst could decide it.
+    pub(super) fn is_rare_and_worse(&self, context: &Context<'_>) -> bool {
+        let (clock, step) = (context.clock, context.step);
+        let is_due = step.phase == Phase::Bake
+            && context.is_time_over()
+            && clock.counted % step.intervals < clock.added;
+        let is_rare = self.step.canary.all.calls < RARE_CALLS * f64::from(clock.counted);
+        is_due && is_rare && self.step.is_worse()
+    }
+
+    /// Forgets all parts but those that speak most against the canary.
+    pub(super) fn keep_worst(&mut self, count: usize) {
+        self.test.keep_worst(count);
+        self.step.canary.keep_worst(count);
     }
 }
 

@@ -1,0 +1,127 @@
+//! A rollout judges a release by the answers of a real Prometheus.
+
+use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpListener;
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+use trimtab_proto::v1::SignalAnswer;
+use trimtab_tests::address::unused_address;
+use trimtab_tests::eventually::wait_at_most;
+use trimtab_tests::process::{Process, command};
+
+use crate::TRIMTAB;
+use crate::installs::Installs;
+use crate::instances::SERVICE;
+use crate::stage::{Stage, harness};
+
+/// Only a test that fails waits this long.
+const VERDICT_WITHIN: Duration = Duration::from_secs(180);
+
+const QUERIES: &str = r#"
+[paid-orders]
+must_not = "fall"
+window = "2s"
+query = '''
+  sum(increase(paid_total{service="{{service}}", release="{{release}}"}[{{window}}]))
+  / sum(increase(calls_total{service="{{service}}", release="{{release}}"}[{{window}}]))
+'''
+
+[typo]
+must_not = "rise"
+window = "1s"
+query = 'increas(calls_total{release="{{release}}"}[{{window}}])'
+"#;
+
+pub(crate) fn play(_: &Installs, directory: &Path) {
+    let (url, _prometheus) = prometheus(directory);
+    let file = directory.join("queries.toml");
+    fs::write(&file, QUERIES).expect("written");
+    let flags = [
+        "--prometheus",
+        &url,
+        "--queries",
+        file.to_str().expect("UTF-8"),
+    ];
+    let mut stage = Stage::with(
+        harness(1, directory).flags(&flags).spawn(TRIMTAB),
+        directory,
+    );
+    stage.add("v1", "v1-1");
+    stage.add("v2", "v2-1");
+    let start = |query| {
+        let plan = [
+            "--steps=50%",
+            "--step-time=1s",
+            "--bake=20s",
+            "--if-no-data=continue",
+        ];
+        let start = [
+            "rollout",
+            "start",
+            SERVICE,
+            "v2",
+            "--replace",
+            "--query",
+            query,
+        ];
+        stage.registry.run(&[&start[..], &plan].concat())
+    };
+    let assert_answer = |answer: SignalAnswer, text: &str| {
+        let found = wait_at_most(VERDICT_WITHIN, || {
+            let rollout = stage.console.status()?.rollout?;
+            let signals = &rollout.targets[0].analysis.as_ref()?.signals;
+            let signal = signals.iter().find(|signal| signal.name == "queries")?;
+            (signal.answer() == answer && signal.message.contains(text)).then_some(())
+        });
+        let screen = || stage.registry.print(&["rollout", "status", SERVICE]);
+        assert!(found.is_some(), "{}", screen());
+    };
+
+    let refused = start("up");
+    assert!(refused.stderr.contains("paid-orders, typo"), "{refused:?}");
+    start("typo");
+    assert_answer(
+        SignalAnswer::Inconclusive,
+        "unknown function with name \"increas\"",
+    );
+    start("paid-orders");
+    assert_answer(SignalAnswer::Worse, "v2 is 0.000, and that of v1 0.100");
+}
+
+/// Starts a Prometheus with the metrics of a shop whose release v2 has no paid orders.
+fn prometheus(directory: &Path) -> (String, Process) {
+    let exporter = TcpListener::bind(unused_address()).expect("bound");
+    let target = exporter.local_addr().expect("an address");
+    thread::spawn(move || {
+        for (scrapes, mut stream) in exporter.incoming().flatten().enumerate() {
+            let mut lines = BufReader::new(&stream).lines().map_while(Result::ok);
+            lines.find(String::is_empty);
+            let series = [("v1", scrapes), ("v2", 0)].map(|(release, paid)| {
+                let labels = format!(r#"{{service="{SERVICE}",release="{release}"}}"#);
+                format!(
+                    "paid_total{labels} {paid}\ncalls_total{labels} {}\n",
+                    10 * scrapes
+                )
+            });
+            let head = "HTTP/1.0 200 OK\r\ncontent-type: text/plain; version=0.0.4\r\n\r\n";
+            // Prometheus gives up a scrape that is late.
+            let _late = write!(stream, "{head}{}", series.concat());
+        }
+    });
+    let config = directory.join("prometheus.yml");
+    let job = format!(
+        "{{job_name: shop, scrape_interval: 400ms, static_configs: [{{targets: ['{target}']}}]}}"
+    );
+    fs::write(&config, format!("scrape_configs: [{job}]")).expect("written");
+    let (address, mut prometheus) = (unused_address(), command("prometheus"));
+    prometheus.arg(format!("--web.listen-address={address}"));
+    prometheus.arg("--config.file").arg(config);
+    prometheus
+        .arg("--storage.tsdb.path")
+        .arg(directory.join("prometheus"));
+    let process = Process::start("prometheus", prometheus, directory, |_| {});
+    (format!("http://{address}"), process)
+}

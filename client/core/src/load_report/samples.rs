@@ -1,0 +1,83 @@
+//! The samples of the responses of one service, while a rollout compares its releases.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use http::response;
+
+use crate::traits::{Comparison, Reader, Sampler};
+
+/// All groups of the service share it.
+#[derive(Debug, Default)]
+pub(super) struct Sampling {
+    /// Saves the lock while there is no rollout.
+    is_on: AtomicBool,
+    rollout: Mutex<Option<Rollout>>,
+}
+
+#[derive(Debug)]
+struct Rollout {
+    canary: Arc<str>,
+    reads_bodies: bool,
+    sampler: Sampler,
+}
+
+/// A response that is a sample, until its call ends.
+#[derive(Debug)]
+pub(super) struct Sample {
+    pub(super) method: String,
+    pub(super) reader: Reader,
+    status: u16,
+    is_canary: bool,
+}
+
+impl Sampling {
+    /// Begins or ends the sampling. Another canary begins it anew, because it has another control.
+    pub(super) fn set_canary(&self, canary: Option<&Arc<str>>, reads_bodies: bool) {
+        let mut rollout = self.rollout();
+        if rollout.as_ref().map(|rollout| &rollout.canary) != canary {
+            *rollout = canary.map(|canary| Rollout {
+                canary: Arc::clone(canary),
+                reads_bodies,
+                sampler: Sampler::default(),
+            });
+        }
+        self.is_on.store(canary.is_some(), Ordering::Relaxed);
+    }
+
+    pub(super) fn is_on(&self) -> bool {
+        self.is_on.load(Ordering::Relaxed)
+    }
+
+    /// Returns the sample, if this response is one.
+    pub(super) fn begin(
+        &self,
+        (group, method): (&str, &str),
+        head: &response::Parts,
+        now: Instant,
+        random: f64,
+    ) -> Option<Sample> {
+        let (status, mut rollout) = (head.status.as_u16(), self.rollout());
+        let rollout = rollout.as_mut().filter(|_| (200..400).contains(&status))?;
+        let is_canary = *rollout.canary == *group;
+        let is_wanted = (rollout.sampler).wants((method, status), is_canary, now, random);
+        is_wanted.then(|| Sample {
+            method: method.to_owned(),
+            reader: Reader::new(&head.headers, rollout.reads_bodies),
+            status,
+            is_canary,
+        })
+    }
+
+    /// `None` if the sample cannot be compared yet.
+    pub(super) fn compare(&self, sample: &Sample) -> Option<Comparison> {
+        let (kind, traits) = ((&*sample.method, sample.status), sample.reader.traits());
+        let mut rollout = self.rollout();
+        (rollout.as_mut()?.sampler).compare(kind, sample.is_canary, &traits)
+    }
+
+    fn rollout(&self) -> MutexGuard<'_, Option<Rollout>> {
+        self.rollout.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

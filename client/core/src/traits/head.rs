@@ -1,0 +1,98 @@
+//! The traits in the headers of a response.
+
+use http::header::{CONTENT_TYPE, HeaderMap, SET_COOKIE};
+
+use super::{Traits, identifier};
+
+/// These describe the connection, the server, a cache or the compression. A healthy release can
+/// change any of that.
+const LEFT_OUT: [&str; 14] = [
+    "accept-ranges",
+    "age",
+    "connection",
+    "content-encoding",
+    "content-length",
+    "date",
+    "grpc-accept-encoding",
+    "grpc-encoding",
+    "keep-alive",
+    "server",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+    "x-powered-by",
+];
+
+/// Any other text after a semicolon could be a part of the cookie's value.
+const COOKIE_ATTRIBUTES: [&str; 8] = [
+    "domain",
+    "expires",
+    "httponly",
+    "max-age",
+    "partitioned",
+    "path",
+    "samesite",
+    "secure",
+];
+
+pub(super) fn traits(headers: &HeaderMap) -> Traits {
+    let encodings = ["content-encoding", "grpc-encoding"].map(|name| headers.get(name));
+    let mut traits = Traits {
+        is_compressed: encodings
+            .into_iter()
+            .flatten()
+            .any(|name| name != "identity"),
+        ..Traits::default()
+    };
+    if let Some(family) = family(&media_type(headers)) {
+        traits.add(format!("type {family}"));
+    }
+    for name in headers.keys().filter_map(|name| identifier(name.as_ref())) {
+        if !LEFT_OUT.contains(&name) && !name.starts_with("x-envoy-") {
+            traits.add(format!("header {name}"));
+        }
+    }
+    for cookie in headers.get_all(SET_COOKIE) {
+        let mut names = cookie.as_bytes().split(|byte| *byte == b';').map(|part| {
+            let name = part.split(|byte| *byte == b'=').next();
+            name.unwrap_or_default().trim_ascii()
+        });
+        // A cookie without `=` has only a value.
+        let mut first = cookie.as_bytes().iter().take_while(|byte| **byte != b';');
+        let has_name = first.any(|byte| *byte == b'=');
+        let Some(cookie) = names.next().and_then(identifier).filter(|_| has_name) else {
+            continue;
+        };
+        traits.add(format!("cookie {cookie}"));
+        for name in names {
+            let mut known = COOKIE_ATTRIBUTES.iter();
+            if let Some(known) = known.find(|known| known.as_bytes().eq_ignore_ascii_case(name)) {
+                traits.add(format!("cookie {cookie} {known}"));
+            }
+        }
+    }
+    traits
+}
+
+/// In lower case, and without parameters. It is empty if the response has none.
+pub(super) fn media_type(headers: &HeaderMap) -> String {
+    let value = headers.get(CONTENT_TYPE).map(|value| value.as_bytes());
+    let first = value.and_then(|value| value.split(|byte| *byte == b';').next());
+    String::from_utf8_lossy(first.unwrap_or_default().trim_ascii()).to_ascii_lowercase()
+}
+
+/// Exact types are not compared, because an upgrade may change `application/javascript` to
+/// `text/javascript`.
+pub(super) fn family(media_type: &str) -> Option<&str> {
+    let (kind, subtype) = media_type.split_once('/')?;
+    Some(match (kind, subtype.rsplit('+').next()?) {
+        ("image" | "video" | "audio" | "font", _) => kind,
+        _ if subtype == "xhtml+xml" => "html",
+        // gRPC with JSON has frames around its messages.
+        _ if subtype.starts_with("grpc") => return None,
+        (_, suffix @ ("json" | "html" | "css" | "xml")) => suffix,
+        (_, "javascript" | "x-javascript" | "ecmascript") => "javascript",
+        ("text", _) => kind,
+        _ => return None,
+    })
+}

@@ -1,0 +1,180 @@
+//! The samples of responses, which callers have compared with the usual ones of the control.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_proto::calls::{BUCKET_SETS, Outcome, Status, method};
+use trimtab_proto::v1::ResponseSamples;
+use trimtab_registry::name::InstanceId;
+
+/// The most lost traits of one sample.
+const LOST_MAX: usize = 8;
+
+/// With so many rows, a new one names no instance and no set. With twice as many, it is dropped.
+const EXACT_ROWS_MAX: usize = 1_000;
+
+/// A row without new samples is removed after this time, which is far longer than an interval of a
+/// rollout.
+const ROW_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The most samples that one row of a message counts. So no sum overflows.
+const RESPONSES_MAX: u64 = u32::MAX as u64;
+
+/// What some samples have in common.
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Sampled {
+    /// The name of their method.
+    pub method: String,
+    /// A success or a redirect.
+    pub status: Status,
+    /// The set of their bucket, below [`BUCKET_SETS`]. `None`: they are not sticky.
+    pub set: Option<u8>,
+    /// The instance that answered, if that is known.
+    pub instance: Option<InstanceId>,
+    /// Whether their fields were compared.
+    pub has_fields: bool,
+    /// Whether their bodies were compressed.
+    pub is_compressed: bool,
+    /// The usual traits that they lack, such as `header etag`.
+    pub lost: Vec<String>,
+}
+
+/// The number of samples of each kind.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Samples(BTreeMap<Sampled, u64>);
+
+/// The samples of one group at one replica. Each row has its total, and the time of its last
+/// sample.
+#[derive(Debug, Default)]
+pub struct SampleTotals(BTreeMap<Sampled, (u64, Duration)>);
+
+// === impl Samples ===
+
+impl Samples {
+    /// Reads samples. Invalid ones are left out.
+    pub fn from_messages(messages: &[ResponseSamples]) -> Samples {
+        let mut samples = Samples::default();
+        for message in messages {
+            let set = message.bucket_set.and_then(|set| u8::try_from(set).ok());
+            let sampled = Sampled {
+                method: message.method.clone(),
+                status: Status::from_number(message.status),
+                set: set.filter(|set| *set < BUCKET_SETS),
+                instance: InstanceId::parse(&message.instance_id).ok(),
+                has_fields: message.has_fields,
+                is_compressed: message.is_compressed,
+                lost: message.lost_traits.clone(),
+            };
+            samples.add(sampled, message.responses);
+        }
+        samples
+    }
+
+    /// Adds samples, unless they have a name that is not safe to print, or are no success.
+    pub fn add(&mut self, sampled: Sampled, responses: u64) {
+        if sampled.lost.len() <= LOST_MAX
+            && method::is_valid(&sampled.method)
+            && sampled.lost.iter().all(|name| method::is_valid(name))
+            && matches!(
+                sampled.status.outcome(),
+                Outcome::Success | Outcome::Redirect
+            )
+            && responses > 0
+        {
+            *self.0.entry(sampled).or_default() += responses.min(RESPONSES_MAX);
+        }
+    }
+
+    /// Adds all samples of another period.
+    pub fn merge(&mut self, other: &Samples) {
+        for (sampled, responses) in other.rows() {
+            self.add(sampled.clone(), responses);
+        }
+    }
+
+    /// Removes the samples of an earlier total. A row with fewer has begun again, and stays.
+    pub fn subtract(&mut self, earlier: &Samples) {
+        self.0.retain(|sampled, responses| {
+            let before = earlier.0.get(sampled).copied().unwrap_or(0);
+            *responses = responses.checked_sub(before).unwrap_or(*responses);
+            *responses > 0
+        });
+    }
+
+    /// Each kind of sample with its number, by method and status.
+    pub fn rows(&self) -> impl ExactSizeIterator<Item = (&Sampled, u64)> + Clone {
+        self.0
+            .iter()
+            .map(|(sampled, responses)| (sampled, *responses))
+    }
+}
+
+// === impl SampleTotals ===
+
+impl SampleTotals {
+    /// Adds the samples of a report that has arrived now.
+    pub fn add(&mut self, now: Duration, report: &Samples) {
+        for (sampled, responses) in report.rows() {
+            let mut sampled = sampled.clone();
+            if self.0.len() >= EXACT_ROWS_MAX && !self.0.contains_key(&sampled) {
+                (sampled.instance, sampled.set) = (None, None);
+            }
+            if self.0.len() < 2 * EXACT_ROWS_MAX || self.0.contains_key(&sampled) {
+                let (total, at) = self.0.entry(sampled).or_default();
+                (*total, *at) = (total.saturating_add(responses), now);
+            }
+        }
+    }
+
+    /// Removes the rows without recent samples.
+    pub fn expire(&mut self, now: Duration) {
+        self.0.retain(|_, (_, at)| now < *at + ROW_LIFETIME);
+    }
+
+    /// Converts them for another replica.
+    pub fn to_messages(&self) -> Vec<ResponseSamples> {
+        let messages = self.0.iter().map(|(sampled, (total, _))| ResponseSamples {
+            method: sampled.method.clone(),
+            status: sampled.status.number(),
+            bucket_set: sampled.set.map(u32::from),
+            instance_id: (sampled.instance.as_ref())
+                .map_or_else(String::new, InstanceId::to_string),
+            has_fields: sampled.has_fields,
+            is_compressed: sampled.is_compressed,
+            lost_traits: sampled.lost.clone(),
+            responses: *total,
+        });
+        messages.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lacking(name: &str) -> Samples {
+        Samples::from_messages(&[ResponseSamples {
+            method: "GET /".to_owned(),
+            lost_traits: vec![name.to_owned()],
+            responses: 1,
+            ..ResponseSamples::default()
+        }])
+    }
+
+    #[test]
+    fn random_names_take_bounded_memory_for_a_minute() {
+        let mut totals = SampleTotals::default();
+        for number in 0..100_000 {
+            totals.add(Duration::ZERO, &lacking(&format!("field a{number}")));
+        }
+        assert_eq!(totals.to_messages().len(), 2 * EXACT_ROWS_MAX);
+        totals.expire(ROW_LIFETIME);
+        assert_eq!(totals.to_messages(), []);
+    }
+
+    #[test]
+    fn name_that_is_not_safe_to_print_is_left_out() {
+        assert_eq!(lacking("field a").rows().len(), 1);
+        assert_eq!(lacking("field \u{1b}[2J").rows().len(), 0);
+    }
+}

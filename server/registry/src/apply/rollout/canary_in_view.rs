@@ -1,0 +1,52 @@
+//! Names the canary of a rollout in the view of its service, so that callers report more about it.
+
+use crate::model::command::Command;
+use crate::model::event::Event;
+use crate::model::name::{GroupName, ServiceName};
+use crate::model::outcome::Outcome;
+use crate::model::revision::Position;
+use crate::model::state::Registry;
+
+impl Registry {
+    /// Updates all services of the rollouts that a command may have changed. A rollout can end
+    /// without a change of their routes, so this can add the event of a new view.
+    pub(crate) fn update_canaries(
+        &mut self,
+        at: Position,
+        command: &Command,
+        outcome: &Outcome,
+        events: &mut Vec<Event>,
+    ) {
+        let changed = events.iter().filter_map(|event| match event {
+            Event::RouteChanged(change) => Some(&change.service),
+            _ => None,
+        });
+        // Also a shift that changes no weight ends the analysis of a shipped release.
+        let shifts = match command {
+            Command::Shift(asked) => &asked.shifts[..],
+            _ => &[],
+        };
+        let changed = changed.chain(shifts.iter().map(|shift| &shift.service));
+        let mut rollouts = Vec::from_iter(changed.flat_map(|service| self.rollouts.of(service)));
+        if let Outcome::Rollout { rollout, .. } = outcome {
+            rollouts.push(rollout);
+        }
+        let canaries = rollouts.into_iter().flat_map(|rollout| &rollout.canaries);
+        let services = Vec::from_iter(canaries.map(|canary| canary.service.clone()));
+        for name in services {
+            let canary = self.canary_for_view(&name);
+            if self.service(&name).is_some_and(|own| own.canary != canary)
+                && let Some(service) = self.service_mut(&name)
+            {
+                (service.canary, service.revision) = (canary, at.revision());
+                events.extend(service.changed().filter(|event| !events.contains(event)));
+            }
+        }
+    }
+
+    pub(crate) fn canary_for_view(&self, service: &ServiceName) -> Option<GroupName> {
+        let mut rollouts = self.rollouts.of(service);
+        let judged = rollouts.find(|rollout| rollout.is_judged() && rollout.step.is_some())?;
+        Some(judged.canary(service)?.group.clone())
+    }
+}

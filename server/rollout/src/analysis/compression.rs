@@ -1,0 +1,26 @@
+//! Finds the methods whose responses the canary has begun to compress.
+
+use std::collections::BTreeSet;
+
+use trimtab_load::methods::METHODS_MAX;
+
+use crate::interval::Sample;
+use crate::sides::{Side, Sides};
+
+/// For each release: the methods that have had a compressed response.
+#[derive(Debug, Default)]
+pub(super) struct Compression(Sides<BTreeSet<String>>);
+
+impl Compression {
+    /// Adds an interval. Returns the methods that only the canary compresses.
+    pub(super) fn add(&mut self, interval: &Sides<Sample>) -> Vec<String> {
+        for side in Side::BOTH {
+            for (sampled, _) in interval[side].samples.rows() {
+                if sampled.is_compressed && self.0[side].len() < 5 * METHODS_MAX {
+                    self.0[side].insert(sampled.method.clone());
+                }
+            }
+        }
+        self.0.canary.difference(&self.0.control).cloned().collect()
+    }
+}

@@ -1,0 +1,195 @@
+//! The PromQL queries that an operator offers to rollouts, and when each of them is due.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trimtab_registry::name::{GroupName, ServiceName};
+use trimtab_registry::rejection::Invalid;
+use trimtab_registry::revision::Revision;
+use trimtab_registry::rollout::Plan;
+
+use crate::sides::Sides;
+use crate::step::OBSERVATIONS_MIN;
+
+/// What Trimtab replaces in the text of a query.
+const SERVICE: &str = "{{service}}";
+const RELEASE: &str = "{{release}}";
+const WINDOW: &str = "{{window}}";
+
+/// The judge must see at least one window in each period in which it looks for a trend.
+const WINDOW_SECONDS_MAX: u64 = 120;
+
+/// The queries of a replica, by name.
+pub type Queries = BTreeMap<String, Query>;
+
+/// A query that returns one value for each call of one release.
+#[derive(Clone, Debug)]
+pub struct Query {
+    template: String,
+    window_seconds: u64,
+    must_not_fall: bool,
+}
+
+/// One window of a query, for both releases of a service.
+#[derive(Clone, Debug)]
+pub struct QueryTarget {
+    /// The groups of the canary and of its control, each with its PromQL.
+    pub requests: [(GroupName, String); 2],
+    /// The end of the window, in milliseconds since the Unix epoch.
+    pub at_ms: u64,
+    pub(crate) rollout: Revision,
+    pub(crate) service: usize,
+    name: String,
+    began_ms: u64,
+    must_not_fall: bool,
+}
+
+/// The result of one window.
+#[derive(Debug)]
+pub(crate) struct Answer {
+    pub(crate) name: String,
+    pub(crate) must_not_fall: bool,
+    pub(crate) values: Result<Sides<f64>, Problem>,
+}
+
+/// Why a window has no values. Each has the end of a sentence about the query.
+#[derive(Clone, Debug)]
+pub(crate) enum Problem {
+    Failed(String),
+    Empty(String),
+}
+
+/// The windows of the queries of one service. Each begins where the last one has ended.
+#[derive(Debug, Default)]
+pub(crate) struct Windows {
+    /// The start of the first window, and that of the current one.
+    starts_ms: BTreeMap<String, (u64, u64)>,
+    /// The answers that no interval has had yet.
+    pub(crate) answers: Vec<Answer>,
+}
+
+/// Checks that a replica with these queries can run those of a plan.
+///
+/// # Errors
+/// A query is not known, or the bake is too short for its windows.
+pub fn check_queries(plan: &Plan, queries: &Queries) -> Result<(), Invalid> {
+    for name in &plan.queries {
+        let Some(query) = queries.get(name) else {
+            let rule = match Vec::from_iter(queries.keys().map(String::as_str)).join(", ") {
+                names if names.is_empty() => {
+                    "needs replicas that run with --prometheus and --queries".to_owned()
+                }
+                names => format!("must be one of the queries of this registry: {names}"),
+            };
+            return Err(Invalid::new("query", name, rule));
+        };
+        let needed = OBSERVATIONS_MIN as u64 * query.window_seconds;
+        if u64::from(plan.bake_seconds) < needed {
+            let rule = format!(
+                "must be at least {needed} s, because the query {name} needs {OBSERVATIONS_MIN} windows"
+            );
+            return Err(Invalid::new(
+                "bake",
+                format_args!("{} s", plan.bake_seconds),
+                rule,
+            ));
+        }
+    }
+    Ok(())
+}
+
+impl Query {
+    /// Creates a query from PromQL with `{{release}}`, `{{window}}` and perhaps `{{service}}`.
+    ///
+    /// # Errors
+    /// The rule that the text or the window breaks. A window has 1 to 120 whole seconds.
+    pub fn new(template: &str, window: Duration, must_not_fall: bool) -> Result<Query, String> {
+        let window_seconds = window.as_secs();
+        if window.subsec_nanos() > 0 || !(1..=WINDOW_SECONDS_MAX).contains(&window_seconds) {
+            return Err(format!(
+                "its window must be 1 to {WINDOW_SECONDS_MAX} whole seconds"
+            ));
+        }
+        let query = Query {
+            template: template.trim().to_owned(),
+            window_seconds,
+            must_not_fall,
+        };
+        if !template.contains(RELEASE) || !template.contains(WINDOW) {
+            Err(format!("its query must have {RELEASE} and {WINDOW}"))
+        } else if query.fill_in("", "").contains("{{") {
+            Err(format!(
+                "its query can have only {SERVICE}, {RELEASE} and {WINDOW}"
+            ))
+        } else {
+            Ok(query)
+        }
+    }
+
+    /// Names have only `[A-Za-z0-9._-]`, so they cannot end a string of PromQL.
+    fn fill_in(&self, service: &str, group: &str) -> String {
+        let window = format!("{}s", self.window_seconds);
+        let text = self.template.replace(SERVICE, service);
+        text.replace(RELEASE, group).replace(WINDOW, &window)
+    }
+}
+
+impl Windows {
+    /// Ends the current window of a query if its time is over. `place` is the rollout, and the
+    /// index of the service in it.
+    pub(crate) fn due(
+        &mut self,
+        (name, query): (&str, Option<&Query>),
+        (service, groups): (&ServiceName, Sides<&GroupName>),
+        place: (Revision, usize),
+        now_ms: u64,
+    ) -> Option<QueryTarget> {
+        let Some(query) = query else {
+            let problem = "is not in the file of --queries of the leader".to_owned();
+            self.answers.push(Answer {
+                name: name.to_owned(),
+                must_not_fall: false,
+                values: Err(Problem::Failed(problem)),
+            });
+            return None;
+        };
+        let starts = self.starts_ms.entry(name.to_owned());
+        let (_, start_ms) = starts.or_insert((now_ms, now_ms));
+        let is_over = now_ms >= *start_ms + 1_000 * query.window_seconds;
+        is_over.then(|| QueryTarget {
+            requests: [groups.canary, groups.control].map(|group| {
+                (
+                    group.clone(),
+                    query.fill_in(service.as_str(), group.as_str()),
+                )
+            }),
+            at_ms: now_ms,
+            rollout: place.0,
+            service: place.1,
+            name: name.to_owned(),
+            began_ms: std::mem::replace(start_ms, now_ms),
+            must_not_fall: query.must_not_fall,
+        })
+    }
+
+    /// Adds the values of the canary and its control, unless their window is of an earlier step.
+    pub(crate) fn add(&mut self, target: &QueryTarget, result: Result<[Option<f64>; 2], String>) {
+        let starts = self.starts_ms.get(&target.name);
+        if starts.is_none_or(|(first_ms, _)| target.began_ms < *first_ms) {
+            return;
+        }
+        let values = match result {
+            Err(error) => Err(Problem::Failed(format!("has failed: {error}"))),
+            Ok([Some(canary), Some(control)]) => Ok(Sides::new(canary, control)),
+            Ok([canary, _]) => {
+                let (group, _) = &target.requests[usize::from(canary.is_some())];
+                Err(Problem::Empty(format!("has returned no value for {group}")))
+            }
+        };
+        self.answers.push(Answer {
+            name: target.name.clone(),
+            must_not_fall: target.must_not_fall,
+            values,
+        });
+    }
+}

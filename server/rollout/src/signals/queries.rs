@@ -1,0 +1,95 @@
+//! The signal `queries`: a team's own values from Prometheus. Each window is one observation.
+//!
+//! It decides at the end of the bake, because a rare event can be compared only at equal shares. A
+//! query that fails stops any step before that, so that a wrong query is found at a low share.
+
+use std::collections::BTreeMap;
+
+use trimtab_proto::v1::MetricUnit;
+
+use super::Comparison;
+use super::means::{Decides, Means, Observed};
+use super::series::Rule;
+use crate::assessment::{Assessment, Context, Standing};
+use crate::interval::Interval;
+use crate::queries::Problem;
+use crate::settings::Settings;
+use crate::statistics::tally::Tally;
+use crate::step::{OBSERVATIONS_MIN, Phase};
+
+#[derive(Debug)]
+pub(super) struct Queries {
+    means: Means,
+    /// For each query: its windows with values in this step, and the problem of its last window.
+    windows: BTreeMap<String, (usize, Option<Problem>)>,
+}
+
+impl Queries {
+    pub(super) fn new(signal: &'static str, settings: Settings, state: &[u8]) -> Self {
+        Self {
+            means: Means::new(signal, (observe, Decides::AtEndOfBake), settings, state),
+            windows: BTreeMap::new(),
+        }
+    }
+
+    /// Why a query keeps the step from passing.
+    fn obstacle(&self, context: &Context<'_>, name: &str) -> Option<String> {
+        let (count, problem) = self.windows.get(name).cloned().unwrap_or_default();
+        let is_bake = context.step.phase == Phase::Bake;
+        match problem {
+            Some(Problem::Failed(problem)) => Some(problem),
+            Some(Problem::Empty(problem)) if is_bake => Some(problem),
+            _ if is_bake && context.is_time_over() && count < OBSERVATIONS_MIN => Some(format!(
+                "has had values in {count} windows, and needs {OBSERVATIONS_MIN}"
+            )),
+            _ => None,
+        }
+    }
+}
+
+impl Comparison for Queries {
+    fn begin_step(&mut self) {
+        self.means.begin_step();
+        self.windows.clear();
+    }
+
+    fn add(&mut self, context: &Context<'_>, interval: &Interval) -> Assessment {
+        for answer in &interval.answers {
+            let (count, problem) = self.windows.entry(answer.name.clone()).or_default();
+            *count += usize::from(answer.values.is_ok());
+            *problem = answer.values.as_ref().err().cloned();
+        }
+        let mut assessment = self.means.add(context, interval);
+        let mut names = context.rollout.plan.queries.iter();
+        let obstacle = names.find_map(|name| Some((name, self.obstacle(context, name)?)));
+        if let Some((name, obstacle)) =
+            obstacle.filter(|_| assessment.standing < Standing::WorseMean)
+        {
+            assessment.standing = Standing::Inconclusive;
+            assessment.message = format!("the query `{name}` {obstacle}");
+        }
+        assessment
+    }
+
+    fn state(&self) -> Vec<u8> {
+        self.means.state()
+    }
+}
+
+fn observe(
+    _: &Context<'_>,
+    interval: &Interval,
+    settings: &Settings,
+) -> Result<Vec<Observed>, String> {
+    let observed = interval.answers.iter().filter_map(|answer| {
+        let (name, values) = (&answer.name, answer.values.as_ref().ok()?);
+        let subject = format!("value of the query `{name}`");
+        let rule = Rule {
+            must_not_fall: answer.must_not_fall,
+            ..Rule::new(name, &subject, MetricUnit::Unspecified, settings.threshold)
+        };
+        let sides = values.map(|value| Tally::new(value, 1.0).into());
+        Some(Observed { rule, sides })
+    });
+    Ok(observed.collect())
+}

@@ -1,0 +1,107 @@
+//! The sources of `open-calls` and `size`. They find responses that never end, and empty pages with
+//! the status 200.
+
+use std::collections::BTreeSet;
+
+use trimtab_load::threshold::Threshold;
+use trimtab_proto::calls::Status;
+use trimtab_proto::calls::method::OTHER;
+use trimtab_proto::v1::MetricUnit;
+
+use super::LATENCY;
+use super::means::Observed;
+use super::options::settings_of;
+use super::series::{Rule, Scope};
+use crate::assessment::{Context, Standing};
+use crate::interval::{Interval, Origin};
+use crate::settings::Settings;
+use crate::sides::Sides;
+use crate::statistics::tally::{Breakdown, Tally};
+use crate::step::interval_seconds;
+
+const NO_REPORTS: &str = "only callers report this, and these do not";
+
+/// The calls in flight. Those of the control are scaled to the calls of the canary.
+pub(super) fn open_calls(
+    context: &Context<'_>,
+    interval: &Interval,
+    settings: &Settings,
+) -> Result<Vec<Observed>, String> {
+    if context.origin == Origin::Instances {
+        return Err(NO_REPORTS.to_owned());
+    }
+    let seconds = f64::from(interval_seconds(&context.rollout.plan));
+    let mut open =
+        (interval.sides.as_ref()).map(|sample| sample.load.time_in_flight.as_secs_f64() / seconds);
+    // A sticky user can give the canary more calls than its share.
+    let (share, calls) = (context.step.part(), context.calls.map(|calls| calls as f64));
+    let scale = (share / (1.0 - share)).max(calls.canary / calls.control.max(1.0));
+    // Callers sample their open calls, so a count of 0 may have missed one.
+    open.control = (open.control + 1.0) * scale + context.old_streams;
+    // A canary that may be slower also has more calls in flight.
+    let slower = settings_of(&context.rollout.plan, LATENCY).threshold.ratio;
+    let threshold = settings.threshold.at_least(Threshold::new(slower, 0.0));
+    let (name, subject) = ("open calls", "number of open calls");
+    let observed = Observed {
+        rule: Rule::new(name, subject, MetricUnit::Count, threshold),
+        sides: open.map(|open| Tally::new(open, 1.0).into()),
+    };
+    Ok(Vec::from_iter((interval.calls() > 0).then_some(observed)))
+}
+
+/// The bytes of each method's responses with the status OK.
+pub(super) fn size(
+    context: &Context<'_>,
+    interval: &Interval,
+    settings: &Settings,
+) -> Result<Vec<Observed>, String> {
+    let Sides { canary, control } = interval.sides.as_ref().map(|sample| &sample.table);
+    if context.origin != Origin::Callers
+        || interval.sides.control.load.calls > 0 && control.calls() == 0
+    {
+        return Err("only the client crate and Envoy report the size of responses".to_owned());
+    }
+    let methods = BTreeSet::from_iter(
+        canary
+            .methods()
+            .chain(control.methods())
+            .map(|(name, _)| name),
+    );
+    let methods = methods
+        .into_iter()
+        .filter(|method| !settings.ignores(method));
+    // The row "other" has the methods that the table has no room for, which samples still name.
+    let is_compressed = |method: &str| {
+        let mut compressed = interval.newly_compressed.iter();
+        compressed.any(|name| name == method || method == OTHER)
+    };
+    let observed = methods.map(|method| Observed {
+        rule: Rule {
+            must_not_fall: true,
+            scope: Scope::Method,
+            caveat: is_compressed(method)
+                .then(|| (Standing::Passes, "it is compressed now".to_owned())),
+            ..Rule::new(
+                method,
+                &format!("mean response size for `{method}`"),
+                MetricUnit::Bytes,
+                settings.threshold,
+            )
+        },
+        sides: Sides::new(canary, control).map(|table| {
+            let mut bytes = Breakdown::default();
+            for row in table
+                .of(method)
+                .iter()
+                .filter(|row| row.status == Status::OK)
+            {
+                bytes.count(
+                    row.set,
+                    Tally::new(row.sums.bytes as f64, row.sums.calls as f64),
+                );
+            }
+            bytes
+        }),
+    });
+    Ok(observed.collect())
+}

@@ -1,0 +1,118 @@
+//! Verdicts from the PromQL queries of a plan.
+
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_registry::rollout::{IfNoData, Plan, State};
+use trimtab_rollout::{Queries, Query, QueryTarget, check_queries};
+
+use crate::registry::Log;
+use crate::run::{End, Run};
+
+const PROMQL: &str =
+    r#"sum(increase(paid{service="{{service}}",release="{{release}}"}[{{window}}]))"#;
+const MINUTE: Duration = Duration::from_secs(60);
+
+type Answer = Result<[Option<f64>; 2], String>;
+
+/// Also returns the windows that were asked for. `answer` gets two noisy values near 1.
+fn run(must_not_fall: bool, answer: fn([f64; 2]) -> Answer) -> (End, Vec<QueryTarget>) {
+    let query = Query::new(PROMQL, MINUTE, must_not_fall).unwrap();
+    let queries = Queries::from([("paid".to_owned(), query)]);
+    let plan = Plan {
+        queries: vec!["paid".to_owned()],
+        if_no_data: IfNoData::Continue,
+        ..Plan::default()
+    };
+    let (mut random, mut asked) = (SmallRng::seed_from_u64(1), Vec::new());
+    let run = Run::start(Log::new(&["s"], 3), plan, 0, |_, _| ServiceLoad::default());
+    let end = run.finish(0.0, |run, _| {
+        for target in (run.judge).due_queries(&run.log.rollout(), &queries, run.log.now_ms) {
+            let values = [(); 2].map(|()| random.random_range(0.7..1.3));
+            run.judge.add_answer(&target, answer(values));
+            asked.push(target);
+        }
+        ServiceLoad::default()
+    });
+    (end, asked)
+}
+
+#[track_caller]
+fn assert_ends(end: &End, state: State, share: u32, text: &str) {
+    let highest = end.shares.iter().max();
+    assert_eq!((end.state, highest), (state, Some(&share)), "{end:?}");
+    assert!(end.message.contains(text), "{end:?}");
+}
+
+#[test]
+fn equal_values_pass_and_their_windows_do_not_overlap() {
+    let (end, asked) = run(true, |values| Ok(values.map(Some)));
+    assert_ends(&end, State::Done, 100, "queries");
+    assert!(!end.message.contains("no result in queries"), "{end:?}");
+    assert!(asked.len() >= 10);
+    assert!(
+        asked
+            .windows(2)
+            .all(|pair| pair[1].at_ms >= pair[0].at_ms + 60_000)
+    );
+    let promql = asked[0].requests.clone().map(|(_, promql)| promql);
+    let expected = ["v2", "v1"]
+        .map(|group| format!(r#"sum(increase(paid{{service="s",release="{group}"}}[60s]))"#));
+    assert_eq!(promql, expected);
+}
+
+#[test]
+fn value_is_worse_only_in_the_direction_of_its_query() {
+    let falls: fn([f64; 2]) -> Answer = |[_, control]| Ok([Some(0.0), Some(control)]);
+    let rises: fn([f64; 2]) -> Answer = |[canary, control]| Ok([Some(3.0 * canary), Some(control)]);
+    assert_ends(
+        &run(true, falls).0,
+        State::RolledBack,
+        50,
+        "query `paid` of s v2 is 0.000",
+    );
+    assert_ends(&run(false, rises).0, State::RolledBack, 50, "query `paid`");
+    assert_ends(&run(false, falls).0, State::Done, 100, "");
+    assert_ends(&run(true, rises).0, State::Done, 100, "");
+}
+
+#[test]
+fn query_that_fails_holds_the_rollout_at_a_low_share() {
+    let (end, _) = run(true, |_| Err("no such function".to_owned()));
+    assert_ends(
+        &end,
+        State::Held,
+        5,
+        "the query `paid` has failed: no such function",
+    );
+}
+
+#[test]
+fn query_that_returns_nothing_does_not_pass() {
+    let (end, _) = run(true, |[_, control]| Ok([None, Some(control)]));
+    assert_ends(&end, State::Held, 50, "has returned no value for v2");
+}
+
+#[test]
+fn query_without_the_release_or_the_window_is_refused() {
+    for promql in ["up", "up[{{window}}]", "a{{release}}{{window}}{{group}}"] {
+        assert!(Query::new(promql, MINUTE, true).is_err(), "{promql}");
+    }
+    assert!(Query::new(PROMQL, 3 * MINUTE, true).is_err());
+}
+
+#[test]
+fn bake_that_is_shorter_than_ten_windows_is_refused() {
+    let queries = Queries::from([("paid".to_owned(), Query::new(PROMQL, MINUTE, true).unwrap())]);
+    let is_accepted = |bake_seconds| {
+        let plan = Plan {
+            bake_seconds,
+            queries: vec!["paid".to_owned()],
+            ..Plan::default()
+        };
+        check_queries(&plan, &queries).is_ok()
+    };
+    assert_eq!([599, 600].map(is_accepted), [false, true]);
+}

@@ -1,0 +1,373 @@
+//! Verdicts about wrong responses with the status 200. The callers use the client crate's sampler.
+
+use std::time::{Duration, Instant};
+
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+use rayon::iter::{IntoParallelIterator as _, ParallelIterator as _};
+use trimtab_client_core::traits::{Sampler, Traits};
+use trimtab_load::samples::Sampled;
+use trimtab_load::service_load::ServiceLoad;
+use trimtab_load::summary::median;
+use trimtab_load::table::{Row, Sums};
+use trimtab_proto::calls::{Outcome, Status};
+use trimtab_registry::instance::Instance;
+use trimtab_registry::rollout::{Plan, State};
+use trimtab_rollout::check_options;
+
+use crate::registry::Log;
+use crate::releases::count;
+use crate::run::{End, Moment, Run};
+
+const USUAL: [&str; 5] = [
+    "type json",
+    "header etag",
+    "utf-8",
+    "field id",
+    "field price",
+];
+
+/// One call to a service with three methods, and three instances of each release.
+struct Call {
+    at: Moment,
+    is_canary: bool,
+    instance: usize,
+    /// Random numbers from 0 to 1.
+    draws: [f64; 4],
+    method: &'static str,
+    row: Row,
+    traits: Vec<&'static str>,
+    is_compressed: bool,
+}
+
+/// A caller that samples responses.
+pub(crate) struct Caller {
+    sampler: Sampler,
+    start: Instant,
+}
+
+impl Caller {
+    pub(crate) fn new() -> Self {
+        let (sampler, start) = (Sampler::default(), Instant::now());
+        Self { sampler, start }
+    }
+
+    /// Reports a call, and perhaps a sample of its response. `random` is from 0 to 1.
+    pub(crate) fn report(
+        &mut self,
+        (load, at): (&mut ServiceLoad, Moment),
+        (instance, method, row): (&Instance, &str, Row),
+        random: f64,
+        traits: impl FnOnce() -> Traits,
+    ) {
+        count(load, instance, method, row);
+        let (kind, is_canary) = (
+            (method, row.status.number() as u16),
+            instance.group().as_str() == "v2",
+        );
+        let now = self.start + Duration::from_secs_f64(60.0 * at.minute.max(0.0));
+        if at.share > 0.0
+            && matches!(row.status.outcome(), Outcome::Success | Outcome::Redirect)
+            && self.sampler.wants(kind, is_canary, now, random)
+            && let Some(comparison) = self.sampler.compare(kind, is_canary, &traits())
+        {
+            let sampled = Sampled {
+                method: method.to_owned(),
+                status: row.status,
+                set: row.set,
+                instance: Some(instance.id().clone()),
+                has_fields: comparison.has_fields,
+                is_compressed: comparison.is_compressed,
+                lost: comparison.lost,
+            };
+            let samples = load.samples.entry(Some(instance.group().clone()));
+            samples.or_default().add(sampled, 1);
+        }
+    }
+}
+
+impl Call {
+    fn lose_if(&mut self, condition: bool, prefix: &str) {
+        (self.traits).retain(|name| !condition || !name.starts_with(prefix));
+    }
+
+    fn traits(&self) -> Traits {
+        let is_seen = |name: &&&str| !self.is_compressed || name.starts_with(['t', 'h']);
+        Traits {
+            names: self
+                .traits
+                .iter()
+                .filter(is_seen)
+                .map(|name| (*name).to_owned())
+                .collect(),
+            knows_fields: !self.is_compressed && self.traits.contains(&"type json"),
+            was_read: !self.is_compressed,
+            is_compressed: self.is_compressed,
+        }
+    }
+}
+
+fn run(calls_per_second: u32, ignore: &[&str], seed: u64, change: fn(&mut Call)) -> End {
+    let (mut random, mut caller) = (SmallRng::seed_from_u64(seed), Caller::new());
+    let mut interval = |log: &Log, at: Moment| {
+        let (mut load, instances) = (ServiceLoad::default(), [log.group("v1"), log.group("v2")]);
+        for _ in 0..5 * calls_per_second {
+            let mut call = Call {
+                at,
+                is_canary: random.random_bool(at.share),
+                instance: random.random_range(0..3),
+                draws: random.random(),
+                method: ["GET /a", "GET /a", "GET /b", "GET /c"][random.random_range(0..4)],
+                row: Row {
+                    sums: Sums {
+                        calls: 1,
+                        micros: random.random_range(15_000..25_000),
+                        body_micros: 0,
+                        bytes: 300,
+                    },
+                    ..Row::default()
+                },
+                traits: USUAL.to_vec(),
+                is_compressed: false,
+            };
+            change(&mut call);
+            let instance = instances[usize::from(call.is_canary)][call.instance];
+            let called = (instance, call.method, call.row);
+            caller.report((&mut load, at), called, random.random(), || call.traits());
+        }
+        load
+    };
+    let plan = Plan {
+        ignore: ignore.iter().map(|name| (*name).to_owned()).collect(),
+        ..Plan::default()
+    };
+    Run::start(Log::new(&["s"], 3), plan, 240, &mut interval)
+        .finish(0.0, |run, at| interval(&run.log, at))
+}
+
+/// Each of some seeds must end in this state, with this text in its message.
+#[track_caller]
+fn check(ignore: &[&str], state: State, text: &str, change: fn(&mut Call)) -> Vec<End> {
+    let ends = Vec::from_iter((0..3).map(|seed| run(20, ignore, seed, change)));
+    println!(
+        "{:.1} min: {}",
+        median(ends.iter().map(|end| end.minute)).unwrap(),
+        ends[0].message
+    );
+    for end in &ends {
+        assert!(end.state == state && end.message.contains(text), "{end:?}");
+        assert!(state != State::Done || !end.was_held(), "{end:?}");
+    }
+    ends
+}
+
+#[test]
+fn lost_header_is_named_with_its_method_before_the_bake() {
+    let text =
+        "`GET /b` lost the header `etag`: v1 sends it in 100% of its responses, and v2 in 0%";
+    let ends = check(&[], State::RolledBack, text, |call| {
+        call.lose_if(call.is_canary && call.method == "GET /b", "header");
+    });
+    assert!(ends.iter().all(|end| !end.shares.contains(&50)), "{ends:?}");
+    assert!(
+        ends[0]
+            .message
+            .ends_with("--ignore 'responses:header etag'")
+    );
+}
+
+#[test]
+fn errors_with_the_status_200_are_rolled_back() {
+    check(&[], State::RolledBack, "lost the field", |call| {
+        call.lose_if(call.is_canary && call.draws[0] < 0.3, "field");
+    });
+}
+
+#[test]
+fn fast_errors_with_the_status_200_are_rolled_back_although_the_control_fails_2_percent() {
+    check(&[], State::RolledBack, "lost the field", |call| {
+        if call.is_canary && call.draws[0] < 0.3 {
+            call.lose_if(true, "field");
+            call.row.sums.micros = 500;
+        } else if !call.is_canary && call.draws[0] < 0.02 {
+            call.row.status = Status::http(500);
+        }
+    });
+}
+
+#[test]
+fn lost_trait_causes_no_rollback_to_a_control_that_fails_often() {
+    check(&[], State::Held, "is not rolled back, because", |call| {
+        // At a lower share, the canary has too few calls to prove that the control is worse.
+        call.lose_if(call.is_canary && call.at.share > 0.2, "header");
+        if !call.is_canary && call.draws[0] < 0.2 {
+            call.row.status = Status::http(500);
+        }
+    });
+}
+
+#[test]
+fn json_that_is_sent_as_html_is_rolled_back() {
+    check(
+        &[],
+        State::RolledBack,
+        "lost the media type `json`",
+        |call| {
+            call.lose_if(call.is_canary, "type");
+            call.lose_if(call.is_canary, "field");
+        },
+    );
+}
+
+#[test]
+fn rare_method_that_loses_a_field_is_rolled_back() {
+    check(
+        &[],
+        State::RolledBack,
+        "`GET /rare` lost the field `price`",
+        |call| {
+            if call.draws[0] < 0.003 {
+                call.method = "GET /rare";
+                call.lose_if(call.is_canary, "field price");
+            }
+        },
+    );
+}
+
+#[test]
+fn new_field_and_header_are_shipped_and_the_message_says_what_was_not_looked_at() {
+    let ends = check(
+        &[],
+        State::Done,
+        "The values in responses were not looked at",
+        |call| {
+            call.traits.extend(
+                ["field tax", "header link"]
+                    .iter()
+                    .filter(|_| call.is_canary),
+            );
+        },
+    );
+    assert!(
+        ends[0]
+            .message
+            .contains("by their headers, cookies and media type")
+    );
+}
+
+#[test]
+fn release_that_begins_to_compress_is_shipped() {
+    check(&[], State::Done, "none of them by their fields", |call| {
+        call.is_compressed = call.is_canary;
+        call.row.sums.bytes /= if call.is_canary { 30 } else { 1 };
+    });
+}
+
+#[test]
+fn lost_field_is_found_although_some_callers_ask_for_compression() {
+    check(&[], State::RolledBack, "lost the field `price`", |call| {
+        call.is_compressed = call.draws[0] < 0.3;
+        call.lose_if(call.is_canary, "field price");
+    });
+}
+
+#[test]
+fn method_with_another_status_is_named_as_not_compared() {
+    check(
+        &[],
+        State::Done,
+        "No response of `GET /b` was compared",
+        |call| {
+            if call.is_canary && call.method == "GET /b" {
+                call.row.status = Status::http(304);
+            }
+        },
+    );
+}
+
+#[test]
+fn ignored_field_or_method_is_shipped_and_hides_nothing_else() {
+    let loses_price: fn(&mut Call) =
+        |call| call.lose_if(call.is_canary && call.method == "GET /a", "field price");
+    check(
+        &["responses:field price"],
+        State::Done,
+        "responses",
+        loses_price,
+    );
+    check(&["responses:GET /a"], State::Done, "responses", loses_price);
+    let others = ["responses:field id", "responses:GET /b"];
+    check(&others, State::RolledBack, "`price`", loses_price);
+}
+
+#[test]
+fn ignored_name_without_its_kind_is_refused() {
+    let is_accepted = |entry: &str| {
+        let ignore = vec![entry.to_owned()];
+        check_options(&Plan {
+            ignore,
+            ..Plan::default()
+        })
+        .is_ok()
+    };
+    assert_eq!(
+        ["responses:price", "responses:field price"].map(is_accepted),
+        [false, true]
+    );
+}
+
+#[test]
+fn sticky_user_who_polls_another_format_does_not_decide() {
+    check(&[], State::Done, "responses", |call| {
+        call.row.set = Some((call.draws[1] * 10.0) as u8);
+        if call.draws[0] < 0.3 {
+            (call.is_canary, call.row.set) = (true, Some(0));
+            call.lose_if(true, "type");
+        }
+    });
+}
+
+#[test]
+fn one_instance_that_loses_a_header_holds_the_rollout_and_is_named() {
+    check(&[], State::Held, "trimtab instance drain s v2-0", |call| {
+        call.lose_if(call.is_canary && call.instance == 0, "header");
+    });
+}
+
+/// The shares of the optional traits are near the 90 % from which a trait is usual.
+fn check_identical(calls_per_second: u32, seeds: u64) {
+    let ends = (0..seeds).into_par_iter().map(|seed| {
+        run(calls_per_second, &["latency"], seed, |call| {
+            let optional = [
+                ("field id", 0.03),
+                ("field price", 0.09),
+                ("header", 0.15),
+                ("utf", 0.5),
+            ];
+            for ((prefix, part), draw) in optional.into_iter().zip(call.draws) {
+                call.lose_if(draw < part, prefix);
+            }
+        })
+    });
+    let stopped: Vec<End> = ends
+        .filter(|end| end.state != State::Done || end.was_held())
+        .collect();
+    println!(
+        "{} of {seeds} were stopped at {calls_per_second} calls/s",
+        stopped.len()
+    );
+    assert!(100 * stopped.len() as u64 <= seeds, "{stopped:#?}");
+}
+
+#[test]
+fn at_most_1_of_100_identical_releases_with_optional_traits_is_stopped() {
+    check_identical(3, 100);
+}
+
+#[test]
+#[ignore = "takes minutes; `.ci/nightly rollouts` runs it"]
+fn at_most_10_of_1000_identical_releases_with_optional_traits_are_stopped() {
+    for calls_per_second in [3, 50] {
+        check_identical(calls_per_second, 1_000);
+    }
+}

@@ -1,0 +1,105 @@
+//! The settings for the PromQL queries of rollouts: `--prometheus` and the file of `--queries`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use http::Uri;
+use serde::Deserialize;
+use trimtab_registry::name::GroupName;
+use trimtab_rollout::{Queries, Query};
+
+use crate::config::error::{ConfigError, invalid};
+
+/// `increase` needs two samples in a window, and Prometheus often scrapes every 15 or 30 seconds.
+const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
+
+/// Where rollouts send their queries, and which ones they may name.
+#[derive(Clone, Debug, Default)]
+pub struct PrometheusSettings {
+    /// The URL of instant queries.
+    pub(crate) url: Uri,
+    /// Empty without `--prometheus`.
+    pub(crate) queries: Queries,
+}
+
+/// One table of the file.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    query: String,
+    must_not: Direction,
+    window: Option<String>,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "lowercase")]
+enum Direction {
+    Rise,
+    Fall,
+}
+
+impl PrometheusSettings {
+    pub(super) fn of(url: Option<&str>, file: Option<&Path>) -> Result<Self, ConfigError> {
+        match (url, file) {
+            (None, None) => Ok(Self::default()),
+            (Some(url), None) => Err(invalid("--prometheus", url, "it needs --queries")),
+            (None, Some(file)) => Err(invalid(
+                "--queries",
+                file.display().to_string(),
+                "it needs --prometheus",
+            )),
+            (Some(url), Some(file)) => Ok(Self {
+                url: query_url(url)?,
+                queries: read(file)?,
+            }),
+        }
+    }
+}
+
+fn query_url(base: &str) -> Result<Uri, ConfigError> {
+    let url = format!("{}/api/v1/query", base.trim_end_matches('/'));
+    let url = url.parse::<Uri>().ok().filter(|url| {
+        matches!(url.scheme_str(), Some("http" | "https")) && !base.contains(['@', '?', '#'])
+    });
+    let rule = "write a URL such as http://prometheus:9090, without a user name";
+    // The value may have a password.
+    url.ok_or_else(|| {
+        invalid(
+            "--prometheus",
+            base.rsplit('@').next().unwrap_or(base),
+            rule,
+        )
+    })
+}
+
+fn read(path: &Path) -> Result<Queries, ConfigError> {
+    let text = std::fs::read_to_string(path).map_err(|source| ConfigError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
+    let entries: BTreeMap<String, Entry> =
+        toml::from_str(&text).map_err(|source| ConfigError::Parse {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })?;
+    let queries = entries.into_iter().map(|(name, entry)| {
+        let query =
+            parse(&name, &entry).map_err(|rule| invalid("a query of --queries", &name, rule))?;
+        Ok((name, query))
+    });
+    queries.collect()
+}
+
+fn parse(name: &str, entry: &Entry) -> Result<Query, String> {
+    // The rule for groups makes a name safe to print, and easy to write in a shell.
+    GroupName::parse(name).map_err(|_| "its name must be 1 to 63 of [A-Za-z0-9._-]")?;
+    let window = entry.window.as_deref().map(humantime::parse_duration);
+    let window = (window.transpose()).map_err(|_| "its window must be a time such as \"30s\"")?;
+    let must_not_fall = entry.must_not == Direction::Fall;
+    Query::new(
+        &entry.query,
+        window.unwrap_or(DEFAULT_WINDOW),
+        must_not_fall,
+    )
+}

@@ -1,0 +1,36 @@
+//! Sends one HTTP request to a server that the operator has named.
+
+use std::error::Error;
+use std::iter;
+
+use http::{Request, Response};
+use hyper::body::Incoming;
+use hyper_rustls::HttpsConnectorBuilder;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use rustls::crypto::aws_lc_rs::default_provider;
+use tokio::task::spawn_blocking;
+
+/// Uses a new connection. With HTTPS, it trusts the certificate authorities of the system. It has
+/// no time limit of its own.
+pub(super) async fn send(request: Request<String>) -> Result<Response<Incoming>, String> {
+    let client = Client::builder(TokioExecutor::new());
+    let response = if request.uri().scheme_str() == Some("https") {
+        let tls = spawn_blocking(|| {
+            HttpsConnectorBuilder::new().with_provider_and_native_roots(default_provider())
+        });
+        let tls = tls.await.map_err(with_causes)?.map_err(with_causes)?;
+        client
+            .build(tls.https_only().enable_http1().build())
+            .request(request)
+    } else {
+        client.build_http().request(request)
+    };
+    response.await.map_err(with_causes)
+}
+
+/// The messages of an error and of its causes.
+pub(super) fn with_causes(error: impl Error) -> String {
+    let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
+    Vec::from_iter(causes.map(ToString::to_string)).join(": ")
+}
