@@ -88,7 +88,7 @@ gateway:
   # Each of these gets a gateway. They must be in sync.namespaces.
   namespaces: []
   # The hosts of an ingress, such as { host: shop.example.com, namespace: shop, service: cart }.
-  # The ingress must overwrite the Host header with it. Otherwise visitors can reach each service of the namespace.
+  # Point the Ingress at the Service RELEASE-ingress of that namespace, which serves only these hosts.
   hosts: []
   replicas: 2
   image: envoyproxy/envoy:distroless-v1.40.0

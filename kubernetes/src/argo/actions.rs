@@ -105,6 +105,8 @@ impl Controller {
                     .await
                     .map(drop)
             }
+            // Argo's command line has no such patch, so the acceptance suite tests it with Argo.
+            Action::MakeStable(hash) => return self.patch(argo, json!({ "stableRS": hash })).await,
             Action::ResumeArgo => {
                 return self.patch(argo, json!({ "pauseConditions": null })).await;
             }
@@ -117,7 +119,7 @@ impl Controller {
         }
     }
 
-    /// Argo's own command line sends the same patches.
+    /// Changes the status of the Rollout, as Argo's own command line does.
     async fn patch(&self, argo: &ArgoRollout, status: Value) -> Result<bool, String> {
         let patch =
             json!({ "metadata": { "resourceVersion": argo.resource_version() }, "status": status });

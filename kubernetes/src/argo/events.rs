@@ -93,6 +93,13 @@ pub(super) fn after(action: &Action, argo: &Releases, before: &ServiceState) -> 
             Event::warning("NotJudged", format!("Not judged: {has_calls}"))
         }
         (Action::SwitchToStable | Action::RollBack(_), _) => Event::normal("Switched", has_calls),
+        (Action::MakeStable(hash), _) => Event::normal(
+            "Stable",
+            format!(
+                "{hash} has all calls, so it replaces {stable} as the stable release. {new} will \
+                 be compared with it"
+            ),
+        ),
         (Action::ResumeArgo, _) if before.shipped().is_none() => Event::warning(
             "NotJudged",
             format!("Not judged: {new} has got all calls without a rollout"),
@@ -119,7 +126,10 @@ pub(super) fn stable_not_ready(argo: &Releases, ready: usize, needed: usize) -> 
     match argo.pause {
         Some(_) => Event::warning(
             "StableNotReady",
-            format!("{waits}. To ship without a verdict: trimtab switch {name} {new}"),
+            format!(
+                "{waits}. {new} is not judged until then. Repair these Pods, or revert the commit. \
+                 Only if you trust {new} without a verdict: trimtab switch {name} {new}"
+            ),
         ),
         None => Event::normal("Waiting", waits),
     }

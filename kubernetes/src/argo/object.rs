@@ -111,6 +111,14 @@ pub(super) fn warnings(argo: &ArgoRollout) -> Vec<Event> {
         );
         warnings.push(Event::warning("UnsupportedStrategy", message));
     }
+    // Argo removes a replaced release at once, unless this Service still selects it. That is faster
+    // than the sync can make that release the stable one.
+    if !canary["canaryService"].is_string() {
+        let message = "Without canaryService, a commit is unsafe from the start of a release until \
+                       the Rollout is Healthy: Argo removes the Pods that get calls. Add a Service \
+                       that selects the Pods, and name it in canaryService";
+        warnings.push(Event::warning("NoCanaryService", message));
+    }
     if argo.spec.rollback_window.is_some() {
         let message = "With rollbackWindow, an earlier image gets all calls without a verdict, \
                        also one that was rolled back. Remove that field";

@@ -1,6 +1,6 @@
 //! Finds the service and the groups of a Rollout by its Pods (pure).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kube::ResourceExt;
 use trimtab_admin::rollout::Plan;
@@ -20,6 +20,8 @@ pub(super) struct Releases {
     pub(super) stable: Release,
     /// Equal to `stable` between two releases.
     pub(super) new: Release,
+    /// The hash of the Pod template of each group that still has Pods of this Rollout.
+    pub(super) hashes: BTreeMap<String, String>,
     pub(super) replicas: usize,
     pub(super) is_aborted: bool,
     pub(super) is_paused_by_user: bool,
@@ -34,7 +36,6 @@ pub(super) struct Releases {
 #[derive(Debug, Clone)]
 pub(super) struct Release {
     pub(super) group: String,
-
     pub(super) ready: usize,
 }
 
@@ -92,11 +93,16 @@ impl Releases {
                 return Err(Some(not_followed(&problem)));
             }
         };
+        let hashes = pods.iter().filter_map(|pod| {
+            let hash = pod.metadata.get(TEMPLATE_KEY)?;
+            Some((pod.group.clone(), hash.clone()))
+        });
         Ok(Self {
             service,
             origin,
             stable,
             new,
+            hashes: hashes.collect(),
             replicas: argo
                 .spec
                 .replicas
@@ -121,7 +127,6 @@ impl Release {
         let group = own().map(|pod| &pod.group).find(|group| !group.is_empty());
         Self {
             group: group.unwrap_or(hash).clone(),
-
             ready: own()
                 .filter(|pod| pod.status() == InstanceStatus::Ready)
                 .count(),

@@ -41,6 +41,8 @@ pub(super) enum Action {
     RollBack(u64),
     SwitchToStable,
     TearDownStable,
+    /// Makes the Pod template with this hash the stable release of Argo.
+    MakeStable(String),
     ResumeArgo,
     AbortArgo,
 }
@@ -99,6 +101,9 @@ fn other_owner(argo: &Releases, service: &ServiceState) -> Option<String> {
 fn next(argo: &Releases, service: &ServiceState) -> Next {
     let (stable, new) = (argo.stable.group.as_str(), argo.new.group.as_str());
     let is_wanted = |group: &str| group == stable || group == new && !argo.is_aborted;
+    if let Some(hash) = replaced_before_teardown(argo, service) {
+        return Ok(Some(Action::MakeStable(hash.to_owned())));
+    }
     if let Some((rollout, canary)) = service.newest() {
         let is_shipped = rollout.state() == RolloutState::Done && service.has_all_calls(canary);
         let returns_to_stable = rollout
@@ -151,6 +156,21 @@ fn next(argo: &Releases, service: &ServiceState) -> Next {
             "The weights were set by hand, so nothing is judged",
         ))
     }
+}
+
+/// Returns the hash of a release that has got all calls, and that a new commit has replaced while
+/// Argo still waited for the teardown of the old release.
+///
+/// Argo would remove the Pods of this release, and keep those of the old one, which may be the
+/// cause of an incident. A revert is different: it asks for the old release.
+fn replaced_before_teardown<'a>(argo: &'a Releases, service: &ServiceState) -> Option<&'a str> {
+    let (stable, new) = (&argo.stable.group, &argo.new.group);
+    if new == stable || service.rollouts.first().is_some_and(is_live) {
+        return None;
+    }
+    let mut groups = argo.hashes.iter();
+    let (group, hash) = groups.find(|(group, _)| service.has_all_calls(group))?;
+    (group != stable && group != new).then_some(hash)
 }
 
 fn start(argo: &Releases, service: &ServiceState) -> Next {
@@ -278,6 +298,7 @@ impl fmt::Display for Action {
             Action::RollBack(_) => "roll back",
             Action::SwitchToStable => "switch to the stable release",
             Action::TearDownStable => "tear down the old release",
+            Action::MakeStable(_) => "make the shipped release the stable one",
             Action::ResumeArgo => "resume the Rollout",
             Action::AbortArgo => "abort the Rollout",
         })

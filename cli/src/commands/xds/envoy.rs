@@ -37,6 +37,9 @@ pub(super) struct EnvoyArgs {
     #[arg(long, value_name = "SOURCE/NAMESPACE", value_parser = namespace, requires = "listen")]
     #[arg(conflicts_with_all = ["services", "group_names", "static_listener", "sticky_header", "sticky_cookie"])]
     gateway: Option<String>,
+    /// A second address of a gateway, for an ingress. It serves only the names of --host
+    #[arg(long, value_name = "IP:PORT", requires = "gateway")]
+    ingress_listen: Option<SocketAddr>,
     /// Let the Host GROUP.SERVICE reach that group, also a dark one. Not for the internet
     #[arg(long)]
     group_names: bool,
@@ -186,6 +189,7 @@ fn metadata(services: &[String], args: &EnvoyArgs) -> Result<Value, CliError> {
         "services": services,
         "namespace": args.gateway,
         "listen": args.listen.filter(|_| !args.static_listener),
+        "ingress_listen": args.ingress_listen,
         "exports_calls": args.listen.is_some(),
         "no_methods": args.no_methods,
         "no_bodies": args.no_bodies,

@@ -1,7 +1,9 @@
 //! The host of a request reaches the release that it names, or gets an error.
 
+use std::net::TcpStream;
 use std::path::Path;
 
+use trimtab_tests::address::unused_address;
 use trimtab_tests::eventually::wait_until;
 
 use crate::callers::{Edge, plain};
@@ -49,7 +51,13 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
             .print(&["source", verb, "catalog", namespace])
     };
     decide("allow", "west/catalog");
-    let flags = ["--gateway=east/catalog", "--host=catalog=www.example.com"];
+    let ingress = unused_address().to_string();
+    let flags = [
+        "--gateway=east/catalog",
+        "--host=catalog=www.example.com",
+        "--ingress-listen",
+        &ingress,
+    ];
     let gateway = Edge::start_with(&ground, "gateway", &flags);
     let get = |host| plain::get(gateway.address(), host, &[]).outcome();
     let wait_for =
@@ -68,6 +76,26 @@ pub(crate) fn gateway(installs: &Installs, directory: &Path) {
     }
     for host in ["v1.catalog", "catalog.other.svc", "127.0.0.1"] {
         assert_eq!(get(host), "404", "{host}");
+    }
+
+    wait_until("the port for an ingress", || {
+        TcpStream::connect(&ingress).ok()
+    });
+    for (host, outcome) in [
+        ("www.example.com", "v1"),
+        ("catalog", "404"),
+        ("catalog.catalog.svc", "404"),
+    ] {
+        for headers in [
+            &[][..],
+            &["trimtab-ingress:", "connection: trimtab-ingress"],
+        ] {
+            assert_eq!(
+                plain::get(&ingress, host, headers).outcome(),
+                outcome,
+                "{host}"
+            );
+        }
     }
 
     decide("deny", "east/catalog");

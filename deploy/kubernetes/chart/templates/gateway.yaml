@@ -52,6 +52,7 @@ spec:
             - --for=envoy
             - --gateway={{ $.Values.sync.source }}/{{ $namespace }}
             - --listen=0.0.0.0:8080
+            - --ingress-listen=0.0.0.0:8081
             # It keeps the X-Forwarded-Proto of an ingress, as a Service does.
             - --trusted-proxies=1
             - --servers={{ $.Release.Name }}-xds.{{ include "trimtab.domain" $ }}:7080
@@ -81,7 +82,7 @@ spec:
             - {{ quote $values.concurrency }}
             - --log-level
             - warning
-          ports: [{ name: gateway, containerPort: 8080 }]
+          ports: [{ name: gateway, containerPort: 8080 }, { name: ingress, containerPort: 8081 }]
           # Ready: it has routes. It keeps them while the registry is away.
           readinessProbe: { httpGet: { port: gateway, path: /trimtab/ready }, periodSeconds: 2, timeoutSeconds: 3 }
           # Envoy asks each caller to connect again after 20 s.
@@ -90,6 +91,18 @@ spec:
       volumes:
         - { name: tls, secret: { secretName: {{ $name }}, defaultMode: 0440 } }
         - { name: config, emptyDir: {} }
+---
+# The backend for an Ingress. Its port serves only gateway.hosts, whatever Host header a visitor sends.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $.Release.Name }}-ingress
+  namespace: {{ quote $namespace }}
+  labels: {{- $labels | nindent 4 }}
+  annotations: { helm.sh/resource-policy: keep, argocd.argoproj.io/sync-options: "Prune=false,Delete=false" }
+spec:
+  selector: {{- include "trimtab.selector" $component | nindent 4 }}
+  ports: [{ name: http, port: 80, targetPort: ingress }]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import cart
 import stage
-from commands import Failed, kubectl, require, trimtab, trimtab_json, until
+from commands import Failed, follow_guide, kubectl, require, trimtab, trimtab_json, until
 
 
 def ship_and_revert(run):
@@ -49,16 +49,37 @@ def commands_of_argo(run):
     return "abort, retry, promote and a revert, each at 100%"
 
 
-def third_image(run):
-    cart.at_all_calls(run)
-    version = cart.new_version()
-    name = cart.commit(version, "--pause-at 50%")
-    cart.await_share(name, 50)
-    cart.await_share(cart.status()["stableRS"], 50)
-    cart.patch_status(promoteFull=True)
-    cart.await_end(run, "Healthy", version)
-    cart.await_event(f"Not judged: {name}")
-    return "it was compared with the stable release, and then promoted in Argo"
+def commit_before_teardown(run):
+    """The second round lets the Pods of the old release crash first, as in an incident."""
+    for kind, breaks_old_pods in [("good", False), ("bad", True)]:
+        shipped, name = cart.at_all_calls(run)
+        old, old_version = cart.status()["stableRS"], run.stable
+        calls = run.cart_traffic.from_now()
+        if breaks_old_pods:
+            cart.shop(f"set env replicaset/cart-{old} FAILS=invalid")
+            cart.shop(f"delete pods --selector rollouts-pod-template-hash={old} --wait=false")
+        version = cart.new_version(kind)
+        third = cart.commit(version, "--pause-at 50% --teardown-after 1s" if kind == "good" else "")
+        until("the shipped release is stable", lambda: cart.status()["stableRS"] == name, 30)
+        if kind == "good":
+            cart.await_share(third, 50)
+            cart.await_share(name, 50)
+            cart.patch_status(promoteFull=True)
+            cart.await_end(run, "Healthy", version)
+            cart.await_event(f"Not judged: {third}")
+        else:
+            cart.await_end(run, "Degraded", shipped)
+        calls.require_none_to(old_version)
+        cart.await_pods(3)
+    return "both commits were compared with the shipped release, and the old one got no call"
+
+
+def way_out(run):
+    follow_guide("Remove Argo")
+    cart.await_share("main", 100)
+    cart.await_pods(3)
+    cart.require_only(run, run.stable)
+    return "the Deployment has all calls again"
 
 
 def restart_and_autoscaler(run):

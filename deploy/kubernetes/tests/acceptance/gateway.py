@@ -19,9 +19,9 @@ CALLERS = {
 PODS = "--namespace shop --selector trimtab/gateway=trimtab"
 
 
-def get(host, **headers):
+def get(host, service="cart", **headers):
     """Returns the status, the release and the body."""
-    connection = http.client.HTTPConnection("cart.shop.svc.cluster.local", timeout=20)
+    connection = http.client.HTTPConnection(f"{service}.shop.svc.cluster.local", timeout=20)
     connection.request("GET", "/", headers={"Host": host} | headers)
     response = connection.getresponse()
     return response.status, response.getheader("demo-release"), response.read().decode()
@@ -64,12 +64,15 @@ def hosts_and_update(run):
     for host in ["cart", "cart.shop:8080", "cart.shop.svc"]:
         require(releases(host) == {version}, f"{host} ignores the bucket")
     require(releases("shop.example.com") == {version, run.stable}, "a visitor has chosen a bucket")
+    for host, expected in [("shop.example.com", 200), ("cart", 404), ("cart.shop.svc", 404)]:
+        code, _, body = get(host, service="trimtab-ingress")
+        require(code == expected, f"at the port for an ingress, {host} gets {code} {body}")
     trimtab("rollback cart")
     cart.await_end(run, "Degraded", run.stable)
     for host in ["10.96.0.99", f"{name}.cart", "cart.outlet"]:
         code, _, body = get(host)
         require(code == 404 and "Host header" in body, f"{host} gets {code} {body}")
-    return "an update of the gateway; 3 internal names obey the bucket, a public one does not, and 3 others get 404"
+    return "an update of the gateway; 3 internal names obey the bucket, a public one does not, and 3 others get 404; the port for an ingress serves only the public one"
 
 
 def start_without_registry(run):

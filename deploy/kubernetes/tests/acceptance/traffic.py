@@ -94,6 +94,11 @@ class Period:
             others = Counter(call["release"] or call["error"] for call in calls if call["release"] != release)
             require(not others, f"calls of {name} that {release} did not answer: {dict(others)}")
 
+    def require_none_to(self, release):
+        for name, calls in self.calls().items():
+            count = sum(call["release"] == release for call in calls)
+            require(not count, f"{release} has answered {count} calls of {name}")
+
     def require_no_failure(self):
         """Returns the figures. Only the answers of a bad release may be errors."""
         self.await_calls(self.traffic.rate)

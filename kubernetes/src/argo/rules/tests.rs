@@ -62,6 +62,9 @@ fn at(percent: u32) -> Case {
         origin,
         stable: release("old"),
         new: release("new"),
+        hashes: [("old", "old-hash"), ("new", "new-hash")]
+            .map(|(group, hash)| (group.to_owned(), hash.to_owned()))
+            .into(),
         replicas: 3,
         is_aborted: false,
         is_paused_by_user: false,
@@ -141,14 +144,13 @@ fn bad_release_aborts_argo_and_only_a_new_pause_retries_it() {
 }
 
 #[test]
-fn calls_follow_an_abort_a_revert_a_third_image_and_a_promotion() {
+fn calls_follow_an_abort_a_revert_and_a_promotion() {
     for (percent, state, reason) in [
         (50, RolloutState::Progressing, "Step"),
         (100, RolloutState::Done, "Shipped"),
     ] {
         let case = |new| at(percent).with(state).moved_to("old", new);
         case("old").expect(Some(Action::RollBack(ID)), &[]);
-        case("third").expect(Some(Action::RollBack(ID)), &[]);
         let mut aborted = case("new");
         aborted.argo.is_aborted = true;
         aborted.expect(Some(Action::RollBack(ID)), &[reason]);
@@ -160,8 +162,27 @@ fn calls_follow_an_abort_a_revert_a_third_image_and_a_promotion() {
 }
 
 #[test]
+fn third_image_is_compared_with_the_last_release_that_has_shipped() {
+    let unfinished = at(50).with(RolloutState::Progressing);
+    (unfinished.moved_to("old", "third")).expect(Some(Action::RollBack(ID)), &[]);
+
+    let make_stable = || Some(Action::MakeStable("new-hash".to_owned()));
+    at(100).moved_to("old", "third").expect(make_stable(), &[]);
+    let mut shipped = at(100).with(RolloutState::Done).moved_to("old", "third");
+    shipped.expect(make_stable(), &[]);
+    shipped.argo.stable.ready = 0;
+    shipped.expect(make_stable(), &[]);
+    let mut shipped = shipped.moved_to("new", "third");
+    shipped.expect(None, &[]);
+    shipped.argo.pause = Some("a later pause".to_owned());
+    shipped.expect(Some(Action::Start(Box::default())), &[]);
+}
+
+#[test]
 fn calls_return_only_to_ready_pods_even_after_their_teardown() {
     let mut case = at(100).with(RolloutState::Done).moved_to("old", "third");
+    // The sync was away at the commit, and Argo has removed the Pods of the shipped release.
+    case.argo.hashes.remove("new");
     case.service.rollouts[0].targets[0].can_roll_back = false;
     case.service.status.groups[0].ready = 1;
     case.expect(None, &["Waiting"]);

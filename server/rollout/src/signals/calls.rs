@@ -144,7 +144,7 @@ fn silence(context: &Context<'_>) -> Option<Assessment> {
     }
     let message = format!(
         "{message}. Send calls through the client crate, gRPC or Envoy{}. For a service without \
-         either, start the rollout again with --replace --if-no-data continue",
+         either, the plan needs --if-no-data continue",
         context
             .metrics
             .canary

@@ -10,6 +10,7 @@ use trimtab_registry::view::ServiceView;
 
 use super::{alarm, command};
 use crate::admin::stored_state::StoredState;
+use crate::views::fallback::{Coverage, Level};
 
 /// Adds the alarms of a service of a source, and corrects the others.
 pub(super) fn adjust(
@@ -26,6 +27,7 @@ pub(super) fn adjust(
             AlarmKind::CallsFail if stored.updated_groups.contains(&raised.group) => {
                 advise_undo(raised, view)
             }
+            AlarmKind::GroupDown => advise_revert(raised, view),
             _ => {}
         }
     }
@@ -42,6 +44,23 @@ fn without_pods(view: &ServiceView) -> Alarm {
             AlarmKind::ServiceEmpty,
             format!("{service} has no Pods, and no caller reports a call. Each call would fail"),
         )
+    }
+}
+
+/// A group that has never had weight takes the calls if no other group is ready. If Argo has
+/// started it, it is the newest commit. A switch would make that final without a verdict.
+fn advise_revert(raised: &mut Alarm, view: &ServiceView) {
+    let coverage = Coverage::of(view);
+    let fallbacks =
+        (coverage.groups.iter()).filter(|group| coverage.level == Level::Dark && group.weight > 0);
+    let of_argo = fallbacks.flat_map(|group| &group.members).find_map(|pod| {
+        let origin = pod.origin()?;
+        (origin.workload.as_str().starts_with("rollout/")).then_some((pod.group(), origin))
+    });
+    if let Some((group, origin)) = of_argo {
+        raised.message += &format!(". No rollout has judged {group}");
+        raised.advice = format!("Revert the last commit of {origin}");
+        raised.action = None;
     }
 }
 

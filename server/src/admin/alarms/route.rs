@@ -1,17 +1,20 @@
 //! Alarms about groups that have weight or a rule, but no ready instance (pure).
 
+use trimtab_proto::eureka;
 use trimtab_proto::v1::alarm::Action;
 use trimtab_proto::v1::{Alarm, AlarmKind, InstanceRef};
 use trimtab_registry::group::GroupState;
 use trimtab_registry::instance::{Instance, Status};
-use trimtab_registry::name::InstanceId;
 use trimtab_registry::view::ServiceView;
 
 use super::{alarm, command, group_ref};
 use crate::views::fallback::{Coverage, CoveredGroup, Level};
 
 /// Says where the calls of such groups go, and how to end that.
-pub(super) fn alarms(view: &ServiceView) -> Vec<Alarm> {
+///
+/// `has_successes`: callers still report successful calls. An instance that is not ready can
+/// answer, for example on a connection that was open before.
+pub(super) fn alarms(view: &ServiceView, has_successes: bool) -> Vec<Alarm> {
     let coverage = Coverage::of(view);
     let is_missing =
         |group: &&CoveredGroup<'_>| view.route.weights.get(group.name) > 0 && !is_ready(group);
@@ -38,13 +41,23 @@ pub(super) fn alarms(view: &ServiceView) -> Vec<Alarm> {
         ..alarm(kind, message)
     };
     let (service, lost, used) = (&view.service, names(&missing), names(&carrying));
-    if let Some(drained) = first_drained(view, &missing) {
+    let outage = if has_successes {
+        format!("new calls to {service} may fail")
+    } else {
+        format!("all calls to {service} fail")
+    };
+    if let Some(instance) = first_drained(view, &missing) {
         let effect = match used.as_str() {
-            "" => format!("all calls to {service} fail"),
+            "" => outage,
             used => format!("its calls go to {used}"),
         };
-        let message =
-            format!("no instance of {lost} is ready, and {effect}: an operator drained {drained}");
+        let drained = instance.id();
+        let cause = if instance.metadata().get(eureka::ID_KEY).is_some() {
+            format!("{drained} was drained by its status in Eureka's API, or by an operator")
+        } else {
+            format!("an operator drained {drained}")
+        };
+        let message = format!("no instance of {lost} is ready, and {effect}: {cause}");
         let undrain = Action::Undrain(InstanceRef {
             service: service.to_string(),
             instance_id: drained.to_string(),
@@ -67,12 +80,12 @@ pub(super) fn alarms(view: &ServiceView) -> Vec<Alarm> {
                     "no instance of {lost} is ready, and {unused} was rolled back or torn down"
                 ),
             };
-            (format!("all calls to {service} fail: {cause}"), start)
+            (format!("{outage}: {cause}"), start)
         }
         (Level::Nothing, Some(_)) => (
             format!(
-                "all calls to {service} fail: no instance of {lost} is ready, and the policy \
-                 forbids a fallback to the other groups"
+                "{outage}: no instance of {lost} is ready, and the policy forbids a fallback to \
+                 the other groups"
             ),
             format!("{start}, or"),
         ),
@@ -169,14 +182,11 @@ fn is_ready(group: &&CoveredGroup<'_>) -> bool {
 }
 
 /// An instance of these groups that an operator drained.
-fn first_drained<'a>(
-    view: &'a ServiceView,
-    groups: &[&CoveredGroup<'_>],
-) -> Option<&'a InstanceId> {
+fn first_drained<'a>(view: &'a ServiceView, groups: &[&CoveredGroup<'_>]) -> Option<&'a Instance> {
     let is_of = |instance: &Instance| groups.iter().any(|group| group.name == instance.group());
     let mut instances = view.instances.iter();
     let drained = instances.find(|instance| instance.force_drained && is_of(instance))?;
-    Some(drained.id())
+    Some(drained)
 }
 
 fn names(groups: &[&CoveredGroup<'_>]) -> String {
@@ -194,7 +204,7 @@ mod tests {
 
     #[track_caller]
     fn assert_alarm(catalog: &Catalog, kind: AlarmKind, text: &str) {
-        let raised = alarms(&catalog.view());
+        let raised = alarms(&catalog.view(), false);
         let raised: Vec<_> = raised
             .iter()
             .map(|alarm| (alarm.kind(), alarm.to_string()))
@@ -205,7 +215,7 @@ mod tests {
     #[test]
     fn ready_route_has_no_alarm() {
         let catalog = Catalog::with(&[("v1", 2), ("v2", 1)]);
-        assert!(alarms(&catalog.view()).is_empty());
+        assert!(alarms(&catalog.view(), false).is_empty());
     }
 
     #[test]
@@ -216,6 +226,13 @@ mod tests {
             &catalog,
             AlarmKind::ServiceDown,
             "all calls to catalog fail: no instance is ready. Start instances of v1",
+        );
+        let raised = alarms(&catalog.view(), true);
+        assert!(
+            raised[0]
+                .message
+                .starts_with("new calls to catalog may fail"),
+            "{raised:?}"
         );
     }
 

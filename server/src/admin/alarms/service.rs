@@ -24,7 +24,8 @@ pub(in crate::admin) fn alarms(
     let mut alarms = if is_gone {
         Vec::new()
     } else {
-        route::alarms(view)
+        let has_successes = load.groups.values().any(|load| load.calls > load.errors);
+        route::alarms(view, has_successes)
     };
     let follows_route = alarms.is_empty() && !is_gone;
     if stored.is_route_guessed {

@@ -26,6 +26,8 @@ pub struct EdgeConfig {
     pub namespace: Option<SourceNamespace>,
     /// `listen`: the address of a listener that is served by LDS.
     pub listen: Option<SocketAddr>,
+    /// `ingress_listen`: the address of a gateway's second listener, which serves only `hosts`.
+    pub ingress_listen: Option<SocketAddr>,
     /// `group_names`: whether the host `GROUP.SERVICE` reaches that group.
     pub has_group_names: bool,
     /// `hosts`: public names in lower case, each with its service.
@@ -74,9 +76,7 @@ impl EdgeConfig {
             field(fields, path, "must be true or false", flag).map(Option::unwrap_or_default)
         };
         let rule = "must be IP:PORT, for example 127.0.0.1:8080";
-        let listen = field(fields, "trimtab.listen", rule, |value| {
-            text(value)?.parse().ok()
-        })?;
+        let address = |path| field(fields, path, rule, |value| text(value)?.parse().ok());
         let proxies = field(fields, "trimtab.trusted_proxies", "must be 0 to 255", count)?;
         let header = field(fields, "trimtab.sticky_header", NAME_RULE, name)?;
         let cookie = field(fields, "trimtab.sticky_cookie", NAME_RULE, name)?;
@@ -93,7 +93,8 @@ impl EdgeConfig {
         Ok(EdgeConfig {
             namespace,
             services: services.unwrap_or_default(),
-            listen,
+            listen: address("trimtab.listen")?,
+            ingress_listen: address("trimtab.ingress_listen")?,
             has_group_names: is_set("trimtab.group_names")?,
             response_timeouts: timeouts.unwrap_or_default(),
             keeps_bucket_header: is_set("trimtab.keep_bucket_header")?,

@@ -10,7 +10,7 @@ use trimtab_proto::xds::v1::{
     ApiListener, Filter, FilterChain, HttpConnectionManager, Listener, Rds, TypedStruct,
 };
 
-use super::{Resource, address, http_options, same_stream, sticky};
+use super::{Resource, address, http_options, matchers, same_stream, sticky};
 use crate::api::xds::call_stats::config::{self as call_stats, extension};
 use crate::api::xds::edge_config::EdgeConfig;
 use crate::api::xds::names::{EDGE_ROUTE, Type};
@@ -21,6 +21,9 @@ const TYPED_STRUCT: &str = "type.googleapis.com/xds.type.v3.TypedStruct";
 
 /// Name of the listener for an Envoy at the edge.
 pub const EDGE_LISTENER: &str = "trimtab-edge";
+
+/// Name of a gateway's listener for an ingress.
+const INGRESS_LISTENER: &str = "trimtab-ingress";
 
 /// The listener that a gRPC client requests for `xds:///NAME`.
 pub fn listener(name: &str, route: &str) -> Resource {
@@ -37,11 +40,19 @@ pub fn listener(name: &str, route: &str) -> Resource {
     )
 }
 
-/// A listener of Envoy for all its services.
-pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
+/// The listeners of an Envoy, with their names. Both use the route with all its services.
+pub fn edge_listeners(edge: &EdgeConfig) -> impl Iterator<Item = (&'static str, Resource)> {
+    let main = (edge.listen).map(|listen| (EDGE_LISTENER, listen, edge_manager(edge)));
+    let ingress =
+        (edge.ingress_listen).map(|listen| (INGRESS_LISTENER, listen, ingress_manager(edge)));
+    let all = main.into_iter().chain(ingress);
+    all.map(|(name, listen, manager)| (name, socket_listener(name, listen, &manager)))
+}
+
+fn socket_listener(name: &str, listen: SocketAddr, manager: &Value) -> Resource {
     let manager = TypedStruct {
         type_url: CONNECTION_MANAGER.to_owned(),
-        value: Some(to_struct(&edge_manager(edge))),
+        value: Some(to_struct(manager)),
     };
     let filter = Filter {
         name: "http".to_owned(),
@@ -53,7 +64,7 @@ pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
     Resource::new(
         Type::Listener,
         &Listener {
-            name: EDGE_LISTENER.to_owned(),
+            name: name.to_owned(),
             address: Some(address(listen)),
             filter_chains: vec![FilterChain {
                 filters: vec![filter],
@@ -63,7 +74,22 @@ pub fn edge_listener(listen: SocketAddr, edge: &EdgeConfig) -> Resource {
     )
 }
 
-/// The filter of [`edge_listener`], for a listener in a bootstrap.
+/// Marks each request before Envoy chooses its route, so that the internal hosts can refuse it.
+fn ingress_manager(edge: &EdgeConfig) -> Value {
+    let mut manager = edge_manager(edge);
+    let mark = json!({ "append": {
+        "header": { "key": matchers::INGRESS_HEADER, "value": "true" },
+        "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
+    } });
+    manager["early_header_mutation_extensions"] = json!([extension(
+        "envoy.http.early_header_mutation.header_mutation",
+        "http.early_header_mutation.header_mutation.v3.HeaderMutation",
+        json!({ "mutations": [mark] }),
+    )]);
+    manager
+}
+
+/// The filter of the listener [`EDGE_LISTENER`], for a listener in a bootstrap.
 pub fn edge_filter(edge: &EdgeConfig) -> Value {
     let mut manager = edge_manager(edge);
     manager["@type"] = json!(CONNECTION_MANAGER);

@@ -9,6 +9,9 @@ use trimtab_registry::rule::{Condition, ValueMatch};
 
 pub(super) const BUCKET_HEADER: &str = "trimtab-bucket";
 
+/// A gateway adds this header to each request that arrives at its port for an ingress.
+pub(super) const INGRESS_HEADER: &str = "trimtab-ingress";
+
 /// Enough for the longest cookie of a rule. With its default of 100, Envoy would reject the route.
 const PROGRAM_SIZE_MAX: u32 = 4_096;
 

@@ -120,10 +120,9 @@ impl Stream {
         let mut contents: BTreeMap<_, _> = by_name.collect();
         if subscription.is_wildcard
             && let Some(client) = &self.client
-            && let Some(listen) = client.edge.listen
         {
-            let listener = resources::edge_listener(listen, &client.edge);
-            contents.insert(resources::EDGE_LISTENER.to_owned(), known(listener));
+            let listeners = resources::edge_listeners(&client.edge);
+            contents.extend(listeners.map(|(name, listener)| (name.to_owned(), known(listener))));
         }
         contents
     }

@@ -1,8 +1,9 @@
 //! The virtual hosts of a gateway: an Envoy behind the Kubernetes Services of one namespace.
 
 use http::StatusCode;
+use trimtab_proto::xds::v1::header_matcher::HeaderMatchSpecifier;
 use trimtab_proto::xds::v1::route_match::PathSpecifier;
-use trimtab_proto::xds::v1::{RouteMatch, VirtualHost};
+use trimtab_proto::xds::v1::{Route, RouteMatch, VirtualHost};
 use trimtab_registry::source::Namespace;
 
 use super::{Host, direct_response, service_host, with_settings};
@@ -27,7 +28,19 @@ fn internal(host: Host<'_>, namespace: &Namespace, edge: &EdgeConfig) -> Virtual
     let mut internal = with_settings(service_host(host), host, edge);
     let names = ["", ".svc", ".svc.*"].map(|end| format!("{}.{namespace}{end}", host.service));
     internal.domains.extend(names);
+    internal.routes.insert(0, refuse_ingress());
     internal
+}
+
+/// A visitor chooses the `Host` header. The answer is the same for internal and for unknown hosts,
+/// so that it does not show which services exist.
+fn refuse_ingress() -> Route {
+    let is_present = HeaderMatchSpecifier::PresentMatch(true);
+    direct_response(
+        matchers::header(matchers::INGRESS_HEADER, is_present),
+        StatusCode::NOT_FOUND,
+        "this port serves only the hosts in gateway.hosts\n",
+    )
 }
 
 /// A visitor must not choose a bucket, here or in the services behind this one.
@@ -49,7 +62,9 @@ fn public(host: Host<'_>, edge: &EdgeConfig) -> Option<VirtualHost> {
     Some(VirtualHost {
         name: format!("{}:public", host.service),
         domains,
-        request_headers_to_remove: vec![matchers::BUCKET_HEADER.to_owned()],
+        request_headers_to_remove: [matchers::BUCKET_HEADER, matchers::INGRESS_HEADER]
+            .map(str::to_owned)
+            .into(),
         ..with_settings(by_weights, host, edge)
     })
 }
@@ -69,6 +84,7 @@ fn unknown(namespace: &Namespace) -> VirtualHost {
         domains: vec!["*".to_owned()],
         routes: vec![
             direct_response(probe, StatusCode::OK, "ready\n"),
+            refuse_ingress(),
             direct_response(matchers::any_request(), StatusCode::NOT_FOUND, &reason),
         ],
         ..VirtualHost::default()
