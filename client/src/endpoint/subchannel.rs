@@ -314,7 +314,8 @@ impl Connection for Subchannel {
     fn retry_now(&self) {
         // Locked first, so that an attempt that succeeds now removes the clone afterwards.
         let mut next_attempt = self.next_attempt.lock();
-        if self.state() == ConnectionState::Disconnected {
+        // An attempt that is under way may have begun before the instance opened its port.
+        if self.state() != ConnectionState::Connected {
             *next_attempt = self.connecting.upgrade();
             self.retry_now.notify_one();
         }

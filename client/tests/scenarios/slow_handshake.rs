@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::net::TcpListener;
 use trimtab_client::Client;
 use trimtab_client_core::explain::ConnectionState;
 use trimtab_proto::demo::v1::catalog_client::CatalogClient;
@@ -59,6 +60,31 @@ async fn call_waits_for_the_connection_to_an_instance_that_became_ready() {
     let changed = registry.change("catalog", |catalog| catalog.put(ready));
     changed.unwrap();
     until("the next view", || balancer.revision() > before).await;
+    get(&CatalogClient::new(balancer), 1).await.unwrap();
+}
+
+#[tokio::test]
+async fn call_waits_for_a_retry_if_the_instance_became_ready_during_the_first_attempt() {
+    let silent = TcpListener::bind(unused_address()).await.unwrap();
+    let proxy = slow(&silent.local_addr().unwrap().to_string(), 200);
+    let ready = FakeInstance::new("a", "v1", proxy.address());
+    let registry = FakeRegistry::start().await.unwrap();
+    let catalog = FakeService::new("catalog")
+        .weight("v1", 10_000)
+        .instance(ready.clone().status(InstanceStatus::Starting));
+    registry.publish(catalog).unwrap();
+    let client = Client::new(&registry.endpoint()).unwrap();
+    let balancer = client.service("catalog").build_lazy().unwrap();
+    let (first_attempt, _) = silent.accept().await.unwrap();
+    until("the first view", || balancer.revision() > 0).await;
+
+    let instance = Instance::start("v1", "a");
+    proxy.set_targets(&[&instance.address()]);
+    let before = balancer.revision();
+    let changed = registry.change("catalog", |catalog| catalog.put(ready));
+    changed.unwrap();
+    until("the next view", || balancer.revision() > before).await;
+    drop(first_attempt);
     get(&CatalogClient::new(balancer), 1).await.unwrap();
 }
 

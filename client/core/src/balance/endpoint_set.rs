@@ -316,8 +316,10 @@ impl<C: Connection> EndpointSet<C> {
                     None if !is_selected => continue,
                     None => connect(&instance.address, instance.tls_identity.as_ref()),
                 };
-                let was = known.as_ref().map(|known| known.status);
-                if instance.status == InstanceStatus::Ready && was != Some(InstanceStatus::Ready) {
+                let was_unready = known
+                    .as_ref()
+                    .is_some_and(|known| known.status != InstanceStatus::Ready);
+                if instance.status == InstanceStatus::Ready && was_unready {
                     connection.retry_now();
                 }
                 let same_group = known.filter(|known| known.group == group.name);
