@@ -83,8 +83,8 @@ impl Output {
         table: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
         match self.format {
-            Format::Table => to_stdout(&table(value)),
-            Format::Json => to_stdout(&(to_json(value, true)? + "\n")),
+            Format::Table => self.text(&table(value)),
+            Format::Json => self.text(&(to_json(value, true)? + "\n")),
         }
     }
 
@@ -100,9 +100,13 @@ impl Output {
         }
     }
 
-    /// Prints text to stdout in any format.
+    /// Prints text to stdout in any format. If the reader has closed the pipe, the command still
+    /// continues, because its exit code may depend on a wait or a check that follows.
     pub(crate) fn text(self, text: &str) -> Result<(), CliError> {
-        to_stdout(text)
+        match to_stdout(text) {
+            Err(error) if error.exit() == ExitCode::BrokenPipe => Ok(()),
+            written => written,
+        }
     }
 
     /// Prints text to stdout in place of the text that `live` drew last. Without a terminal, it
@@ -197,8 +201,7 @@ fn to_json<T: Serialize>(value: &T, pretty: bool) -> Result<String, CliError> {
     written.map_err(|error| CliError::new(ExitCode::Failed, format!("cannot write JSON: {error}")))
 }
 
-/// If the reader closed the pipe (`trimtab ... | head`), the command ends without an
-/// error message.
+/// A closed pipe has its own error, by which `trimtab watch ... | head` ends without a message.
 fn to_stdout(text: &str) -> Result<(), CliError> {
     if let Some(queue) = queue::STDOUT.get() {
         queue.push(text.as_bytes());

@@ -37,6 +37,7 @@ mod service_details;
 mod sources;
 mod stored_state;
 mod teardown_guard;
+mod test_webhook;
 mod unsupported_settings;
 
 /// Executes the requests of operators. A replica has one; clones share its limits.

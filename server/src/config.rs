@@ -24,6 +24,7 @@ use crate::config::error::{ConfigError, invalid};
 use crate::lease::LeaseSettings;
 use crate::raft::config::DEFAULT_ELECTION_TIMEOUT;
 use crate::raft::membership::VOTERS_MAX;
+use crate::webhook_sender::WebhookSettings;
 
 pub mod addresses;
 mod args;
@@ -95,8 +96,7 @@ pub struct Config {
     pub tls: Option<Arc<TlsSettings>>,
     /// The audit file.
     pub audit: Option<PathBuf>,
-    pub webhook_url_file: Option<PathBuf>,
-    pub webhook_key_file: Option<PathBuf>,
+    pub webhook: WebhookSettings,
     pub prometheus: PrometheusSettings,
     /// Counts the log lines that the process has dropped, for the metrics.
     pub dropped_log_lines: Arc<AtomicU64>,
@@ -193,7 +193,7 @@ impl ServeArgs {
             eureka: eureka.check(self.eureka.is_some(), tls.is_some())?,
             http_hosts,
             console: ConsoleSettings::new(
-                self.cluster_name,
+                self.cluster_name.clone(),
                 &self.console_link.unwrap_or_default(),
             )?,
             members,
@@ -204,8 +204,13 @@ impl ServeArgs {
             leases,
             tls,
             audit: self.audit,
-            webhook_url_file: self.webhook_url_file,
-            webhook_key_file: self.webhook_key_file,
+            webhook: WebhookSettings {
+                url_file: self.webhook_url_file,
+                key_file: self.webhook_key_file,
+                authorization_file: self.webhook_authorization_file,
+                format: self.webhook_format.unwrap_or_default(),
+                cluster_name: self.cluster_name.unwrap_or_default(),
+            },
             prometheus: PrometheusSettings::of(
                 self.prometheus.as_deref(),
                 self.queries.as_deref(),

@@ -2,6 +2,5 @@
 
 pub(crate) mod cluster_version;
 pub(crate) mod drain_expiry;
-mod http_client;
 pub(crate) mod rollouts;
 pub(crate) mod webhook;

@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 /// Uses a new connection. With HTTPS, it trusts the certificate authorities of the system. It has
 /// no time limit of its own.
-pub(super) async fn send(request: Request<String>) -> Result<Response<Incoming>, String> {
+pub(crate) async fn send(request: Request<String>) -> Result<Response<Incoming>, String> {
     let client = Client::builder(TokioExecutor::new());
     let response = if request.uri().scheme_str() == Some("https") {
         let tls = spawn_blocking(|| {
@@ -30,7 +30,7 @@ pub(super) async fn send(request: Request<String>) -> Result<Response<Incoming>,
 }
 
 /// The messages of an error and of its causes.
-pub(super) fn with_causes(error: impl Error) -> String {
+pub(crate) fn with_causes(error: impl Error) -> String {
     let causes = iter::successors(Some(&error as &dyn Error), |&error| error.source());
     Vec::from_iter(causes.map(ToString::to_string)).join(": ")
 }

@@ -42,7 +42,6 @@ use crate::controllers::cluster_version;
 use crate::controllers::drain_expiry;
 use crate::controllers::rollouts;
 use crate::controllers::webhook;
-use crate::controllers::webhook::sender::{Sender, WebhookError};
 use crate::lease::forward;
 use crate::lease::keepalive::KeepaliveStreams;
 use crate::lease::lessor_task::LessorTask;
@@ -70,6 +69,7 @@ use crate::replica::sources::SourceStreams;
 use crate::replica::timeline::Timeline;
 use crate::scrape::Scraper;
 use crate::views::store::Views;
+use crate::webhook_sender::{Sender, WebhookError};
 
 mod main_port;
 mod tasks;
@@ -173,11 +173,7 @@ impl Node {
             chosen if chosen.ends_with(":0") => address.to_string(),
             advertised => advertised.to_owned(),
         };
-        let webhook = Sender::new(
-            config.webhook_url_file.clone(),
-            config.webhook_key_file.clone(),
-        )
-        .await?;
+        let webhook = Sender::new(config.webhook.clone()).await?.map(Arc::new);
         let audit = match &config.audit {
             Some(path) => Audit::start(path.clone()).map_err(NodeError::Audit)?,
             None => Audit::default(),
@@ -336,6 +332,7 @@ impl Node {
             settles_at,
             listeners,
             eureka_bridge: Arc::default(),
+            webhook,
             dns_responses: ResponseCounts::default(),
             tls: config.tls.clone(),
             audit,
@@ -362,7 +359,7 @@ impl Node {
             Box::pin(retirement::end_drains(keepalives, Arc::clone(collector))),
             Box::pin(drain_expiry::run(context.clone())),
             Box::pin(rollouts::run(context.clone(), admin.clone())),
-            Box::pin(webhook::run(context.clone(), admin.clone(), webhook)),
+            Box::pin(webhook::run(context.clone(), admin.clone())),
             Box::pin(admin.clone().monitor_services()),
             Box::pin(admin.clone().record_load()),
             Box::pin(cluster_version::raise(handle.clone(), peers.clone())),

@@ -1,19 +1,22 @@
-//! Sends one request to the webhook, signed as in the specification Standard Webhooks.
+//! Sends one event to the webhook, signed as in the specification Standard Webhooks.
 
 use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use http::header::{CONTENT_TYPE, USER_AGENT};
-use http::{Request, StatusCode, Uri};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, RETRY_AFTER, USER_AGENT};
+use http::{HeaderValue, Request, StatusCode, Uri};
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use serde::Deserialize;
+use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::controllers::http_client;
+use crate::http_client;
 
 /// The time limit of one attempt.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,12 +27,49 @@ const REQUESTS_MAX: usize = 8;
 /// The shortest key that the specification allows.
 const KEY_BYTES_MIN: usize = 24;
 
+/// A failure is shown for this time, unless a later request succeeds.
+const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(60 * 60);
+
+/// The flags of the webhook.
+#[derive(Clone, Debug, Default)]
+pub struct WebhookSettings {
+    pub url_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    pub authorization_file: Option<PathBuf>,
+    pub format: BodyFormat,
+    /// Empty: the events have the id of the cluster instead.
+    pub cluster_name: String,
+}
+
+/// The fields in the body of a request.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, clap::ValueEnum)]
+#[serde(rename_all = "lowercase")]
+pub enum BodyFormat {
+    // These are not doc comments, because they would double the length of the help.
+    #[default]
+    Full,
+    Text,
+}
+
+/// What the receiver gets. docs/guides/webhook.md describes the fields.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) id: String,
+    pub(crate) kind: &'static str,
+    pub(crate) at_ms: u64,
+    pub(crate) text: String,
+    pub(crate) data: Value,
+}
+
 /// Reads its files for each request, so that they can be replaced.
-#[derive(Clone, Debug)]
-pub(crate) struct Sender {
+#[derive(Debug)]
+pub struct Sender {
     url_file: PathBuf,
-    key_file: Option<PathBuf>,
-    requests: Arc<Semaphore>,
+    settings: WebhookSettings,
+    requests: Semaphore,
+    /// When and why the last request has failed. `None` if it has succeeded.
+    last_failure: Mutex<Option<(Instant, String)>>,
+    pub(crate) failures: Counter,
 }
 
 /// Why the webhook cannot be used. No message has the URL, because it is often a secret.
@@ -43,45 +83,107 @@ pub enum WebhookError {
         "{0} must have a key of 24 bytes or more. To make one: echo whsec_$(openssl rand -base64 32)"
     )]
     Key(PathBuf),
-    #[error("--webhook-key-file needs --webhook-url-file")]
-    KeyWithoutUrl,
+    #[error("{0} must have one line with the value of the header, such as: Bearer TOKEN")]
+    Authorization(PathBuf),
+    #[error("--webhook-key-file and --webhook-authorization-file need --webhook-url-file")]
+    WithoutUrl,
     #[error("the request failed: {0}")]
     Request(String),
-    #[error("the receiver answered with {0}")]
-    Status(StatusCode),
+    #[error("the receiver answered with {status}")]
+    Status {
+        status: StatusCode,
+        /// From the header `Retry-After`.
+        retry_after: Option<Duration>,
+    },
+}
+
+impl WebhookError {
+    /// Whether the receiver has refused the content of the request, so that a retry cannot succeed.
+    pub(crate) fn is_permanent(&self) -> bool {
+        matches!(self, Self::Status { status, .. } if matches!(status.as_u16(), 400 | 413 | 422))
+    }
+
+    /// How long the receiver has asked to wait.
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Status { retry_after, .. } => *retry_after,
+            _ => None,
+        }
+    }
 }
 
 impl Sender {
     /// Checks the files. `None` without a URL.
-    pub(crate) async fn new(
-        url_file: Option<PathBuf>,
-        key_file: Option<PathBuf>,
-    ) -> Result<Option<Sender>, WebhookError> {
-        let Some(url_file) = url_file else {
-            return key_file.map_or(Ok(None), |_| Err(WebhookError::KeyWithoutUrl));
+    pub(crate) async fn new(settings: WebhookSettings) -> Result<Option<Sender>, WebhookError> {
+        let Some(url_file) = settings.url_file.clone() else {
+            let other = settings.key_file.or(settings.authorization_file);
+            return other.map_or(Ok(None), |_| Err(WebhookError::WithoutUrl));
         };
         let sender = Sender {
             url_file,
-            key_file,
-            requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            settings,
+            requests: Semaphore::new(REQUESTS_MAX),
+            last_failure: Mutex::default(),
+            failures: Counter::default(),
         };
         sender.request("", "").await?;
         Ok(Some(sender))
     }
 
     /// Succeeds if the receiver answers with a status of 2xx.
-    pub(super) async fn send(&self, id: &str, body: &str) -> Result<(), WebhookError> {
+    pub(crate) async fn send(
+        &self,
+        cluster_id: u64,
+        message: &Message,
+    ) -> Result<(), WebhookError> {
+        let result = self
+            .post(&message.id, &self.body(cluster_id, message))
+            .await;
+        let failure = result.as_ref().err();
+        self.failures.inc_by(failure.is_some().into());
+        *self.last_failure.lock() = failure.map(|error| (Instant::now(), error.to_string()));
+        result
+    }
+
+    /// Why the last request has failed, if that was within the last hour.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let (at, error) = self.last_failure.lock().clone()?;
+        (at.elapsed() < FAILURE_SHOWN_FOR).then_some(error)
+    }
+
+    fn body(&self, cluster_id: u64, message: &Message) -> String {
+        let cluster = match self.settings.cluster_name.as_str() {
+            "" => format!("{cluster_id:016x}"),
+            name => name.to_owned(),
+        };
+        let text = without_mentions(&format!("[{cluster}] {}", message.text));
+        let at = UNIX_EPOCH + Duration::from_millis(message.at_ms);
+        let body = match self.settings.format {
+            BodyFormat::Text => json!({ "text": text }),
+            BodyFormat::Full => json!({
+                "id": message.id,
+                "type": message.kind,
+                "timestamp": humantime::format_rfc3339_millis(at).to_string(),
+                "cluster": cluster,
+                "text": text,
+                "data": message.data,
+            }),
+        };
+        body.to_string()
+    }
+
+    async fn post(&self, id: &str, body: &str) -> Result<(), WebhookError> {
         let _permit = self.requests.acquire().await;
         let request = self.request(id, body).await?;
         let response = timeout(TIMEOUT, http_client::send(request)).await;
-        let status = response
-            .map_err(failed)?
-            .map_err(WebhookError::Request)?
-            .status();
-        status
-            .is_success()
-            .then_some(())
-            .ok_or(WebhookError::Status(status))
+        let response = response.map_err(failed)?.map_err(WebhookError::Request)?;
+        match response.status() {
+            status if status.is_success() => Ok(()),
+            status => Err(WebhookError::Status {
+                status,
+                retry_after: response.headers().get(RETRY_AFTER).and_then(delay),
+            }),
+        }
     }
 
     async fn request(&self, id: &str, body: &str) -> Result<Request<String>, WebhookError> {
@@ -102,7 +204,13 @@ impl Sender {
                 .header(USER_AGENT, "trimtab")
                 .header("webhook-id", id)
                 .header("webhook-timestamp", timestamp);
-        if let Some(path) = &self.key_file {
+        if let Some(path) = &self.settings.authorization_file {
+            let value = HeaderValue::try_from(read(path).await?).ok();
+            let value = value.filter(|value| !value.is_empty());
+            let value = value.ok_or_else(|| WebhookError::Authorization(path.clone()))?;
+            request = request.header(AUTHORIZATION, value);
+        }
+        if let Some(path) = &self.settings.key_file {
             let key = BASE64_STANDARD
                 .decode(read(path).await?.trim_start_matches("whsec_"))
                 .ok();
@@ -118,6 +226,27 @@ impl Sender {
         }
         request.body(body.to_owned()).map_err(failed)
     }
+}
+
+/// Reads `Retry-After`, which has a number of seconds or a date.
+fn delay(value: &HeaderValue) -> Option<Duration> {
+    let text = value.to_str().ok()?;
+    let until_date = || {
+        httpdate::parse_http_date(text)
+            .ok()?
+            .duration_since(SystemTime::now())
+            .ok()
+    };
+    text.parse()
+        .ok()
+        .map(Duration::from_secs)
+        .or_else(until_date)
+}
+
+/// The text can have a reason that any deployer has written. In chat programs, `<!channel>`,
+/// `<users/all>` and `@all` notify everyone. A space of width zero after the sign prevents that.
+fn without_mentions(text: &str) -> String {
+    text.replace('<', "<\u{200b}").replace('@', "@\u{200b}")
 }
 
 async fn read(path: &Path) -> Result<String, WebhookError> {

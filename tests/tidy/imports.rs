@@ -17,7 +17,7 @@ const SERVER: &[&[&str]] = &[
     &["admin"],
     &["replica"],
     &["config"],
-    &["backup"],
+    &["backup", "webhook_sender"],
     &["lease"],
     &["callers"],
     &["load", "scrape"],
@@ -27,7 +27,13 @@ const SERVER: &[&[&str]] = &[
     &["auth"],
     &["audit"],
     &["convert"],
-    &["latency_histogram", "long_work", "sparse_map", "wall_clock"],
+    &[
+        "http_client",
+        "latency_histogram",
+        "long_work",
+        "sparse_map",
+        "wall_clock",
+    ],
 ];
 
 /// The modules of the state machine, in the same order.

@@ -92,6 +92,8 @@ enum Verb {
         #[arg(value_name = "ID", value_parser = value_parser!(u64).range(1..))]
         id: Option<u64>,
     },
+    /// Let the replica that answers send a test event to its webhook
+    TestWebhook,
 }
 
 pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), CliError> {
@@ -165,6 +167,15 @@ pub(crate) async fn run(args: &ClusterArgs, context: &Context) -> Result<(), Cli
             let text =
                 |now: &TransferLeadershipResponse| format!("replica {} leads\n", now.leader_id);
             context.output.result(&leadership, text)
+        }
+        Verb::TestWebhook => {
+            let sent = admin.test_webhook().await?;
+            context.output.result(&sent, |sent| {
+                format!(
+                    "the webhook has taken a test event of replica {}\n",
+                    sent.replica_id
+                )
+            })
         }
     }
 }

@@ -18,6 +18,7 @@ mod process;
 mod readiness;
 mod registration;
 mod supervisor;
+mod xds_relay;
 
 use std::ffi::OsString;
 use std::num::NonZeroU32;
@@ -39,6 +40,7 @@ use crate::commands::run::health_check::Check;
 use crate::commands::run::log::Log;
 use crate::commands::run::process::Program;
 use crate::commands::run::readiness::Thresholds;
+use crate::commands::run::xds_relay::XdsRelay;
 use crate::error::{CliError, ExitCode};
 use crate::logging::{self, LogFormat};
 use crate::output::Output;
@@ -51,10 +53,12 @@ instance is DRAINING until every caller has confirmed and no connection to its p
 the process group of the program gets the stop signal. The instance is deregistered when these
 processes have ended.
 
-A second SIGTERM skips the wait, a third kills the program. All other signals are passed on to it.
+A second SIGTERM skips the wait, a third kills the program. Other signals are passed on to it,
+except for SIGKILL, SIGSTOP and those that report a fault, such as SIGSEGV.
 The command exits with the exit code of the program, or with 0 after a teardown. The program gets
 the variables TRIMTAB_SERVICE, TRIMTAB_GROUP, TRIMTAB_INSTANCE_ID, TRIMTAB_ADDRESS, TRIMTAB_ZONE,
-TRIMTAB_ENDPOINTS and TRIMTAB_TLS.
+TRIMTAB_ENDPOINTS and TRIMTAB_TLS. Its gRPC clients can call xds:///SERVICE without a bootstrap
+file: it gets GRPC_XDS_BOOTSTRAP_CONFIG, unless a bootstrap is set.
 
 Checks:
   tcp, tcp://HOST:PORT             accepts a connection
@@ -79,6 +83,8 @@ Examples:
 
 /// The log level of the client crate. It logs a lost lease, for example.
 const LOG_DEFAULT: &str = "warn";
+
+const DRAIN_DELAY_DEFAULT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct RunArgs {
@@ -154,15 +160,15 @@ struct CheckFlags {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "End")]
 struct EndFlags {
-    /// Send the stop signal after this time if calls may still be in flight [default: --timeout, or
-    /// 10s]
+    /// Send the stop signal after this time if calls may still be in flight [default: --timeout or
+    /// 10s, plus --drain-delay if that is given]
     #[arg(long, value_parser = duration, value_name = "DURATION")]
     drain_timeout: Option<Duration>,
 
     /// Minimum time between the confirmation of the drain and the stop signal, for callers that
-    /// cannot confirm
-    #[arg(long, value_parser = duration, default_value = "1s", value_name = "DURATION")]
-    drain_delay: Duration,
+    /// cannot confirm [default: 1s]
+    #[arg(long, value_parser = duration, value_name = "DURATION")]
+    drain_delay: Option<Duration>,
 
     /// The signal that stops the program and its process group
     #[arg(long, value_enum, ignore_case = true, default_value_t = StopSignal::Term)]
@@ -194,7 +200,18 @@ pub(crate) async fn run(
         LogFormat::Text
     };
     logging::start(LOG_DEFAULT, format)?;
-    let plan = args.plan(global, output)?;
+    let mut plan = args.plan(global, output)?;
+    let part_of = format!("{}/{}", args.service, args.group);
+    let zone = args.instance.zone.as_deref().unwrap_or_default();
+    // The relay serves until it is dropped. Most programs do not use it, so it must never prevent
+    // the start.
+    let relay = XdsRelay::start(global, output, &plan.log.id, zone, &part_of).await;
+    match &relay {
+        Ok(relay) => plan
+            .program
+            .add_variables(relay.iter().map(XdsRelay::variable)),
+        Err(error) => tracing::info!(?error, "the program gets no bootstrap for xDS"),
+    }
     supervise(plan).await?.conclude()
 }
 
@@ -244,13 +261,23 @@ impl RunArgs {
             check,
             check_timeout: self.checks.check_timeout,
             stop_signal: self.ends.stop_signal.into(),
-            rules: self.rules(global),
+            rules: self.rules(global)?,
         })
     }
 
-    fn rules(&self, global: &GlobalArgs) -> Rules {
-        let drain = self.ends.drain_timeout.or(global.timeout);
-        Rules {
+    fn rules(&self, global: &GlobalArgs) -> Result<Rules, CliError> {
+        let delay = self.ends.drain_delay;
+        let drain_within = match self.ends.drain_timeout {
+            Some(timeout) if delay > Some(timeout) => {
+                let message =
+                    "--drain-delay is longer than --drain-timeout, which would end it early";
+                return Err(CliError::new(ExitCode::InvalidArgument, message)
+                    .hint("leave --drain-timeout out, or raise it"));
+            }
+            Some(timeout) => timeout,
+            None => global.timeout.unwrap_or(DRAIN_TIMEOUT) + delay.unwrap_or_default(),
+        };
+        Ok(Rules {
             is_port_open: false,
             start_within: self.checks.start_timeout,
             check_interval: self.checks.check_interval,
@@ -258,10 +285,10 @@ impl RunArgs {
                 unready_after: self.checks.unready_after,
                 ready_after: self.checks.ready_after,
             },
-            drain_within: drain.unwrap_or(DRAIN_TIMEOUT),
-            drain_delay: self.ends.drain_delay,
+            drain_within,
+            drain_delay: delay.unwrap_or(DRAIN_DELAY_DEFAULT),
             stop_within: self.ends.stop_timeout,
-        }
+        })
     }
 
     /// Returns the environment variables of the program.

@@ -1,7 +1,7 @@
 //! `trimtab xds`: prints the configuration with which stock gRPC clients and Envoy follow the
 //! registry.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
@@ -149,7 +149,7 @@ pub(crate) async fn run(
                     For them, give one name for all replicas: --servers NAME:PORT",
                 );
             }
-            grpc::bootstrap(&node, &servers.target().await?, tls.as_ref())
+            grpc::bootstrap(&node, &servers.target().await?, tls.as_ref(), tls.as_ref())
         }
         Reader::Envoy => {
             tls.as_ref().map(Files::write_secrets).transpose()?;
@@ -173,6 +173,21 @@ pub(crate) async fn run(
             format!("cannot write {}: {error}", path.display()),
         )
     })
+}
+
+/// The bootstrap for a program below `trimtab run`, whose relay adds TLS for the registry.
+pub(crate) fn bootstrap_for_relay(
+    global: &GlobalArgs,
+    relay: SocketAddr,
+    id: &str,
+    zone: &str,
+    part_of: &str,
+) -> Result<serde_json::Value, CliError> {
+    let (id, target) = (id.to_owned(), format!("dns:///{relay}"));
+    let tls = Files::of(global, None)?;
+    let mut bootstrap = grpc::bootstrap(&Node { id, zone }, &target, None, tls.as_ref());
+    bootstrap["node"]["metadata"]["trimtab"]["part_of"] = part_of.into();
+    Ok(bootstrap)
 }
 
 /// An address in the format of Envoy.

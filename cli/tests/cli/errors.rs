@@ -228,3 +228,15 @@ fn invalid_name_is_quoted_with_its_rule() {
     assert!(done.stderr.contains("\"V 42\""), "{}", done.stderr);
     assert!(done.stderr.contains("[A-Za-z0-9._-]"), "{}", done.stderr);
 }
+
+#[test]
+fn closed_stdout_does_not_hide_the_exit_code() {
+    let registry = crate::process::start_registry();
+    let _instance = registry.register("catalog", "v1", "a", "127.0.0.1:9001");
+    registry.json(&["instance", "drain", "catalog", "a", "--force"]);
+    let endpoints = format!("--endpoints={}", registry.endpoints());
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut check = crate::process::trimtab(&["status", "catalog", "--check", &endpoints]);
+    assert_eq!(check.stdout(writer).status().unwrap().code(), Some(11));
+}

@@ -1,6 +1,7 @@
 //! Eureka's API by single requests. `cli/tests/acceptance/spring` tests it with real applications.
 
 mod client;
+mod other_clients;
 
 use serde_json::json;
 use trimtab_tests::eventually::wait_until;
@@ -134,7 +135,6 @@ fn bad_input_names_its_field_and_changes_nothing() {
         ("port", json!({"$": 70_000}), "instance.port"),
         ("status", json!("FINE"), "instance.status"),
         ("metadata", json!({"trimtab.group": "v 2"}), "trimtab.group"),
-        ("metadata", json!({"weight": "0"}), "weight"),
         ("instanceId", json!("host/1001"), "instance-id"),
     ] {
         let mut invalid = instance("catalog", "v1", 1001);
@@ -221,6 +221,12 @@ fn client_without_tls_reaches_only_the_named_services_and_its_own_kind_of_instan
     ] {
         assert_eq!(status(&address, request), 403, "{request}");
     }
+    assert_eq!(status(&address, "GET /BANK"), 404);
+    assert!(
+        !send(&address, "GET /vips/bank", "", "")
+            .body
+            .contains("1009")
+    );
     register(&address, &instance("catalog", "older", 1));
     register(&address, &instance("catalog", "v1", 1002));
     assert_eq!(

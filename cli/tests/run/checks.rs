@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 use trimtab_client::Error;
 use trimtab_proto::v1::InstanceStatus;
+use trimtab_tests::proxy::Proxy;
 
 use crate::fixture::Fixture;
 
@@ -118,4 +119,17 @@ async fn program_that_warms_up_leaves_a_live_instance_at_its_address() {
     let (mut second, _waiting) = fixture.start(&["--check", "/health"]).await;
     second.event("check_pending").await;
     assert_eq!(fixture.until_status(InstanceStatus::Ready).await, lease);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn program_behind_a_port_proxy_starts_and_is_ready_only_when_it_listens() {
+    let fixture = Fixture::open().await;
+    let proxy = Proxy::start(&[&fixture.address]);
+    let (mut supervisor, _program) = fixture.start(&["--address", &proxy.address()]).await;
+    let message = supervisor.event("check_pending").await;
+    assert!(message.contains("has closed the connection"), "{message}");
+    let _server = tokio::net::TcpListener::bind(&fixture.address)
+        .await
+        .unwrap();
+    supervisor.event("registered").await;
 }

@@ -1,6 +1,7 @@
 //! How programs end: the drain before the stop signal, the exit code, and the deregistration.
 
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
+use rustix_libc_wrappers::process::SignalExt;
 use tokio::process::Command;
 use trimtab_admin::change::{ChangeOptions, Teardown};
 use trimtab_proto::v1::InstanceStatus;
@@ -125,6 +126,18 @@ async fn a_program_that_is_not_ready_yet_is_asked_to_end_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn long_drain_delay_raises_the_drain_timeout() {
+    let fixture = Fixture::open().await;
+    let (mut supervisor, _program) = fixture.start_registered(&["--drain-delay", "30s"]).await;
+    supervisor.signal(Signal::TERM);
+    let message = supervisor.event("draining").await;
+    assert!(message.contains("at most 40.0 s"), "{message}");
+
+    let flags = ["--drain-delay", "30s", "--drain-timeout", "10s"];
+    assert_eq!(Supervisor::start(fixture.command(&flags)).ended().await, 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn other_signals_are_forwarded_to_the_program() {
     let fixture = Fixture::open().await;
     let (supervisor, mut program) = fixture.start_registered(&[]).await;
@@ -134,6 +147,9 @@ async fn other_signals_are_forwarded_to_the_program() {
         ("USR1", Signal::USR1),
         ("USR2", Signal::USR2),
         ("WINCH", Signal::WINCH),
+        ("TTIN", Signal::TTIN),
+        ("ABRT", Signal::ABORT),
+        ("40", Signal::from_raw(40).expect("a real-time signal")),
     ];
     for (name, signal) in signals {
         supervisor.signal(signal);

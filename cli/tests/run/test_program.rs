@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::process::Signal;
 use tokio::io::{
     AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader, Lines,
 };
@@ -149,6 +150,9 @@ async fn perform(control: &str) {
         ("USR1", SignalKind::user_defined1()),
         ("USR2", SignalKind::user_defined2()),
         ("WINCH", SignalKind::window_change()),
+        ("TTIN", SignalKind::from_raw(Signal::TTIN.as_raw())),
+        ("ABRT", SignalKind::from_raw(Signal::ABORT.as_raw())),
+        ("40", SignalKind::from_raw(40)),
     ];
     for (name, kind) in signals {
         let (mut signals, said) = (signal(kind).unwrap(), said.clone());

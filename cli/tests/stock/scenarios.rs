@@ -1,5 +1,6 @@
 //! The list of all scenarios.
 
+mod below_run;
 mod by_metrics;
 mod by_name;
 mod conformance;
@@ -101,6 +102,14 @@ pub(crate) const TOGETHER: &[Scenario] = &[
     Scenario {
         name: "java_that_is_slow_to_greet_connects",
         play: go_and_java::slow_start,
+    },
+    Scenario {
+        name: "client_below_run_makes_its_first_call_without_the_registry",
+        play: below_run::first_call_without_registry,
+    },
+    Scenario {
+        name: "client_below_run_needs_no_bootstrap_with_tls",
+        play: below_run::over_tls,
     },
     Scenario {
         name: "tutorial_for_go",

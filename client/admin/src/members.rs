@@ -164,4 +164,20 @@ impl AdminClient {
             )
             .await
     }
+
+    /// Lets the replica that answers send a test event to its webhook.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if it has no webhook, or the receiver has not taken the event.
+    pub async fn test_webhook(&self) -> Result<wire::TestWebhookResponse, Error> {
+        let deadline = self.time_for("TestWebhook", MEMBERS_DEADLINE)?;
+        let send = |channel| async move {
+            cluster(channel)
+                .test_webhook(wire::TestWebhookRequest {})
+                .await
+        };
+        self.cluster
+            .call("TestWebhook", Retry::OnlyIfNotSent, deadline, send)
+            .await
+    }
 }

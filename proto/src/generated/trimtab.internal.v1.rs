@@ -33,6 +33,8 @@ pub struct RolloutCheckpoint {
     pub is_way_back_broken: bool,
     #[prost(bool, tag = "6")]
     pub has_warned: bool,
+    #[prost(bool, tag = "17")]
+    pub has_warned_of_canary: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RolloutFinding {
@@ -314,8 +316,8 @@ pub struct AlarmsRequest {
 pub struct AlarmsResponse {
     #[prost(message, repeated, tag = "1")]
     pub mass_expiries: ::prost::alloc::vec::Vec<super::super::v1::MassExpiry>,
-    #[prost(bool, tag = "2")]
-    pub has_certificate_alarm: bool,
+    #[prost(enumeration = "super::super::v1::Severity", tag = "2")]
+    pub certificate_severity: i32,
     #[prost(message, repeated, tag = "3")]
     pub silent_sources: ::prost::alloc::vec::Vec<super::super::v1::SourceStatus>,
 }

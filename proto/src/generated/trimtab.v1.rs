@@ -2139,11 +2139,13 @@ pub enum AlarmKind {
     SizeQuota = 42,
     AuditFails = 43,
     CertificateDue = 44,
+    CertificateExpiring = 54,
     CertificateInvalid = 45,
     DifferentCas = 46,
     PlainText = 47,
     DiskSlow = 48,
     EurekaBridgeFails = 51,
+    WebhookFails = 55,
 }
 impl AlarmKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2191,11 +2193,13 @@ impl AlarmKind {
             Self::SizeQuota => "ALARM_KIND_SIZE_QUOTA",
             Self::AuditFails => "ALARM_KIND_AUDIT_FAILS",
             Self::CertificateDue => "ALARM_KIND_CERTIFICATE_DUE",
+            Self::CertificateExpiring => "ALARM_KIND_CERTIFICATE_EXPIRING",
             Self::CertificateInvalid => "ALARM_KIND_CERTIFICATE_INVALID",
             Self::DifferentCas => "ALARM_KIND_DIFFERENT_CAS",
             Self::PlainText => "ALARM_KIND_PLAIN_TEXT",
             Self::DiskSlow => "ALARM_KIND_DISK_SLOW",
             Self::EurekaBridgeFails => "ALARM_KIND_EUREKA_BRIDGE_FAILS",
+            Self::WebhookFails => "ALARM_KIND_WEBHOOK_FAILS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2240,11 +2244,13 @@ impl AlarmKind {
             "ALARM_KIND_SIZE_QUOTA" => Some(Self::SizeQuota),
             "ALARM_KIND_AUDIT_FAILS" => Some(Self::AuditFails),
             "ALARM_KIND_CERTIFICATE_DUE" => Some(Self::CertificateDue),
+            "ALARM_KIND_CERTIFICATE_EXPIRING" => Some(Self::CertificateExpiring),
             "ALARM_KIND_CERTIFICATE_INVALID" => Some(Self::CertificateInvalid),
             "ALARM_KIND_DIFFERENT_CAS" => Some(Self::DifferentCas),
             "ALARM_KIND_PLAIN_TEXT" => Some(Self::PlainText),
             "ALARM_KIND_DISK_SLOW" => Some(Self::DiskSlow),
             "ALARM_KIND_EUREKA_BRIDGE_FAILS" => Some(Self::EurekaBridgeFails),
+            "ALARM_KIND_WEBHOOK_FAILS" => Some(Self::WebhookFails),
             _ => None,
         }
     }
@@ -5268,6 +5274,15 @@ pub mod rollouts_server {
     }
 }
 #[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestWebhookRequest {}
+#[derive(serde::Serialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TestWebhookResponse {
+    #[prost(uint64, tag = "1")]
+    pub replica_id: u64,
+}
+#[derive(serde::Serialize)]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AddReplicaRequest {
     #[prost(string, tag = "1")]
@@ -6029,6 +6044,30 @@ pub mod cluster_client {
                 .insert(GrpcMethod::new("trimtab.v1.Cluster", "ListRevoked"));
             self.inner.unary(req, path, codec).await
         }
+        pub async fn test_webhook(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TestWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestWebhookResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/trimtab.v1.Cluster/TestWebhook",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("trimtab.v1.Cluster", "TestWebhook"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn save_snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SaveSnapshotRequest>,
@@ -6131,6 +6170,13 @@ pub mod cluster_server {
             request: tonic::Request<super::ListRevokedRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRevokedResponse>,
+            tonic::Status,
+        >;
+        async fn test_webhook(
+            &self,
+            request: tonic::Request<super::TestWebhookRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TestWebhookResponse>,
             tonic::Status,
         >;
         /// Server streaming response type for the SaveSnapshot method.
@@ -6654,6 +6700,51 @@ pub mod cluster_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRevokedSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/trimtab.v1.Cluster/TestWebhook" => {
+                    #[allow(non_camel_case_types)]
+                    struct TestWebhookSvc<T: Cluster>(pub Arc<T>);
+                    impl<
+                        T: Cluster,
+                    > tonic::server::UnaryService<super::TestWebhookRequest>
+                    for TestWebhookSvc<T> {
+                        type Response = super::TestWebhookResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TestWebhookRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Cluster>::test_webhook(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TestWebhookSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

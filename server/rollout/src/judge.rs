@@ -206,6 +206,15 @@ impl Judge {
         if let Some(doubt) = self.end_of_analysis(registry, rollout, waits.then_some(&finding)) {
             return (Move::Finalize, doubt);
         }
+        // The change to a hold tells people why. A rollout that is paused or held already makes no
+        // such change when its canary begins to fail.
+        if action == Action::Hold
+            && self.has_worse_canary()
+            && !std::mem::replace(&mut self.state.has_warned_of_canary, true)
+            && matches!(rollout.state, State::Paused | State::Held)
+        {
+            return (Move::Warn, finding);
+        }
         let is_late = self.is_late(rollout);
         let (state, is_paused) = (&mut self.state, rollout.state == State::Paused);
         state.waited_intervals += u32::from(waits && is_late && !is_paused);
@@ -258,6 +267,12 @@ impl Judge {
         rollout.awaits_teardown
             && self.state.waits_for.is_none()
             && self.state.elapsed_intervals >= step::intervals_of(&rollout.plan, seconds)
+    }
+
+    fn has_worse_canary(&self) -> bool {
+        let findings = self.services.iter().flat_map(|service| &service.findings);
+        let mut signals = findings.flat_map(|findings| &findings.signals);
+        signals.any(|(standing, _)| *standing >= Standing::WorseMean)
     }
 
     /// Counts for how long the states have lasted that the table of moves waits for.

@@ -58,6 +58,7 @@ fn severity(kind: AlarmKind) -> Severity {
     match kind {
         AlarmKind::ServiceDown
         | AlarmKind::CallsFail
+        | AlarmKind::CertificateExpiring
         | AlarmKind::NoLeader
         | AlarmKind::LogsDiverged
         | AlarmKind::OtherCluster => Severity::Critical,

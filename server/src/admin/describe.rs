@@ -365,7 +365,7 @@ mod tests {
             .map(|caller| caller.caller_id.as_str());
         assert_eq!(ids.collect::<Vec<_>>(), ["d", "c", "b"]);
         assert_eq!((described.callers, described.stock_callers_total), (4, 3));
-        let alarm = "1 of the callers by xDS reject updates and keep their last configuration; \
+        let alarm = "1 of the callers reject updates and keep their last configuration; \
                      \"web-d (gRPC Go 1.80)\": \"no such policy\"";
         assert_eq!(described.alarms[0].message, alarm);
     }

@@ -64,6 +64,7 @@ impl Admin {
             self.load(&names, ASK_TIMEOUT),
             other_replicas::collect(context, &names, is_first),
         );
+        let of_certificates = certificates::summary(facts.certificate_severity());
         let mut mass_expiries: HashMap<String, Vec<MassExpiry>> = HashMap::new();
         for mass_expiry in facts.mass_expiries {
             mass_expiries
@@ -105,9 +106,7 @@ impl Admin {
         }
         let silent = facts.silent_sources.iter();
         alarms.extend(silent.flat_map(|source| alarms::sources::silent(source, now_ms)));
-        if facts.has_certificate_alarm {
-            alarms.push(certificates::summary());
-        }
+        alarms.extend(of_certificates);
         alarms::sort(&mut alarms);
         Ok(DescribeAllResponse {
             services,

@@ -99,6 +99,7 @@ static GRPC: &[Method] = &[
     row("/trimtab.v1.Cluster/ListClients", Operate, LongRead, "trimtab auth callers"),
     row("/trimtab.v1.Cluster/SaveSnapshot", Backup, LongRead, "trimtab snapshot save"),
     row("/trimtab.v1.Cluster/Revoke", Operate, Change, "trimtab auth revoke or restore"),
+    row("/trimtab.v1.Cluster/TestWebhook", Operate, LongRead, "trimtab cluster test-webhook"),
     row("/trimtab.v1.Cluster/AddReplica", Operate, Change, "trimtab cluster add"),
     row("/trimtab.v1.Cluster/PromoteReplica", Operate, Change, "trimtab cluster promote"),
     row("/trimtab.v1.Cluster/RemoveReplica", Operate, Change, "trimtab cluster remove"),
@@ -184,6 +185,8 @@ static HTTP: &[Method] = &[
 static EUREKA: &[Method] = &[
     get("/eureka/apps/delta", Read, Lookup),
     get("/eureka/apps", Read, Lookup),
+    get("/eureka/apps/{app}", Read, Lookup),
+    get("/eureka/vips/{name}", Read, Lookup),
     get("/eureka/apps/{app}/{id}", Read, Lookup),
     of_instance(Api::Put, "/eureka/apps/{app}/{id}", Keepalive),
     of_instance(Post, "/eureka/apps/{app}", Change),
@@ -259,7 +262,7 @@ impl Method {
     pub(super) fn find_eureka(verb: &http::Method, path: &str) -> Result<&'static Method, Refusal> {
         let path = path
             .trim_end_matches('/')
-            .replacen("/eureka/uncached/apps", "/eureka/apps", 1);
+            .replacen("/eureka/uncached/", "/eureka/", 1);
         let found = EUREKA
             .iter()
             .find(|method| Some(method.api) == Api::of(verb) && matches(method.path, &path));

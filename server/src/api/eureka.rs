@@ -3,6 +3,7 @@
 mod bridge;
 mod fetch;
 mod first_minute;
+mod format;
 pub mod instance_info;
 mod list;
 pub mod mapping;

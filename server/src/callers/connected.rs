@@ -267,19 +267,20 @@ impl Callers {
                 count.add_behind(&caller.kind, acked);
             }
         }
-        for (_, acked) in table.polling(service) {
+        for caller in table.polling(service) {
             count.callers += 1;
-            if acked >= revision {
+            count.rejecting += usize::from(caller.ignores_hashes);
+            if caller.revision >= revision {
                 count.confirmed += 1;
             } else {
-                count.add_behind(CALLER_KIND, acked);
+                count.add_behind(CALLER_KIND, caller.revision);
             }
         }
         let rejecting = table
             .have_rejected
             .iter()
             .filter_map(|connection| table.caller(*connection));
-        count.rejecting = rejecting
+        count.rejecting += rejecting
             .filter(|caller| caller.refusals.contains_key(service))
             .count();
         count

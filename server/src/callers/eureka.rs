@@ -2,12 +2,18 @@
 //!
 //! Each of them gets all services of the list. So it has one ack, and not one for each service.
 //! The ack is inferred: the cookie of a response has returned, no full fetch has followed, and the
-//! cache of the balancer has expired.
+//! cache of the balancer has expired. `cookieless` has the callers that return no cookie.
+
+mod cookieless;
+pub mod fetch;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use trimtab_registry::name::ServiceName;
+
+use self::cookieless::{Cookieless, IN_USE_FOR};
+use self::fetch::{Ack, CallerId, Fetch, Scope};
 
 /// The default TTL of Spring Cloud LoadBalancer's cache, and a second to apply a response.
 const CACHED_FOR: Duration = Duration::from_secs(36);
@@ -18,12 +24,12 @@ const REPAIRS_WITHIN: Duration = Duration::from_secs(1);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(30);
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
-/// How long a client without a certificate can delay a change. Also the life of an id whose cookie
-/// never returns, such as that of `curl`.
-const DELAY_MAX: Duration = Duration::from_secs(70);
+/// How long a client without a certificate can delay a change.
+const DELAY_MAX: Duration = IN_USE_FOR;
 
-/// Further callers count as one that confirms nothing.
-const CALLERS_MAX: usize = 50_000;
+/// The most callers with a cookie and recent requests without one. Further ones count as one caller
+/// that confirms nothing.
+const RECORDS_MAX: usize = 200_000;
 
 /// The revisions of one caller that wait for its cache.
 const PENDING_MAX: usize = 64;
@@ -37,39 +43,11 @@ pub enum Audience {
     PlainText,
 }
 
-#[derive(Clone, Debug, Eq, Hash, PartialEq)]
-pub struct CallerId {
-    /// From the cookie.
-    pub number: u64,
-    /// The identity and the host of the client. So another client cannot use the number.
-    pub name: String,
-}
-
-/// One request for the list, and its response.
-#[derive(Clone, Copy, Debug)]
-pub struct Fetch {
-    pub is_delta: bool,
-    /// Whether the client may have a list already.
-    pub has_list: bool,
-    pub has_cache: bool,
-    /// The sequence number in the cookie, if it is from this list.
-    pub returned: Option<u64>,
-    /// `None`: the response has no list.
-    pub sent: Option<Version>,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Version {
-    /// Rises when an entry of the list changes.
-    pub sequence: u64,
-    /// The list has all changes up to this revision.
-    pub revision: u64,
-}
-
 #[derive(Debug, Default)]
 pub struct EurekaCallers {
     pub(super) services: BTreeSet<ServiceName>,
     callers: HashMap<CallerId, Caller>,
+    cookieless: Cookieless,
     /// The revisions of the last [`DELAY_MAX`], with their times.
     recent: VecDeque<(Duration, u64)>,
     /// The revision before those. It counts as confirmed by all.
@@ -83,43 +61,44 @@ struct Caller {
     pending: VecDeque<(Duration, u64)>,
     last: Fetch,
     fetched_at: Duration,
-    /// The last two times between polls. `None` until the cookie has returned.
-    intervals: Option<[Duration; 2]>,
+    /// The last two times between polls.
+    intervals: [Duration; 2],
 }
 
 impl EurekaCallers {
     pub(super) fn record(&mut self, now: Duration, mut id: CallerId, mut fetch: Fetch) {
-        if self.callers.len() >= CALLERS_MAX && !self.callers.contains_key(&id) {
+        let is_full = self.callers.len() + self.cookieless.requests() >= RECORDS_MAX;
+        if is_full && !self.callers.contains_key(&id) {
             id = CallerId {
                 number: 0,
-                name: format!("callers beyond the first {CALLERS_MAX}"),
+                name: "callers that are too many to track".to_owned(),
             };
             fetch.sent = None;
+        } else if !fetch.has_cookie {
+            return self.cookieless.record(now, id, fetch);
+        }
+        if let Some((at, first)) = self.cookieless.take(now, &id) {
+            self.callers.insert(id.clone(), Caller::new(at, first));
         }
         self.callers
             .entry(id)
             .and_modify(|caller| caller.record(now, fetch))
-            .or_insert_with(|| Caller {
-                confirmed: fetch
-                    .sent
-                    .filter(|_| !fetch.has_list)
-                    .map_or(0, |sent| sent.revision),
-                pending: VecDeque::new(),
-                last: fetch,
-                fetched_at: now,
-                intervals: None,
-            });
+            .or_insert_with(|| Caller::new(now, fetch));
+    }
+
+    /// Whether this replica has recently sent a list to a client of this name without a cookie.
+    pub(super) fn has_served(&self, name: &str) -> bool {
+        self.cookieless.has_served(name)
     }
 
     /// Confirms revisions whose time has come, and forgets callers that have stopped polling.
     pub(super) fn expire(&mut self, now: Duration) {
         self.callers.retain(|_, caller| {
             caller.confirmed = caller.confirmed.max(take_due(&mut caller.pending, now));
-            let life = caller
-                .intervals
-                .map_or(DELAY_MAX, |[a, b]| 2 * a.max(b) + CACHED_FOR);
-            now < caller.fetched_at + life
+            let [before, last] = caller.intervals;
+            now < caller.fetched_at + 2 * before.max(last) + CACHED_FOR
         });
+        self.cookieless.expire(now);
         self.overdue = self.overdue.max(take_due(&mut self.recent, now));
     }
 
@@ -129,30 +108,46 @@ impl EurekaCallers {
     }
 
     pub(super) fn count(&self) -> usize {
-        self.callers.len()
+        self.callers.len() + self.cookieless.acks().len()
     }
 
     /// The callers of a service, and their acks.
-    pub(super) fn of(&self, service: &ServiceName) -> impl Iterator<Item = (&CallerId, u64)> {
-        let callers = self.services.contains(service).then_some(&self.callers);
-        callers
-            .into_iter()
-            .flatten()
-            .map(|(id, caller)| (id, caller.confirmed.max(self.overdue)))
+    pub(super) fn of(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
+        let with_cookie = self.callers.iter().map(|(id, caller)| Ack {
+            number: id.number,
+            name: &id.name,
+            revision: caller.confirmed,
+            ignores_hashes: false,
+        });
+        let is_listed = self.services.contains(service);
+        let all = is_listed.then_some(with_cookie.chain(self.cookieless.acks()));
+        all.into_iter().flatten().map(|ack| Ack {
+            revision: ack.revision.max(self.overdue),
+            ..ack
+        })
     }
 }
 
 impl Caller {
+    /// A client that had no list before has no older one in its cache, so it confirms at once.
+    fn new(now: Duration, fetch: Fetch) -> Caller {
+        let first_list = fetch.sent.filter(|_| !fetch.has_list());
+        Caller {
+            confirmed: first_list.map_or(0, |sent| sent.revision),
+            pending: VecDeque::new(),
+            last: fetch,
+            fetched_at: now,
+            intervals: [DEFAULT_INTERVAL; 2],
+        }
+    }
+
     fn record(&mut self, now: Duration, fetch: Fetch) {
-        if self.last.is_delta && !fetch.is_delta {
+        if self.last.scope == Scope::Delta && fetch.scope == Scope::All {
             // The list of the client was wrong.
             self.pending.clear();
         } else {
-            let before = self.intervals.map_or(DEFAULT_INTERVAL, |[_, last]| last);
-            self.intervals = Some([
-                before,
-                now.saturating_sub(self.fetched_at).min(INTERVAL_MAX),
-            ]);
+            let interval = now.saturating_sub(self.fetched_at).min(INTERVAL_MAX);
+            self.intervals = [self.intervals[1], interval];
             // Without a list in this response, the client cannot notice that it has missed a delta.
             if let (Some(sent), Some(_)) = (self.last.sent, fetch.sent)
                 && fetch.returned == Some(sent.sequence)
@@ -178,6 +173,7 @@ fn take_due(revisions: &mut VecDeque<(Duration, u64)>, now: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use super::fetch::Version;
     use super::*;
 
     struct Client(EurekaCallers, bool);
@@ -193,11 +189,13 @@ mod tests {
 
         fn fetch(&mut self, second: u64, is_delta: bool, returned: Option<u64>, sent: u64) {
             let fetch = Fetch {
-                is_delta,
-                has_list: returned.is_some(),
+                scope: if is_delta { Scope::Delta } else { Scope::All },
+                has_cookie: returned.is_some(),
+                is_refused: false,
                 has_cache: self.1,
                 returned,
-                sent: Some(Version {
+                // Without a cookie, a delta has no changes.
+                sent: (!is_delta || returned.is_some()).then_some(Version {
                     sequence: sent,
                     revision: sent,
                 }),
@@ -213,7 +211,7 @@ mod tests {
             self.0.expire(Duration::from_secs(second));
             self.0
                 .of(&"catalog".parse().unwrap())
-                .map(|(_, ack)| ack)
+                .map(|ack| ack.revision)
                 .next()
         }
     }
@@ -249,6 +247,29 @@ mod tests {
         let mut client = Client::start(true);
         client.fetch(30, true, Some(1), 1);
         assert_eq!([client.ack(125), client.ack(126)], [Some(1), None]);
+    }
+
+    #[test]
+    fn client_without_cookies_is_one_caller_that_confirms_when_its_old_list_is_out_of_use() {
+        let mut client = Client::start(true);
+        for (second, revision) in [(30, 1), (60, 2), (90, 2)] {
+            client.fetch(second, true, None, revision);
+            client.fetch(second, false, None, revision);
+        }
+        assert_eq!([client.ack(99), client.ack(100)], [Some(1), Some(2)]);
+        assert_eq!(client.0.count(), 1);
+    }
+
+    #[test]
+    fn client_that_ignores_wrong_deltas_is_noticed_beside_one_that_follows() {
+        let mut client = Client::start(true);
+        for second in [30, 60, 90] {
+            client.fetch(second, true, None, 2);
+            client.fetch(second + 1, true, None, 2);
+            client.fetch(second + 1, false, None, 2);
+        }
+        assert_eq!(client.ack(99), Some(0));
+        assert!((client.0.of(&"catalog".parse().unwrap())).all(|ack| ack.ignores_hashes));
     }
 
     #[test]

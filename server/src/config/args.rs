@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 use serde::Deserialize;
 
+use crate::webhook_sender::BodyFormat;
+
 use super::eureka::ServicePattern;
 
 /// The flags of `trimtab serve`. Each has an environment variable, and a key of the same name in
@@ -188,6 +190,12 @@ pub struct ServeArgs {
     /// Sign these requests with the key in this file, as Standard Webhooks specifies
     #[arg(long, env = "TRIMTAB_WEBHOOK_KEY_FILE", value_name = "FILE")]
     pub webhook_key_file: Option<PathBuf>,
+    /// Send the line in this file as the header Authorization of these requests
+    #[arg(long, env = "TRIMTAB_WEBHOOK_AUTHORIZATION_FILE", value_name = "FILE")]
+    pub webhook_authorization_file: Option<PathBuf>,
+    /// With `text`, the body has only that field, for chat programs [default: full]
+    #[arg(long, env = "TRIMTAB_WEBHOOK_FORMAT", value_name = "FORMAT")]
+    pub webhook_format: Option<BodyFormat>,
     /// The Prometheus server that answers the queries of rollouts [default: off]
     #[arg(long, env = "TRIMTAB_PROMETHEUS", value_name = "URL")]
     pub prometheus: Option<String>,
@@ -244,6 +252,10 @@ impl ServeArgs {
             audit: self.audit.or(file.audit),
             webhook_url_file: self.webhook_url_file.or(file.webhook_url_file),
             webhook_key_file: self.webhook_key_file.or(file.webhook_key_file),
+            webhook_authorization_file: self
+                .webhook_authorization_file
+                .or(file.webhook_authorization_file),
+            webhook_format: self.webhook_format.or(file.webhook_format),
             prometheus: self.prometheus.or(file.prometheus),
             queries: self.queries.or(file.queries),
             allow_anonymous: self.allow_anonymous || file.allow_anonymous,

@@ -3,9 +3,9 @@
 //! The events of one subject are sent in order. A subject whose event fails delays no other one.
 
 mod event;
-pub(crate) mod sender;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -14,9 +14,9 @@ use tracing::{debug, warn};
 use trimtab_registry::command::Command;
 
 use self::event::{Alarms, Event};
-use self::sender::Sender;
 use crate::admin::Admin;
 use crate::replica::context::Context;
+use crate::webhook_sender::Sender;
 
 const TICK: Duration = Duration::from_millis(500);
 
@@ -43,8 +43,10 @@ struct Deliveries {
 }
 
 /// Runs until it is cancelled.
-pub(crate) async fn run(context: Context, admin: Admin, sender: Option<Sender>) {
-    let Some(sender) = sender else { return };
+pub(crate) async fn run(context: Context, admin: Admin) {
+    let Some(sender) = context.webhook.clone() else {
+        return;
+    };
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut deliveries = Deliveries::default();
@@ -117,16 +119,19 @@ impl Deliveries {
     }
 }
 
-/// Sends an event until it is received or too old. Returns its subject.
-async fn deliver(context: Context, sender: Sender, event: Event) -> String {
+/// Sends an event until it is received, refused or too old. Returns its subject.
+async fn deliver(context: Context, sender: Arc<Sender>, event: Event) -> String {
+    let (message, id) = (&event.message, &event.message.id);
     let mut pause = PAUSE_MIN;
-    while let Err(error) = sender.send(&event.id, &event.body).await {
-        if context.now_ms() >= event.at_ms + AGE_MS_MAX {
-            warn!(id = event.id, %error, "the webhook has failed for an hour: this event is lost");
+    while let Err(error) = sender.send(context.handle.cluster_id(), message).await {
+        let wait = error.retry_after().map_or(pause, |asked| asked.max(pause));
+        let left = (message.at_ms + AGE_MS_MAX).saturating_sub(context.now_ms());
+        if error.is_permanent() || wait >= Duration::from_millis(left) {
+            warn!(id, %error, "the webhook has not taken this event, and it is not sent again");
             break;
         }
-        warn!(id = event.id, %error, "the webhook failed: the event is sent again");
-        sleep(pause).await;
+        warn!(id, %error, "the webhook failed: the event is sent again");
+        sleep(wait).await;
         pause = PAUSE_MAX.min(pause * 2);
     }
     if let Some(confirmation) = event.confirmation
@@ -135,7 +140,7 @@ async fn deliver(context: Context, sender: Sender, event: Event) -> String {
             .propose(Command::ConfirmNotification(confirmation))
             .await
     {
-        debug!(id = event.id, %error, "the event is not confirmed, so it is sent again");
+        debug!(id, %error, "the event is not confirmed, so it is sent again");
         sleep(PAUSE_MAX).await;
     }
     event.subject

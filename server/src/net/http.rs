@@ -76,6 +76,9 @@ impl Http {
                     .title_case_headers(matches!(self.port, Port::Eureka { .. }))
                     .header_read_timeout(IDLE_TIMEOUT)
                     .max_buf_size(HEAD_BYTES_MAX)
+                    // Otherwise each connection copies a body into a buffer, and keeps that buffer.
+                    // A Eureka list has hundreds of kilobytes.
+                    .writev(true)
                     .serve_connection(socket, service),
             ),
         };

@@ -42,6 +42,7 @@ use crate::replica::timeline::Timeline;
 use crate::scrape::Scraper;
 use crate::views::store::Views;
 use crate::wall_clock;
+use crate::webhook_sender::Sender;
 
 /// How long a registry that was created without data counts as new. Instances of a lost registry
 /// need a few seconds to register again.
@@ -97,6 +98,8 @@ pub struct Context {
     pub settles_at: Option<Instant>,
     pub listeners: Listeners,
     pub eureka_bridge: Arc<Mutex<BridgeStatus>>,
+    /// `None`: the replica has no webhook.
+    pub webhook: Option<Arc<Sender>>,
     /// DNS responses by outcome.
     pub dns_responses: ResponseCounts,
     /// `None`: connections have no TLS.

@@ -7,7 +7,7 @@
 //! close, it often repeats a line, and rarely omits one.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use tokio::fs::read_to_string;
 use tokio::net::lookup_host;
@@ -15,11 +15,12 @@ use tokio::net::lookup_host;
 const IPV4_TABLE: &str = "/proc/net/tcp";
 const IPV6_TABLE: &str = "/proc/net/tcp6";
 
+const ESTABLISHED: &str = "01";
 const LISTEN: &str = "0A";
 
 /// The states in which the program may still have to answer: ESTABLISHED, SYN_RECV, FIN_WAIT1 and
 /// CLOSE_WAIT.
-const OPEN: [&str; 4] = ["01", "03", "04", "08"];
+const OPEN: [&str; 4] = [ESTABLISHED, "03", "04", "08"];
 
 /// A socket, with its local address.
 #[derive(Debug)]
@@ -29,6 +30,8 @@ struct Socket<'a> {
     /// The remote address, as the table has it.
     peer: &'a str,
     state: &'a str,
+    /// The id of the user that has opened it.
+    owner: Option<u32>,
 }
 
 /// Returns the number of open connections to `port`. `address` is the address of the instance.
@@ -44,6 +47,21 @@ pub(crate) async fn count(address: &str, port: u16) -> Result<usize, String> {
         open = count_in(&read_tables().await?, &ips, port);
     }
     open.ok_or_else(|| format!("no process listens on port {port} in this network namespace"))
+}
+
+/// Returns the id of the user whose connections have this local address. `None` if there is no such
+/// connection, or several users have one.
+pub(crate) async fn owner(address: SocketAddr) -> Option<u32> {
+    owner_in(&read_tables().await.ok()?, address)
+}
+
+fn owner_in(tables: &str, address: SocketAddr) -> Option<u32> {
+    let sockets = tables.lines().filter_map(Socket::parse).filter(|socket| {
+        socket.state == ESTABLISHED && SocketAddr::new(socket.ip, socket.port) == address
+    });
+    let mut owners = sockets.map(|socket| socket.owner);
+    let first = owners.next()?;
+    first.filter(|_| owners.all(|other| other == first))
 }
 
 async fn read_tables() -> Result<String, String> {
@@ -93,6 +111,7 @@ impl<'a> Socket<'a> {
             port: u16::from_str_radix(port, 16).ok()?,
             peer: fields.next()?,
             state: fields.next()?,
+            owner: fields.nth(3).and_then(|id| id.parse().ok()),
         })
     }
 }
@@ -119,6 +138,16 @@ mod tests {
         assert_eq!(count("192.0.2.1", 80), Some(1), "an address with NAT");
         assert_eq!(count("127.0.0.1", 81), Some(1));
         assert_eq!(count("127.0.0.1", 82), None);
+    }
+
+    #[test]
+    fn owner_is_known_only_if_one_user_has_the_address() {
+        let tables = "\
+   0: 0100007F:0050 0100007F:9000 01 00000000:00000000 00:00000000 00000000  1000 0
+   1: 0100007F:0051 0100007F:9000 01 00000000:00000000 00:00000000 00000000  1000 0
+   2: 0100007F:0051 0100007F:9001 01 00000000:00000000 00:00000000 00000000     0 0";
+        let owner = |port| owner_in(tables, SocketAddr::from(([127, 0, 0, 1], port)));
+        assert_eq!([80, 81, 82].map(owner), [Some(1000), None, None]);
     }
 
     #[test]

@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 use std::{io, iter};
 
 use rustix::process::Signal;
-use tokio::net::TcpStream;
+use rustix_libc_wrappers::process::SignalExt;
 use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use trimtab_client::{Client, RegistrationBuilder};
 use trimtab_tls::credentials;
@@ -18,23 +18,37 @@ use crate::commands::run::address::Address;
 use crate::commands::run::connections;
 use crate::commands::run::ending::Ending;
 use crate::commands::run::event::{DesiredStatus, Effect, Input, Rules};
-use crate::commands::run::health_check::Check;
+use crate::commands::run::health_check::{Check, Port};
 use crate::commands::run::log::Log;
 use crate::commands::run::log_event::LogEvent;
 use crate::commands::run::process::{Process, Program};
 use crate::commands::run::registration::RegistrationTask;
 use crate::commands::run::supervisor::Supervisor;
 
-/// The signals that are forwarded to the program. The supervisor itself handles the signals that
-/// stop the program or report its end.
-const PASSED_ON: [(SignalKind, Signal); 6] = [
-    (SignalKind::hangup(), Signal::HUP),
-    (SignalKind::quit(), Signal::QUIT),
-    (SignalKind::user_defined1(), Signal::USR1),
-    (SignalKind::user_defined2(), Signal::USR2),
-    (SignalKind::window_change(), Signal::WINCH),
-    (SignalKind::alarm(), Signal::ALARM),
+/// The signals that are not forwarded to the program. All others are, because most of them would
+/// end or stop the supervisor without a drain.
+const NOT_FORWARDED: [Signal; 14] = [
+    // The supervisor handles these itself.
+    Signal::TERM,
+    Signal::INT,
+    Signal::CHILD,
+    // No process can handle these.
+    Signal::KILL,
+    Signal::STOP,
+    // The kernel sends these for a fault or a limit of the supervisor itself.
+    Signal::ILL,
+    Signal::FPE,
+    Signal::SEGV,
+    Signal::BUS,
+    Signal::TRAP,
+    Signal::SYS,
+    Signal::PIPE,
+    Signal::XCPU,
+    Signal::XFSZ,
 ];
+
+/// The highest number of a signal on Linux, with the real-time signals.
+const SIGNAL_NUMBER_MAX: i32 = 64;
 
 /// The maximum number of signals that wait to be forwarded. If there are more, equal signals are
 /// merged, as the system does.
@@ -88,7 +102,7 @@ struct Executor {
 ///
 /// # Errors
 /// The process cannot listen for signals.
-pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
+pub(crate) async fn supervise(mut plan: Plan) -> io::Result<Ending> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut child = signal(SignalKind::child())?;
@@ -96,17 +110,20 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
     let (told, mut news) = mpsc::channel(NEWS_QUEUED_MAX);
     let (checked, mut results) = mpsc::channel(1);
     let (status, desired) = watch::channel(DesiredStatus::Absent);
+    let port = Port::probe(&plan.address.to_string(), plan.check_timeout).await;
+    if port == Port::Proxied {
+        plan.check.expect_proxy();
+    }
     // Otherwise the instance would register, and callers would call the other process.
-    if plan.check.ask(plan.check_timeout).await.is_ok() {
+    if port == Port::Open && plan.check.ask(plan.check_timeout).await.is_ok() {
         let reason = "the check passes already, so another process has the address".to_owned();
         plan.log.write(&LogEvent::NotStarted {
             reason: reason.clone(),
         });
         return Ok(Ending::NotStarted(reason));
     }
-    let connect = TcpStream::connect(plan.address.to_string());
     let rules = Rules {
-        is_port_open: matches!(timeout(plan.check_timeout, connect).await, Ok(Ok(_))),
+        is_port_open: port == Port::Open,
         ..plan.rules
     };
     let registrar = RegistrationTask::new(plan.instance, rules.drain_within, desired, told);
@@ -152,8 +169,9 @@ pub(crate) async fn supervise(plan: Plan) -> io::Result<Ending> {
 /// Listens for all signals that are forwarded.
 fn listen() -> io::Result<mpsc::Receiver<Signal>> {
     let (sender, receiver) = mpsc::channel(SIGNALS_QUEUED_MAX);
-    for (kind, passed) in PASSED_ON {
-        let mut signals: Signals = signal(kind)?;
+    let all = (1..=SIGNAL_NUMBER_MAX).filter_map(Signal::from_raw);
+    for passed in all.filter(|signal| !NOT_FORWARDED.contains(signal)) {
+        let mut signals: Signals = signal(SignalKind::from_raw(passed.as_raw()))?;
         let sender = sender.clone();
         tokio::spawn(async move {
             while signals.recv().await.is_some() {

@@ -9,7 +9,7 @@ use http::{Request, StatusCode, Uri, header};
 use http_body_util::Empty;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
@@ -31,6 +31,19 @@ const FORMS: &str = "write http://HOST:PORT/PATH, https://HOST:PORT/PATH, /PATH,
 const HTTP_PORT: u16 = 80;
 const HTTPS_PORT: u16 = 443;
 
+/// A port proxy, such as that of Docker, accepts each connection. It closes it within this time if
+/// no program listens behind it.
+const PROXY_CLOSES_WITHIN: Duration = Duration::from_millis(250);
+
+/// The state of a port before the program starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    Closed,
+    /// A proxy listens there, without a program behind it.
+    Proxied,
+    Open,
+}
+
 /// A health check.
 #[derive(Debug, Clone)]
 pub(crate) struct Check {
@@ -39,6 +52,8 @@ pub(crate) struct Check {
     uses_tls: bool,
     /// The certificate of the instance, if it serves TLS. The program must prove the same identity.
     own: Option<Credentials>,
+    /// Whether a connection alone proves nothing, because a proxy accepts it.
+    is_proxied: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -51,7 +66,33 @@ enum Protocol {
     Grpc { service: String },
 }
 
+impl Port {
+    pub(crate) async fn probe(address: &str, within: Duration) -> Port {
+        let Ok(Ok(mut stream)) = timeout(within, TcpStream::connect(address)).await else {
+            return Port::Closed;
+        };
+        if stays_open(&mut stream).await {
+            Port::Open
+        } else {
+            Port::Proxied
+        }
+    }
+}
+
+/// Whether the server sends data or waits for a request, and does not close the connection at once.
+async fn stays_open(stream: &mut (impl AsyncRead + Unpin)) -> bool {
+    !matches!(
+        timeout(PROXY_CLOSES_WITHIN, stream.read_u8()).await,
+        Ok(Err(_))
+    )
+}
+
 impl Check {
+    /// Makes a `tcp` check pass only if the connection stays open.
+    pub(crate) fn expect_proxy(&mut self) {
+        self.is_proxied = true;
+    }
+
     /// The path of an HTTP check, without its query.
     pub(crate) fn path(&self) -> Option<&str> {
         match &self.protocol {
@@ -111,6 +152,7 @@ impl Check {
             address: format!("{}:{port}", authority.host()),
             uses_tls,
             own: own.cloned(),
+            is_proxied: false,
         })
     }
 
@@ -122,6 +164,7 @@ impl Check {
             address: registered.to_owned(),
             uses_tls: true,
             own: self.own.clone(),
+            is_proxied: false,
         })
     }
 
@@ -141,6 +184,9 @@ impl Check {
         let connected = self.connect().await;
         let (mut stream, is_http2, certificate) = connected.map_err(|error| error_text(&error))?;
         match &self.protocol {
+            Protocol::Tcp if self.is_proxied && !stays_open(&mut stream).await => {
+                return Err("the proxy at this port has closed the connection".to_owned());
+            }
             // Servers log an error if a TLS connection ends without this.
             Protocol::Tcp => drop(stream.shutdown().await),
             Protocol::Http { path } => ask_http(stream, is_http2, &self.address, path).await?,

@@ -58,6 +58,10 @@ impl Program {
         })
     }
 
+    pub(crate) fn add_variables(&mut self, more: impl Iterator<Item = (&'static str, String)>) {
+        self.environment.extend(more);
+    }
+
     /// Starts the program in its own process group. So Ctrl-C reaches only the supervisor, which
     /// drains the instance first.
     ///

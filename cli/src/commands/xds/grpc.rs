@@ -5,8 +5,14 @@ use serde_json::{Value, json};
 use super::Node;
 use super::tls::Files;
 
-pub(super) fn bootstrap(node: &Node<'_>, target: &str, tls: Option<&Files>) -> Value {
-    let credentials = match tls {
+/// The client uses `to_registry` for its connection to `target`, and `to_instances` for its calls.
+pub(super) fn bootstrap(
+    node: &Node<'_>,
+    target: &str,
+    to_registry: Option<&Files>,
+    to_instances: Option<&Files>,
+) -> Value {
+    let credentials = match to_registry {
         Some(files) => files.channel_credentials(),
         None => json!({ "type": "insecure" }),
     };
@@ -23,7 +29,7 @@ pub(super) fn bootstrap(node: &Node<'_>, target: &str, tls: Option<&Files>) -> V
             "locality": { "zone": node.zone },
         },
     });
-    if let Some(files) = tls {
+    if let Some(files) = to_instances {
         bootstrap["node"]["metadata"] = json!({ "trimtab": { "certificates": "provider" } });
         bootstrap["certificate_providers"] = files.certificate_providers();
     }

@@ -8,6 +8,9 @@ use serde_json::{Value, json};
 
 use crate::process::read_all;
 
+/// The header without which the list is XML.
+pub(super) const JSON: &str = "accept: application/json\r\n";
+
 #[derive(Debug)]
 pub(super) struct Response {
     pub(super) status: u16,
@@ -15,12 +18,18 @@ pub(super) struct Response {
     cookie: Option<String>,
 }
 
-/// `request` is a method and a path below `/eureka/uncached/apps`. Each header ends with CRLF.
+/// `request` is a method and a path below `/eureka/uncached/apps`, or one that begins with `/vips`.
+/// Each header ends with CRLF.
 pub(super) fn send(address: &str, request: &str, headers: &str, body: &str) -> Response {
     let (method, path) = request.split_once(' ').unwrap();
+    let apps = if path.starts_with("/vips") {
+        ""
+    } else {
+        "/apps"
+    };
     let mut stream = TcpStream::connect(address).unwrap();
     let request = format!(
-        "{method} /eureka/uncached/apps{path} HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n{body}",
+        "{method} /eureka/uncached{apps}{path} HTTP/1.0\r\n{headers}content-length: {}\r\n\r\n{body}",
         body.len()
     );
     stream.write_all(request.as_bytes()).unwrap();
@@ -69,11 +78,20 @@ pub(super) fn register(address: &str, instance: &Value) {
 #[derive(Default)]
 pub(super) struct Caller {
     cookie: String,
+    drops_cookies: bool,
     entries: BTreeMap<String, Value>,
     pub(super) full_fetches: usize,
 }
 
 impl Caller {
+    /// As Spring with `eureka.client.webclient.enabled`.
+    pub(super) fn without_cookies() -> Caller {
+        Caller {
+            drops_cookies: true,
+            ..Caller::default()
+        }
+    }
+
     /// Returns the ports of the list with their slots, or the status of an error.
     pub(super) fn poll(&mut self, address: &str) -> Result<Vec<(u64, usize)>, u16> {
         if self.entries.is_empty()
@@ -102,13 +120,21 @@ impl Caller {
 
     /// Stores only the cookie.
     pub(super) fn fetch(&mut self, address: &str, request: &str) -> Result<Value, u16> {
+        let program = if self.drops_cookies {
+            "ReactorNetty/1.3"
+        } else {
+            "Apache-HttpClient/5.6"
+        };
         let response = send(
             address,
             request,
-            &format!("cookie: {}\r\n", self.cookie),
+            &format!("{JSON}user-agent: {program}\r\ncookie: {}\r\n", self.cookie),
             "",
         );
-        self.cookie = response.cookie.unwrap_or_default();
+        self.cookie = response
+            .cookie
+            .filter(|_| !self.drops_cookies)
+            .unwrap_or_default();
         match response.status {
             200 => {
                 Ok(serde_json::from_str::<Value>(&response.body).unwrap()["applications"].take())

@@ -1,8 +1,13 @@
 //! The webhook gets each event, although its receiver fails and the leader dies.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use trimtab_tests::eventually::PATIENCE;
 use trimtab_tests::harness::Harness;
 use trimtab_tests::process::{Process, user_command};
 
@@ -100,4 +105,88 @@ fn events_arrive_in_order_over_failures_and_a_change_of_leader() {
         assert_eq!(done.code, Some(0), "{}", done.stderr);
         assert_eq!(next(kind, "204")["data"]["alarm"]["kind"], "service_down");
     }
+}
+
+/// Answers each request with the next of these statuses, which may be followed by headers. Returns
+/// its URL, and the head and the body of each request.
+fn scripted_receiver(answers: &'static [&str]) -> (String, mpsc::Receiver<(String, Value)>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (url, (sender, requests)) = (
+        format!("http://{}/", listener.local_addr().unwrap()),
+        mpsc::channel(),
+    );
+    std::thread::spawn(move || {
+        for (answer, stream) in answers.iter().zip(listener.incoming()) {
+            let mut stream = BufReader::new(stream.unwrap());
+            let lines = stream.by_ref().lines().map(Result::unwrap);
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let length = head
+                .iter()
+                .find_map(|line| line.strip_prefix("content-length: "));
+            let body = stream.by_ref().take(length.unwrap().parse().unwrap());
+            let _ = sender.send((head.join("\n"), serde_json::from_reader(body).unwrap()));
+            write!(
+                stream.get_mut(),
+                "HTTP/1.1 {answer}\r\ncontent-length: 0\r\n\r\n"
+            )
+            .unwrap();
+        }
+    });
+    (url, requests)
+}
+
+#[test]
+fn chat_program_gets_plain_texts_and_a_refused_event_delays_no_other() {
+    let (url, requests) = scripted_receiver(&[
+        "400 Bad Request",
+        "429 Too Many Requests\r\nretry-after: 3",
+        "200 OK",
+        "422 Unprocessable Content",
+        "401 Unauthorized",
+        "200 OK",
+    ]);
+    let directory = tempfile::tempdir().unwrap();
+    let mut flags = vec![
+        "--webhook-format=text".to_owned(),
+        "--cluster-name=east".to_owned(),
+    ];
+    for (name, content) in [("url", url.as_str()), ("authorization", "Bearer token\n")] {
+        let path = directory.path().join(name);
+        fs::write(&path, content).unwrap();
+        flags.push(format!("--webhook-{name}-file={}", path.display()));
+    }
+    let registry = Harness::replicas(1).flags(&flags).spawn(TRIMTAB);
+    let next_text = || {
+        let (head, body) = requests.recv_timeout(PATIENCE).unwrap();
+        assert!(head.contains("authorization: Bearer token"), "{head}");
+        assert_eq!(body.as_object().unwrap().len(), 1, "{body}");
+        body["text"].as_str().unwrap().to_owned()
+    };
+    let _instances = [
+        ("v1", "127.0.0.1:9001"),
+        ("v2", "127.0.0.1:9002"),
+        ("v3", "127.0.0.1:9003"),
+    ]
+    .map(|(group, address)| registry.register("catalog", group, group, address));
+
+    registry.json(&words("rollout start catalog v2"));
+    assert_says(
+        &next_text(),
+        &["[east] The rollout of catalog v2 has started"],
+    );
+    let paused = Instant::now();
+    registry.json(&["rollout", "pause", "catalog", "--reason", "<!channel> @all"]);
+    let text = next_text();
+    assert_says(&text, &["is paused", "channel>"]);
+    assert!(!text.contains("<!") && !text.contains("@all"), "{text}");
+    assert_eq!(next_text(), text);
+    assert!(paused.elapsed() >= Duration::from_secs(3));
+    registry.json(&words("switch catalog v3"));
+    assert_says(&next_text(), &["was taken over"]);
+
+    let has_alarm = |status: &Value| status["alarms"].to_string().contains("webhook_fails");
+    registry.until(&["cluster", "status"], has_alarm);
+    assert_says(&registry.run(&["cluster", "test-webhook"]).stderr, &["401"]);
+    registry.json(&["cluster", "test-webhook"]);
+    assert!(!has_alarm(&registry.json(&["cluster", "status"])));
 }

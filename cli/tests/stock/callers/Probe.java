@@ -32,7 +32,8 @@ public final class Probe {
 
   public static void main(String[] args) {
     var credentials = XdsChannelCredentials.create(InsecureChannelCredentials.create());
-    Channel channel = Grpc.newChannelBuilder(args[0], credentials).idleTimeout(365, TimeUnit.DAYS).build();
+    var channel = Grpc.newChannelBuilder(args[0], credentials).idleTimeout(365, TimeUnit.DAYS).build();
+    channel.getState(true);
     var lines = new BufferedReader(new InputStreamReader(System.in)).lines();
     lines.forEach(line -> begin(channel, JSON.fromJson(line, Request.class)));
   }

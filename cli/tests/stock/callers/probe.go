@@ -40,6 +40,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	conn.Connect()
 	requests := json.NewDecoder(os.Stdin)
 	for requests.More() {
 		var next request

@@ -15,6 +15,7 @@ require("../../../../docs/guides/registry-tls.js");
 xds.register();
 const credentials = new xds.XdsChannelCredentials(grpc.credentials.createInsecure());
 const client = new grpc.Client(process.argv[2], credentials);
+client.getChannel().getConnectivityState(true);
 const bytes = (value) => value;
 
 function begin(request) {

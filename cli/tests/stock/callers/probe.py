@@ -20,6 +20,7 @@ if target.startswith("xds:"):
     credentials = grpc.xds_channel_credentials(credentials)
 options = [("grpc.client_idle_timeout_ms", 2**31 - 1)] + [("grpc.default_authority", name) for name in authority]
 channel = grpc.secure_channel(target, credentials, options)
+connected = grpc.channel_ready_future(channel)
 
 
 def begin(request):

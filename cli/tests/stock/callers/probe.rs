@@ -7,8 +7,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::Serialize;
+use trimtab_tests::address::unused_address;
 use trimtab_tests::process::{Process, command, log_file};
 
+use crate::TRIMTAB;
 use crate::callers::ours::OnDemand;
 use crate::callers::program::{BOOTSTRAP_VARIABLE, bootstrap, compiled_probe};
 use crate::callers::{Edge, Ground, Kind};
@@ -30,6 +32,9 @@ pub(crate) struct Setup<'a> {
     pub(crate) part_of: Option<&'a str>,
     /// Further arguments of `trimtab xds bootstrap --for envoy`.
     pub(crate) envoy_flags: &'a [&'a str],
+    /// If not empty, a gRPC client runs below `trimtab run` with these flags, and gets no bootstrap
+    /// file.
+    pub(crate) run_flags: &'a [&'a str],
 }
 
 /// What a probe sends.
@@ -71,6 +76,7 @@ impl Default for Setup<'_> {
             zone: "",
             part_of: None,
             envoy_flags: &[],
+            run_flags: &[],
         }
     }
 }
@@ -85,7 +91,7 @@ impl Request {
 }
 
 impl Probe {
-    /// Starts a probe. A gRPC client connects to the registry with its first call.
+    /// Starts a probe. A gRPC client connects at its start, as those of the docs do.
     pub(crate) fn start(kind: Kind, ground: &Ground<'_>, setup: &Setup<'_>) -> Self {
         static STARTED: AtomicUsize = AtomicUsize::new(0);
         let name = format!("{kind}-{}", STARTED.fetch_add(1, Ordering::Relaxed));
@@ -93,6 +99,9 @@ impl Probe {
         let target = format!("xds:///{}", setup.target);
         let start = |mut program: Command, bootstrap: Option<PathBuf>| {
             program.envs(bootstrap.map(|path| (BOOTSTRAP_VARIABLE, path)));
+            if !setup.run_flags.is_empty() {
+                program = below_run(&program, &name, setup.run_flags);
+            }
             program.stderr(log_file(&name, ground.directory));
             Client::Program(Process::start_with_lines(&name, program))
         };
@@ -172,6 +181,25 @@ impl Probe {
             }
         }
     }
+}
+
+/// The probe listens on no port, so its instance never becomes ready.
+fn below_run(program: &Command, name: &str, flags: &[&str]) -> Command {
+    let mut run = command(TRIMTAB);
+    run.args(["run", "--start-timeout=10m", "--id", name])
+        .args(flags);
+    run.arg(format!("--address={}", unused_address()));
+    run.arg("--")
+        .arg(program.get_program())
+        .args(program.get_args());
+    let variables = program
+        .get_envs()
+        .filter(|(name, _)| *name != BOOTSTRAP_VARIABLE);
+    run.envs(variables.filter_map(|(name, value)| Some((name, value?))));
+    if let Some(directory) = program.get_current_dir() {
+        run.current_dir(directory);
+    }
+    run
 }
 
 impl Column for Probe {

@@ -209,7 +209,7 @@ fn failed(calls: &[Call], expected: usize) -> Cell {
 }
 
 /// Starts an instance of v1 that uses the crate and serves TLS. Waits until it is registered.
-fn start_instance(ground: &Ground<'_>, service: &str, certificate: &Path) -> Process {
+pub(super) fn start_instance(ground: &Ground<'_>, service: &str, certificate: &Path) -> Process {
     let mut instance = command(TRIMTAB);
     instance.args(["demo", "server", service, "v1", WITH_TLS, "--tls"]);
     instance.arg(certificate);

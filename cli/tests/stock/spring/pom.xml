@@ -3,7 +3,7 @@
   <groupId>shop</groupId>
   <artifactId>shop</artifactId>
   <version>1</version>
-  <!-- The script `install` sets the properties boot, cloud and eureka. -->
+  <!-- The script `install` sets the properties boot, cloud, eureka and starter. -->
   <dependencyManagement>
     <dependencies>
       <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-dependencies</artifactId><version>${boot}</version><type>pom</type><scope>import</scope></dependency>
@@ -13,6 +13,7 @@
   <dependencies>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-web</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-actuator</artifactId></dependency>
+    <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-${starter}</artifactId></dependency>
     <dependency><groupId>io.micrometer</groupId><artifactId>micrometer-registry-prometheus</artifactId></dependency>
     <dependency><groupId>org.springframework.cloud</groupId><artifactId>spring-cloud-starter-netflix-eureka-${eureka}</artifactId></dependency>
   </dependencies>

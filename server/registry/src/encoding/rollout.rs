@@ -107,6 +107,9 @@ enumeration!(NotificationKind {
     3 RolledBack,
     4 Shipped,
     5 ControlWorse,
+    6 Paused,
+    7 TakenOver,
+    8 CanaryWorse,
 });
 
 message!(ConfirmNotification {

@@ -146,6 +146,20 @@ fn shipped_release_that_cannot_step_back_is_reported_once() {
 }
 
 #[test]
+fn paused_canary_that_begins_to_fail_and_may_not_be_rolled_back_is_reported_once() {
+    let mut world = World::new(Plan {
+        report_only: true,
+        ..Plan::default()
+    });
+    world.run(30);
+    world.log.steer(Action::Pause);
+    world.canary = failing(1.0);
+    world.run(600);
+    let kinds = [NotificationKind::Paused, NotificationKind::CanaryWorse];
+    assert_eq!(kinds.map(|kind| count(&world, kind)), [1, 1]);
+}
+
+#[test]
 fn outage_at_the_start_hides_no_bad_release() {
     let mut world = World::small(3, failing(0.4));
     world.canary = failing(0.44);

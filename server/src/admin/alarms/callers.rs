@@ -87,9 +87,8 @@ pub(super) fn rejections(service: &ServiceName, callers: &CallerFacts<'_>) -> Op
     if rejecting == 0 {
         return None;
     }
-    let message = format!(
-        "{rejecting} of the callers by xDS reject updates and keep their last configuration"
-    );
+    let message =
+        format!("{rejecting} of the callers reject updates and keep their last configuration");
     Some(match callers.rejection {
         Some(first) => {
             let name = quoted(&format!("{} ({})", first.name, first.kind));

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
 use trimtab_proto::v1::alarm::Action;
-use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus};
+use trimtab_proto::v1::{Alarm, AlarmKind, EndingCertificate, ReplicaStatus, Severity};
 use trimtab_tls::credentials::{self, CA_FILE};
 use trimtab_tls::{Role, RoleMapping};
 
@@ -22,19 +22,47 @@ const DAY: u64 = 86_400;
 /// The last second that can be shown: the end of the year 9999.
 const LAST_SECOND: u64 = 253_402_300_799;
 
-/// Whether the certificate of this replica or of a client ends soon, or new files cannot be used.
-pub(crate) fn has_alarm(context: &Context) -> bool {
-    let has_clients =
-        certificates::status(context).is_some_and(|status| !status.clients.is_empty());
-    has_clients || !of_own_files(context).is_empty()
+/// An alarm about a certificate that was not renewed becomes critical this time before its end.
+const CRITICAL_SECONDS: u64 = 7 * DAY;
+
+/// The highest severity of the alarms about the certificates of this replica and of its clients.
+pub(crate) fn highest_severity(context: &Context) -> Severity {
+    let (now, status) = (credentials::now(), certificates::status(context));
+    let clients = status.iter().flat_map(|status| &status.clients);
+    let alarms = clients
+        .map(|client| of_client(client, now))
+        .chain(of_own_files(context));
+    alarms
+        .map(|alarm| alarm.severity())
+        .max()
+        .unwrap_or_default()
 }
 
 /// Stands for all alarms about certificates in a response about services.
-pub(in crate::admin) fn summary() -> Alarm {
-    Alarm {
+pub(in crate::admin) fn summary(highest: Severity) -> Option<Alarm> {
+    let (kind, message) = match highest {
+        Severity::Unspecified => return None,
+        Severity::Warning | Severity::Error => {
+            (AlarmKind::CertificateDue, "certificates must be replaced")
+        }
+        Severity::Critical => (
+            AlarmKind::CertificateExpiring,
+            "certificates must be replaced now: they end within 7 days, or have ended",
+        ),
+    };
+    Some(Alarm {
         advice: "To see which".to_owned(),
         action: command("trimtab cluster status"),
-        ..alarm(AlarmKind::CertificateDue, "certificates must be replaced")
+        ..alarm(kind, message)
+    })
+}
+
+/// The kind of the alarm about a certificate that is due for renewal.
+fn kind_of_due(ends: u64, now: u64) -> AlarmKind {
+    if ends < now.saturating_add(CRITICAL_SECONDS) {
+        AlarmKind::CertificateExpiring
+    } else {
+        AlarmKind::CertificateDue
     }
 }
 
@@ -50,9 +78,9 @@ pub(crate) fn of_own_files(context: &Context) -> Vec<Alarm> {
     );
     let certificate = loaded.certificate();
     let replace = format!("Replace the files in {directory}");
-    let due = |due_at: u64, message: String| Alarm {
+    let due = |due_at: u64, ends: u64, message: String| Alarm {
         since: Some(convert::timestamp(due_at.saturating_mul(1_000))),
-        ..of_replica(id, AlarmKind::CertificateDue, message)
+        ..of_replica(id, kind_of_due(ends, now), message)
     };
     let mut alarms = Vec::new();
     if let Some(error) = tls.credentials.problem() {
@@ -80,7 +108,7 @@ pub(crate) fn of_own_files(context: &Context) -> Vec<Alarm> {
         alarms.push(Alarm {
             advice: replace,
             action: issue(certificate.identity.as_str()),
-            ..due(certificate.renewal_due(), message)
+            ..due(certificate.renewal_due(), certificate.not_after, message)
         });
     }
     if now >= loaded.ca_renewal_due() {
@@ -91,7 +119,7 @@ pub(crate) fn of_own_files(context: &Context) -> Vec<Alarm> {
                 "Add the next CA to the {CA_FILE} of all replicas and clients. Then replace the \
                  certificate in {directory} with one of that CA"
             ),
-            ..due(loaded.ca_renewal_due(), message)
+            ..due(loaded.ca_renewal_due(), loaded.ca_not_after(), message)
         });
     }
     alarms
@@ -136,13 +164,13 @@ fn of_client(client: &EndingCertificate, now: u64) -> Alarm {
         let instance = &client.served_by;
         let message = format!("instance {instance} serves a certificate that {ends}{others}");
         let advice = "Reload or restart the program when its files are replaced";
-        return raise(AlarmKind::CertificateDue, message, advice);
+        return raise(kind_of_due(client.ends, now), message, advice);
     }
     let message = match client.connections {
         1 => format!("1 connection of {identity} uses a certificate that {ends}"),
         count => format!("{count} connections of {identity} use a certificate that {ends}"),
     };
-    raise(AlarmKind::CertificateDue, message, "Replace it")
+    raise(kind_of_due(client.ends, now), message, "Replace it")
 }
 
 /// A replica that still trusts an old CA accepts clients that the others refuse.
@@ -250,6 +278,14 @@ mod tests {
                  today at 03:00 UTC. Replace it: trimtab cert issue service/catalog --out DIR",
             ]
         );
+    }
+
+    #[test]
+    fn alarm_becomes_critical_in_the_last_week() {
+        for (days, severity) in [(8, Severity::Warning), (6, Severity::Critical)] {
+            let replicas = [replica(1, &[("dns:web.corp", NOW + days * DAY, 1)])];
+            assert_eq!(of_replicas(&replicas, NOW)[0].severity(), severity);
+        }
     }
 
     #[test]

@@ -16,7 +16,10 @@ pub(crate) fn answer(
 ) -> AlarmsResponse {
     AlarmsResponse {
         mass_expiries: mass_expiry::own_of(context, services),
-        has_certificate_alarm: with_certificates && certificates::has_alarm(context),
+        certificate_severity: with_certificates
+            .then(|| certificates::highest_severity(context))
+            .unwrap_or_default()
+            .into(),
         silent_sources: statuses(context, sources::is_silent),
     }
 }
@@ -41,7 +44,7 @@ pub(crate) async fn collect(
     for answer in answers.into_iter().filter_map(|(_, answer)| answer) {
         all.mass_expiries.extend(answer.mass_expiries);
         all.silent_sources.extend(answer.silent_sources);
-        all.has_certificate_alarm |= answer.has_certificate_alarm;
+        all.certificate_severity = all.certificate_severity.max(answer.certificate_severity);
     }
     all
 }

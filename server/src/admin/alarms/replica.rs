@@ -23,7 +23,8 @@ pub(crate) fn local(context: &Context) -> Vec<Alarm> {
     let alarms = alarms
         .chain(overloaded(context))
         .chain(disk_slow(context))
-        .chain(bridge_fails(context));
+        .chain(bridge_fails(context))
+        .chain(webhook_fails(context));
     alarms.chain(certificates::of_own_files(context)).collect()
 }
 
@@ -93,6 +94,16 @@ fn bridge_fails(context: &Context) -> Option<Alarm> {
     Some(Alarm {
         advice: "Repair it, or remove --eureka-bridge if all applications have moved".to_owned(),
         ..of_replica(id, AlarmKind::EurekaBridgeFails, message)
+    })
+}
+
+fn webhook_fails(context: &Context) -> Option<Alarm> {
+    let (id, error) = (context.id, context.webhook.as_ref()?.failure()?);
+    let message = format!("replica {id} cannot deliver events to the webhook: {error}");
+    Some(Alarm {
+        advice: "Repair the receiver or the settings, and send a test event".to_owned(),
+        action: command("trimtab cluster test-webhook"),
+        ..of_replica(id, AlarmKind::WebhookFails, message)
     })
 }
 

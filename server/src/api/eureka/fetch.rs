@@ -1,7 +1,7 @@
-//! Answers the polls of callers: the full list, or the delta since their cookie.
+//! Answers the polls of callers: the full list, the delta since their cookie, or one service.
 
 use std::collections::{BTreeSet, HashMap};
-use std::io::{self, Write};
+use std::io::{self, BufWriter, Write};
 use std::sync::Arc;
 
 use axum::response::{IntoResponse, Response};
@@ -10,9 +10,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::HeaderMap;
 use http::header::{
-    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, COOKIE, SET_COOKIE,
+    ACCEPT_ENCODING, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, COOKIE, SET_COOKIE, USER_AGENT,
 };
 use http::request::Parts;
+use serde::Serialize;
 use tokio::sync::Mutex;
 use tonic::Status;
 use trimtab_registry::name::ServiceName;
@@ -20,22 +21,42 @@ use trimtab_registry::revision::Revision;
 
 use super::bridge::{Bridge, Imported};
 use super::first_minute::{FirstMinute, MINUTE};
-use super::list::{self, List, WRONG_DELTA};
+use super::format::Format;
+use super::list::{self, List};
 use super::mapping::is_of_eureka;
 use crate::admission::http_error::HttpError;
 use crate::auth::client_connection::ClientConnection;
-use crate::callers::eureka::{Audience, CallerId, Fetch, Version};
+use crate::callers::eureka::Audience;
+use crate::callers::eureka::fetch::{CallerId, Fetch, Scope, Version};
 use crate::config::eureka::{EurekaSettings, any_matches};
 use crate::long_work;
 use crate::replica::context::Context;
 
 const COOKIE_PREFIX: &str = "trimtab-caller=";
 
+/// The HTTP client that Spring uses by default. It keeps cookies, so its request without a cookie
+/// comes from a process that has no list yet.
+const SPRING_CLIENT: &str = "Apache-HttpClient";
+
+/// The longest name of a program in the name of a caller.
+const PROGRAM_LETTERS_MAX: usize = 32;
+
 /// A delta with fewer changes is not compressed.
 const SMALL_DELTA: usize = 16;
 
 /// The deltas of one version that are kept. Callers are at few different versions.
 const KEPT_DELTAS_MAX: usize = 16;
+
+/// What a request asks for.
+#[derive(Debug)]
+pub(super) enum Wanted {
+    All,
+    Delta,
+    /// `/apps/NAME`
+    Application(ServiceName),
+    /// `/vips/NAME`: the same, in a list of applications.
+    Vip(ServiceName),
+}
 
 /// The list of one audience. It is updated when a caller asks.
 #[derive(Debug)]
@@ -53,9 +74,9 @@ struct State {
     list: List,
     revision: Revision,
     imported: Arc<Imported>,
-    /// The responses of this version, by the number of changes and by compression. `None`: the full
-    /// list.
-    encoded: HashMap<(Option<usize>, bool), Bytes>,
+    /// The responses of this version, by the number of changes, by format and by compression.
+    /// `None`: the full list.
+    encoded: HashMap<(Option<usize>, Format, bool), Bytes>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -90,32 +111,47 @@ impl Feed {
         }
     }
 
-    pub(super) async fn respond(&self, client: &ClientConnection, request: &Parts) -> Response {
+    pub(super) async fn respond(
+        &self,
+        client: &ClientConnection,
+        request: &Parts,
+        wanted: &Wanted,
+    ) -> Response {
         // Read before the lock, so that the requests that wait for it share one update.
         let newest = self.context.handle.registry().applied().index;
         let mut state = self.state.lock().await;
         self.update(&mut state, newest);
 
-        let (path, returned) = (request.uri.path(), Cookie::of(&request.headers));
-        let is_delta = path.ends_with("/delta");
+        let (headers, program) = (&request.headers, program(&request.headers));
+        let (format, name) = (Format::accepted(headers), caller_name(client, &program));
+        let scope = match wanted {
+            Wanted::All => Scope::All,
+            Wanted::Delta => Scope::Delta,
+            Wanted::Application(_) | Wanted::Vip(_) => Scope::OneService,
+        };
+        let uses_cookie = format == Format::Json && scope != Scope::OneService;
+        let returned = Cookie::of(headers).filter(|_| uses_cookie);
         let mut fetch = Fetch {
-            is_delta,
-            has_list: is_delta || returned.is_some(),
-            has_cache: !path.contains("/uncached/"),
+            scope,
+            has_cookie: returned.is_some(),
+            has_cache: !request.uri.path().starts_with("/eureka/uncached/"),
             returned: returned
                 .filter(|cookie| cookie.list == state.list.id)
                 .map(|cookie| cookie.sequence),
             sent: None,
+            is_refused: false,
         };
-        let accepts_gzip = request
-            .headers
+        let accepts_gzip = headers
             .get(ACCEPT_ENCODING)
             .is_some_and(|value| value.to_str().is_ok_and(|value| value.contains("gzip")));
+        let is_new = !fetch.has_list() && program == SPRING_CLIENT;
+        let is_empty = state.list.services().next().is_none();
         let response = self
-            .check(&fetch)
-            .and_then(|()| state.respond(&mut fetch, accepts_gzip));
+            .check(&fetch, &name, is_new, is_empty)
+            .and_then(|()| state.respond(&mut fetch, wanted, format, accepts_gzip));
+        fetch.is_refused = response.is_err();
         // Otherwise a client without a list would look like a running caller from now on.
-        if fetch.sent.is_none() && !fetch.has_list {
+        if fetch.is_refused && !fetch.has_list() {
             return response.map_err(HttpError::from).into_response();
         }
         let mut cookie = returned.unwrap_or_else(|| Cookie {
@@ -126,13 +162,9 @@ impl Feed {
         if let Some(sent) = fetch.sent {
             (cookie.list, cookie.sequence) = (state.list.id, sent.sequence);
         }
-        let host = client.address.ip().to_canonical();
         let id = CallerId {
             number: cookie.caller,
-            name: client.identity().map_or_else(
-                || host.to_string(),
-                |identity| format!("{identity} at {host}"),
-            ),
+            name,
         };
         self.context
             .callers
@@ -141,39 +173,48 @@ impl Feed {
             "{COOKIE_PREFIX}{:x}.{:x}.{:x}; Path=/",
             cookie.caller, cookie.list, cookie.sequence
         );
-        let headers = [
-            (SET_COOKIE, cookie.as_str()),
-            (CACHE_CONTROL, "no-store"),
-            (CONTENT_TYPE, "application/json"),
-        ];
-        (headers, response.map_err(HttpError::from)).into_response()
+        (
+            uses_cookie.then_some([(SET_COOKIE, cookie)]),
+            [(CACHE_CONTROL, "no-store")],
+            response.map_err(HttpError::from),
+        )
+            .into_response()
     }
 
-    /// After an error a client keeps its list, and tries another replica. Any list is better than
-    /// none.
-    fn check(&self, fetch: &Fetch) -> Result<(), Status> {
-        self.context.require_caught_up()?;
-        let awaits_bridge = || {
-            self.context.started.elapsed() < MINUTE
-                && self
-                    .bridge
-                    .as_ref()
-                    .is_some_and(|bridge| bridge.imported().is_none())
-        };
-        let reason = if !fetch.has_list {
+    /// Refuses a request if this replica's list may be worse than the one that the client has.
+    /// After an error a client keeps its list, and tries another replica.
+    ///
+    /// `is_new`: the client is known to have no list, so any list is better than none.
+    fn check(&self, fetch: &Fetch, name: &str, is_new: bool, is_empty: bool) -> Result<(), Status> {
+        let context = &self.context;
+        context.require_caught_up()?;
+        if is_new {
             return Ok(());
-        } else if self.context.possibly_stale() {
-            "this replica has no leader, so its list may be old"
-        } else if fetch.returned.is_some() {
+        }
+        let refuse = |reason| Err(Status::unavailable(format!("{reason}; keep the last list")));
+        if fetch.has_list() && context.possibly_stale() {
+            return refuse("this replica has no leader, so its list may be old");
+        }
+        let has_this_list = fetch.returned.is_some()
+            || !fetch.has_cookie && context.callers.has_served(self.audience, name);
+        if has_this_list {
             return Ok(());
-        } else if self.first_minute.is_running(&self.context) {
-            "this cluster is new, and gives instances a minute to register"
-        } else if awaits_bridge() {
-            "this replica has not read the old Eureka yet"
-        } else {
-            return Ok(());
-        };
-        Err(Status::unavailable(format!("{reason}; keep the last list")))
+        }
+        if fetch.has_list() {
+            self.first_minute.note_earlier_client();
+        }
+        // In a new installation no client has an older list, so none needs to wait.
+        let may_be_incomplete = is_empty || self.first_minute.has_earlier_clients();
+        if may_be_incomplete && self.first_minute.is_running(context) {
+            return refuse("this cluster is new, and gives instances a minute to register");
+        }
+        let bridge = self.bridge.as_ref();
+        if context.started.elapsed() < MINUTE
+            && bridge.is_some_and(|bridge| bridge.imported().is_none())
+        {
+            return refuse("this replica has not read the old Eureka yet");
+        }
+        Ok(())
     }
 
     fn update(&self, state: &mut State, newest: u64) {
@@ -237,41 +278,116 @@ impl Feed {
 
 impl State {
     /// Sets `fetch.sent`.
-    fn respond(&mut self, fetch: &mut Fetch, accepts_gzip: bool) -> Result<Response, Status> {
-        let changes = fetch
-            .returned
-            .filter(|_| fetch.is_delta)
-            .and_then(|sequence| self.list.changes_since(sequence));
-        if fetch.is_delta && changes.is_none() {
-            return Ok(WRONG_DELTA.into_response());
-        }
-        let is_large = changes.is_none_or(|count| count >= SMALL_DELTA);
-        let uses_gzip = accepts_gzip && is_large;
-        let body = match self.encoded.get(&(changes, uses_gzip)) {
-            Some(body) => body.clone(),
-            None => long_work::run(is_large, || encode(&self.list, changes, uses_gzip))?.into(),
-        };
-        if changes.is_none() || self.encoded.len() < KEPT_DELTAS_MAX {
-            self.encoded.insert((changes, uses_gzip), body.clone());
-        }
+    fn respond(
+        &mut self,
+        fetch: &mut Fetch,
+        wanted: &Wanted,
+        format: Format,
+        accepts_gzip: bool,
+    ) -> Result<Response, Status> {
+        let changes = (fetch.returned).and_then(|sequence| self.list.changes_since(sequence));
+        let response = match wanted {
+            Wanted::All => self.respond_with_list(None, format, accepts_gzip),
+            Wanted::Delta if changes.is_some() => {
+                self.respond_with_list(changes, format, accepts_gzip)
+            }
+            Wanted::Delta => {
+                let version = u32::from(rand::random::<u16>());
+                return document(format, "applications", &list::wrong_delta(version));
+            }
+            Wanted::Application(service) => {
+                let unknown =
+                    || Status::not_found(format!("the list has no application {service}"));
+                let application = self.list.application(service).ok_or_else(unknown)?;
+                document(format, "application", &application)
+            }
+            Wanted::Vip(service) => {
+                let application = self.list.application(service);
+                let list = list::applications(1, "", application.as_slice());
+                document(format, "applications", &list)
+            }
+        }?;
         fetch.sent = Some(Version {
             sequence: self.list.sequence,
             revision: self.revision.0,
         });
-        Ok((uses_gzip.then_some([(CONTENT_ENCODING, "gzip")]), body).into_response())
+        Ok(response)
+    }
+
+    /// Responds with this number of changes, or with the full list.
+    fn respond_with_list(
+        &mut self,
+        changes: Option<usize>,
+        format: Format,
+        accepts_gzip: bool,
+    ) -> Result<Response, Status> {
+        let is_large = changes.is_none_or(|count| count >= SMALL_DELTA);
+        let uses_gzip = accepts_gzip && is_large;
+        let key = (changes, format, uses_gzip);
+        let body = match self.encoded.get(&key) {
+            Some(body) => body.clone(),
+            None => {
+                long_work::run(is_large, || encode(&self.list, changes, format, uses_gzip))?.into()
+            }
+        };
+        if changes.is_none() || self.encoded.len() < KEPT_DELTAS_MAX {
+            self.encoded.insert(key, body.clone());
+        }
+        let encoding = uses_gzip.then_some([(CONTENT_ENCODING, "gzip")]);
+        Ok(([(CONTENT_TYPE, format.content_type())], encoding, body).into_response())
     }
 }
 
-fn encode(list: &List, changes: Option<usize>, uses_gzip: bool) -> io::Result<Vec<u8>> {
-    let write = |output: &mut dyn Write| match changes {
-        Some(count) => list.write_delta(count, output),
-        None => list.write_full(output),
+/// A response with a small document.
+pub(super) fn document(
+    format: Format,
+    root: &str,
+    content: &impl Serialize,
+) -> Result<Response, Status> {
+    let mut body = Vec::new();
+    format.write(root, content, &mut body)?;
+    Ok(([(CONTENT_TYPE, format.content_type())], body).into_response())
+}
+
+/// The first word of `User-Agent`, such as `ReactorNetty`. May be empty.
+fn program(headers: &HeaderMap) -> String {
+    let agent = headers
+        .get(USER_AGENT)
+        .and_then(|value| value.to_str().ok());
+    let letters = agent.unwrap_or_default().chars().take(PROGRAM_LETTERS_MAX);
+    letters
+        .take_while(|letter| letter.is_ascii_alphanumeric() || *letter == '-')
+        .collect()
+}
+
+fn caller_name(client: &ClientConnection, program: &str) -> String {
+    let host = client.address.ip().to_canonical();
+    let place = match client.identity() {
+        Some(identity) => format!("{identity} at {host}"),
+        None => host.to_string(),
+    };
+    match program {
+        "" => place,
+        program => format!("{place}, {program}"),
+    }
+}
+
+fn encode(
+    list: &List,
+    changes: Option<usize>,
+    format: Format,
+    uses_gzip: bool,
+) -> io::Result<Vec<u8>> {
+    let write = |output: &mut dyn Write| match (changes, format) {
+        (Some(count), _) => list.write_delta(count, output),
+        (None, Format::Json) => list.write_full(output),
+        (None, Format::Xml) => list.write_xml(output),
     };
     let mut body = Vec::new();
     if uses_gzip {
-        let mut gzip = GzEncoder::new(&mut body, Compression::new(3));
+        let mut gzip = BufWriter::new(GzEncoder::new(&mut body, Compression::new(3)));
         write(&mut gzip)?;
-        gzip.finish()?;
+        gzip.into_inner()?.finish()?;
     } else {
         write(&mut body)?;
     }

@@ -5,6 +5,7 @@
 //! start.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -18,9 +19,20 @@ pub(super) const MINUTE: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(super) struct FirstMinute {
     end: OnceLock<Instant>,
+    has_earlier_clients: AtomicBool,
 }
 
 impl FirstMinute {
+    /// Records a request that refers to a list or a lease that this replica does not know. In the
+    /// first minute, it shows that the cluster replaces an earlier one.
+    pub(super) fn note_earlier_client(&self) {
+        self.has_earlier_clients.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_earlier_clients(&self) -> bool {
+        self.has_earlier_clients.load(Ordering::Relaxed)
+    }
+
     /// Call it only after the replica has caught up.
     pub(super) fn is_running(&self, context: &Context) -> bool {
         let end = *self

@@ -1,4 +1,4 @@
-//! An instance in Eureka's JSON. A client rejects a whole list if one entry has an unknown field.
+//! An instance in Eureka's API. A client rejects a whole list if one entry has an unknown field.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -7,6 +7,8 @@ use std::str::FromStr;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
+
+use super::format::xml_to_json;
 
 /// The body of a registration.
 #[derive(Debug, Deserialize, Serialize)]
@@ -102,10 +104,18 @@ impl InstanceInfo {
     /// # Errors
     /// A sentence that names the wrong field.
     pub fn parse(body: &[u8]) -> Result<InstanceInfo, String> {
-        match serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_slice(body)) {
+        let document = if body.trim_ascii_start().starts_with(b"<") {
+            xml_to_json(&String::from_utf8_lossy(body))
+        } else {
+            serde_json::from_slice(body).map_err(|error| error.to_string())
+        };
+        let envelope = document.and_then(|document| {
+            serde_path_to_error::deserialize(document).map_err(|error| error.to_string())
+        });
+        match envelope {
             Ok(Envelope { instance }) => Ok(instance),
             Err(error) => Err(format!(
-                "the body must be an instance in Eureka's JSON: {error}"
+                "the body must be an instance in Eureka's JSON or XML: {error}"
             )),
         }
     }

@@ -4,15 +4,20 @@
 //! one *marker* with the status UNKNOWN, whose id changes with each version. A delta adds the new
 //! marker, and deletes that of the client's cookie. A client that has missed a delta counts two
 //! markers, and fetches the full list.
+//!
+//! A list in XML has no marker and no true deltas. Its clients keep no cookies, and Prometheus
+//! would take the marker for a target.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use serde_json::{Value, json};
 use trimtab_registry::instance::{CAPACITY_DEFAULT, Instance};
 use trimtab_registry::name::ServiceName;
 use trimtab_registry::view::ServiceView;
 
+use super::format::Format;
 use super::instance_info::{Action, InstanceInfo, InstanceStatus};
 use super::{mapping, slots};
 use crate::views::fallback::Coverage;
@@ -22,10 +27,6 @@ const CHANGES_MAX: usize = 4_096;
 
 /// No service can have this name.
 const MARKER_APP: &str = "TRIMTAB";
-
-/// A delta that makes each client fetch the full list.
-pub(super) const WRONG_DELTA: &str =
-    r#"{"applications":{"versions__delta":"1","apps__hashcode":"FETCH_ALL_","application":[]}}"#;
 
 /// The entries of a service, by their ids.
 pub(super) type Application = BTreeMap<Arc<str>, Entry>;
@@ -95,6 +96,22 @@ pub(super) fn application(
         .collect()
 }
 
+/// A delta that makes a client fetch the full list, because no list has its hash.
+///
+/// py-eureka-client skips a delta that has the version of the last one. So each version is new.
+pub(super) fn wrong_delta(version: u32) -> Value {
+    applications(version, "FETCH_ALL_", &[])
+}
+
+/// The document with these applications, without its root.
+pub(super) fn applications(version: u32, hash: &str, applications: &[Value]) -> Value {
+    json!({
+        "versions__delta": version.to_string(),
+        "apps__hashcode": hash,
+        "application": applications,
+    })
+}
+
 impl List {
     pub(super) fn new(id: u64) -> List {
         List {
@@ -134,6 +151,27 @@ impl List {
         (count <= self.changes.len()).then_some(count)
     }
 
+    /// One application, without its root. `None` if it is not listed.
+    pub(super) fn application(&self, service: &ServiceName) -> Option<Value> {
+        let entries = self.applications.get(service)?.values();
+        let instances = Vec::from_iter(entries.map(|entry| entry.info(service)));
+        Some(json!({ "name": service.as_str().to_ascii_uppercase(), "instance": instances }))
+    }
+
+    /// Writes one application at a time, because all together take tens of megabytes.
+    pub(super) fn write_xml(&self, output: &mut dyn Write) -> io::Result<()> {
+        output.write_all(b"<applications>")?;
+        Format::Xml.write("versions__delta", &1, output)?;
+        Format::Xml.write("apps__hashcode", &self.hash_of_up(), output)?;
+        for application in self
+            .services()
+            .filter_map(|service| self.application(service))
+        {
+            Format::Xml.write("application", &application, output)?;
+        }
+        output.write_all(b"</applications>")
+    }
+
     pub(super) fn write_full(&self, output: &mut dyn Write) -> io::Result<()> {
         let entries = self
             .applications
@@ -167,11 +205,7 @@ impl List {
         entries: impl Iterator<Item = InstanceInfo>,
         output: &mut dyn Write,
     ) -> io::Result<()> {
-        let up = if self.entries > 0 {
-            format!("UP_{}_", self.entries)
-        } else {
-            String::new()
-        };
+        let up = self.hash_of_up();
         write!(
             output,
             r#"{{"applications":{{"versions__delta":"1","apps__hashcode":"UNKNOWN_1_{up}","application":["#
@@ -189,6 +223,14 @@ impl List {
             current = entry.app;
         }
         output.write_all(b"]}]}}")
+    }
+
+    /// The part of Eureka's hash that counts the entries with the status UP.
+    fn hash_of_up(&self) -> String {
+        match self.entries {
+            0 => String::new(),
+            count => format!("UP_{count}_"),
+        }
     }
 
     fn marker(&self, sequence: u64, action: Action) -> InstanceInfo {

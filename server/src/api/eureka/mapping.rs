@@ -26,6 +26,10 @@ const SECURE_KEY: &str = "trimtab.eureka.secure";
 const STARTED_KEY: &str = "trimtab.eureka.started";
 const CHANGED_KEY: &str = "trimtab.eureka.changed";
 
+/// Lists the keys of the metadata that was invalid or too large, and was left out.
+pub(super) const DROPPED_KEY: &str = "trimtab.eureka.dropped";
+const DROPPED_BYTES_MAX: usize = 200;
+
 /// URLs of the instance's own address are stored as paths, which instances share in memory.
 const URL_KEYS: [&str; 3] = [
     "trimtab.eureka.home",
@@ -73,6 +77,9 @@ pub(super) fn original_id(instance: &Instance) -> String {
 /// The registration of an instance, without what depends on its client or on the time. An instance
 /// that is not UP is STARTING.
 ///
+/// Invalid metadata is dropped, because the instance can serve without it. The group is the
+/// exception: the default group may be the one that gets calls.
+///
 /// # Errors
 /// The message names Spring's property.
 pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
@@ -87,28 +94,23 @@ pub fn to_command(info: &InstanceInfo) -> Result<Register, Invalid> {
     }
     let address = address(info)?;
     let value = |key, default| info.metadata.get(key).map_or(default, String::as_str);
-    let weight = value(WEIGHT_KEY, "1");
+    let weight = value(WEIGHT_KEY, "1").parse::<u16>().ok();
     let capacity = weight
-        .parse::<u16>()
-        .ok()
         .and_then(|weight| Capacity::new(u32::from(weight) * u32::from(CAPACITY_DEFAULT)).ok());
+    let zone = Zone::parse(value(ZONE_KEY, "")).ok();
+    let dropped = [(WEIGHT_KEY, capacity.is_none()), (ZONE_KEY, zone.is_none())];
+    let dropped = dropped
+        .into_iter()
+        .filter_map(|(key, is_invalid)| is_invalid.then_some(key));
+    let metadata = metadata(info, &address, dropped.collect())?;
     let process = format!("{} {}", info.id(), info.last_updated_timestamp);
     let instance = InstanceSpec {
         id: instance_id(info.id())?,
         group: GroupName::parse(value(GROUP_KEY, "main"))
             .map_err(|invalid| invalid.at("eureka.instance.metadata-map.trimtab.group"))?,
-        zone: Zone::parse(value(ZONE_KEY, ""))
-            .map_err(|invalid| invalid.at("eureka.instance.metadata-map.zone"))?,
-        capacity: capacity.ok_or_else(|| {
-            Invalid::new(
-                "eureka.instance.metadata-map.weight",
-                weight,
-                "must be 1 to 100",
-            )
-        })?,
-        metadata: Metadata::new(metadata(info, &address)).map_err(|invalid| {
-            invalid.at("eureka.instance.metadata-map, with up to 10 pairs of Trimtab,")
-        })?,
+        zone: zone.unwrap_or_default(),
+        capacity: capacity.unwrap_or_default(),
+        metadata,
         address,
         status: match info.status {
             InstanceStatus::Up => DeclaredStatus::Ready,
@@ -219,11 +221,12 @@ fn ttl(lease: LeaseInfo) -> Result<Ttl, Invalid> {
     })
 }
 
-fn metadata(info: &InstanceInfo, address: &Address) -> BTreeMap<String, String> {
-    let mut pairs = info.metadata.clone();
-    pairs.retain(|key, _| {
-        !key.starts_with(PREFIX) && ![GROUP_KEY, ZONE_KEY, WEIGHT_KEY].contains(&key.as_str())
-    });
+/// The pairs that Trimtab needs, and as many of the others as are valid and fit.
+fn metadata<'a>(
+    info: &'a InstanceInfo,
+    address: &Address,
+    mut dropped: Vec<&'a str>,
+) -> Result<Metadata, Invalid> {
     let origin = format!("http://{address}");
     let urls = [
         &info.home_page_url,
@@ -239,12 +242,10 @@ fn metadata(info: &InstanceInfo, address: &Address) -> BTreeMap<String, String> 
                 .to_owned(),
         )
     });
-    let added = [
+    let has_other_ip = !["", &info.host_name].contains(&info.ip_addr.as_str());
+    let needed = [
         (ID_KEY, Some(info.id().to_owned())),
-        (
-            IP_KEY,
-            (!["", &info.host_name].contains(&info.ip_addr.as_str())).then(|| info.ip_addr.clone()),
-        ),
+        (IP_KEY, has_other_ip.then(|| info.ip_addr.clone())),
         (
             SECURE_KEY,
             info.secure_port.is_enabled.then(|| true.to_string()),
@@ -252,14 +253,44 @@ fn metadata(info: &InstanceInfo, address: &Address) -> BTreeMap<String, String> 
         (STARTED_KEY, Some(info.last_updated_timestamp.to_string())),
         (CHANGED_KEY, Some(info.last_dirty_timestamp.to_string())),
         ("trimtab.protocol", Some("http1".to_owned())),
-        (metrics_endpoint::KEY, Some(actuator_metrics(info))),
+        // This reserves room for the list.
+        (DROPPED_KEY, Some("-".repeat(DROPPED_BYTES_MAX))),
     ];
-    for (key, value) in added.into_iter().chain(URL_KEYS.into_iter().zip(urls)) {
-        if let Some(value) = value {
-            pairs.entry(key.to_owned()).or_insert(value);
+    let needed = needed
+        .into_iter()
+        .filter_map(|(key, value)| Some((key.to_owned(), value?)));
+    let mut pairs = BTreeMap::from_iter(needed);
+    let checked = |pairs| {
+        Metadata::new(pairs)
+            .map_err(|invalid| invalid.at("eureka.instance.instance-id or ip-address"))
+    };
+    checked(pairs.clone())?;
+
+    let derived = (URL_KEYS.into_iter().zip(urls))
+        .chain([(metrics_endpoint::KEY, Some(actuator_metrics(info)))])
+        .filter_map(|(key, value)| Some((key, value?)));
+    // These come last, so that they can replace the protocol and the endpoint of the metrics.
+    let of_client = (info.metadata.iter())
+        .map(|(key, value)| (key.as_str(), value.clone()))
+        .filter(|(key, _)| {
+            !key.starts_with(PREFIX) && ![GROUP_KEY, ZONE_KEY, WEIGHT_KEY].contains(key)
+        });
+    for (key, value) in derived.chain(of_client) {
+        let mut more = pairs.clone();
+        more.insert(key.to_owned(), value);
+        if Metadata::new(more.clone()).is_ok() {
+            pairs = more;
+        } else if dropped.len() < DROPPED_BYTES_MAX {
+            dropped.push(key);
         }
     }
-    pairs
+    pairs.remove(DROPPED_KEY);
+    if !dropped.is_empty() {
+        let keys = dropped.join(",");
+        let escaped = keys.escape_default().take(DROPPED_BYTES_MAX);
+        pairs.insert(DROPPED_KEY.to_owned(), escaped.collect());
+    }
+    checked(pairs)
 }
 
 /// The URL of the health check shows the context path and Actuator's base path.

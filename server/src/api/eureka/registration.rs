@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use tonic::Status;
+use tracing::warn;
 use trimtab_registry::command::{
     AdjustInstance, Adjustment, Change, Command, Deregister, KnownRoute, Register, RegisterBatch,
     SetStatus,
@@ -80,6 +81,9 @@ impl Target<'_> {
         context.handle.read_barrier().await?;
         let before = self.local();
         self.check_registration(&command, before.as_deref()).await?;
+        if let Some(keys) = command.instance.metadata.get(mapping::DROPPED_KEY) {
+            warn!(service = %self.service, instance = %self.id, keys, "dropped invalid metadata of a Eureka instance");
+        }
 
         let stored = before
             .as_ref()
@@ -134,7 +138,10 @@ impl Target<'_> {
         let context = self.context();
         self.client.require_service(&self.service)?;
         context.require_caught_up()?;
-        let instance = self.local().ok_or_else(|| self.unknown())?;
+        let Some(instance) = self.local() else {
+            self.registrar.first_minute.note_earlier_client();
+            return Err(self.unknown());
+        };
         self.check_owner(&instance)?;
         let stored = mapping::to_info(&self.service, &instance);
         // A report of DOWN does not store its timestamp.
@@ -296,10 +303,13 @@ impl Target<'_> {
     }
 
     /// As in Eureka, a status ends with its process. Otherwise a rolling restart would leave all
-    /// instances drained.
+    /// instances drained. A client without timestamps registers only at its start or after a lost
+    /// lease, so each of its registrations counts as a new process.
     async fn end_earlier_drain(&self, info: &InstanceInfo) -> Result<(), Status> {
+        let is_new =
+            |reason: &str| info.last_updated_timestamp == 0 || reason != drain_reason(info);
         match self.drain_reason() {
-            Some(reason) if reason.starts_with(DRAIN_REASON) && reason != drain_reason(info) => {
+            Some(reason) if reason.starts_with(DRAIN_REASON) && is_new(reason.as_str()) => {
                 self.adjust(Adjustment::Undrain, "a new process has registered")
                     .await
             }

@@ -10,12 +10,12 @@ use axum::extract::{Path, Query, Request, State};
 use axum::middleware::{map_request, map_response};
 use axum::response::Response;
 use axum::routing::{get, post, put};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Router};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::header::{CONTENT_LENGTH, LOCATION, ORIGIN};
 use http::request::Parts;
-use http::{Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
@@ -24,8 +24,10 @@ use tonic::Status;
 use tracing::info;
 
 use super::bridge::{Bridge, Upstream};
-use super::fetch::Feed;
-use super::instance_info::{Envelope, InstanceInfo, InstanceStatus};
+use super::fetch::{Feed, Wanted, document};
+use super::format::Format;
+use super::instance_info::{InstanceInfo, InstanceStatus};
+use super::mapping;
 use super::registration::Registrar;
 use crate::admission::http_error::HttpError;
 use crate::auth::access::Subject;
@@ -36,6 +38,7 @@ use crate::net::bind;
 use crate::net::listener::Acceptor;
 use crate::net::port::Port;
 use crate::replica::context::Context;
+use crate::replica::errors::from_invalid;
 
 /// How often acks are updated.
 const TICK: Duration = Duration::from_millis(250);
@@ -138,14 +141,18 @@ async fn update_acks(context: &Context) {
 }
 
 fn routes(api: Api) -> Router {
-    let add = |router: Router<_>, apps| {
+    let add = |router: Router<_>, base| {
+        let apps = format!("{base}/apps");
         router
-            .route(apps, get(fetch))
-            .route(&format!("{apps}/"), get(fetch))
-            .route(&format!("{apps}/delta"), get(fetch))
+            .route(&apps, get(all))
+            .route(&format!("{apps}/"), get(all))
+            .route(&format!("{apps}/delta"), get(delta))
+            .route(&format!("{base}/vips/{{name}}"), get(vip))
             .route(
                 &format!("{apps}/{{app}}"),
-                post(register).route_layer(map_response(explain)),
+                post(register)
+                    .route_layer(map_response(explain))
+                    .get(application),
             )
             .route(
                 &format!("{apps}/{{app}}/{{id}}"),
@@ -159,7 +166,7 @@ fn routes(api: Api) -> Router {
                 put(set_status).delete(remove_status),
             )
     };
-    let router = ["/eureka/apps", "/eureka/uncached/apps"]
+    let router = ["/eureka", "/eureka/uncached"]
         .into_iter()
         .fold(Router::new(), add);
     router
@@ -198,12 +205,45 @@ async fn explain(method: Method, mut response: Response) -> Response {
     response
 }
 
-async fn fetch(api: Shared, client: Client, request: Parts) -> Response {
-    let feed = match client.subject {
-        Subject::EurekaPlainText => &api.plain_text,
-        _ => &api.trusted,
-    };
-    feed.respond(&client, &request).await
+impl Api {
+    async fn fetch(&self, client: &ClientConnection, request: &Parts, wanted: Wanted) -> Response {
+        let feed = match client.subject {
+            Subject::EurekaPlainText => &self.plain_text,
+            _ => &self.trusted,
+        };
+        feed.respond(client, request, &wanted).await
+    }
+}
+
+async fn all(api: Shared, client: Client, request: Parts) -> Response {
+    api.fetch(&client, &request, Wanted::All).await
+}
+
+async fn delta(api: Shared, client: Client, request: Parts) -> Response {
+    api.fetch(&client, &request, Wanted::Delta).await
+}
+
+async fn application(
+    api: Shared,
+    client: Client,
+    Path(app): Path<String>,
+    request: Parts,
+) -> Result<Response, HttpError> {
+    let service = mapping::service(&app).map_err(from_invalid)?;
+    Ok(api
+        .fetch(&client, &request, Wanted::Application(service))
+        .await)
+}
+
+/// The `vipAddress` of an instance is always the name of its application.
+async fn vip(
+    api: Shared,
+    client: Client,
+    Path(name): Path<String>,
+    request: Parts,
+) -> Result<Response, HttpError> {
+    let service = mapping::service(&name).map_err(from_invalid)?;
+    Ok(api.fetch(&client, &request, Wanted::Vip(service)).await)
 }
 
 async fn register(
@@ -229,9 +269,10 @@ async fn instance(
     api: Shared,
     client: Client,
     Path((app, id)): InstancePath,
-) -> Result<Json<Envelope>, HttpError> {
+    headers: HeaderMap,
+) -> Result<Response, HttpError> {
     let instance = api.registrar.target(&client, &app, &id)?.get()?;
-    Ok(Json(Envelope { instance }))
+    Ok(document(Format::accepted(&headers), "instance", &instance)?)
 }
 
 async fn renew(

@@ -7,8 +7,8 @@ use trimtab_proto::v1::{
     ListClientsRequest, ListClientsResponse, ListRevokedRequest, ListRevokedResponse,
     PromoteReplicaRequest, PromoteReplicaResponse, ReadmitReplicaRequest, ReadmitReplicaResponse,
     RemoveReplicaRequest, RemoveReplicaResponse, RevokeRequest, RevokeResponse,
-    SaveSnapshotRequest, StatusRequest, StatusResponse, TransferLeadershipRequest,
-    TransferLeadershipResponse,
+    SaveSnapshotRequest, StatusRequest, StatusResponse, TestWebhookRequest, TestWebhookResponse,
+    TransferLeadershipRequest, TransferLeadershipResponse,
 };
 use trimtab_registry::text::Identity;
 
@@ -121,6 +121,13 @@ impl Cluster for ClusterService {
         _request: Request<ListRevokedRequest>,
     ) -> Result<Response<ListRevokedResponse>, Status> {
         Ok(Response::new(self.admin.list_revoked().await?))
+    }
+
+    async fn test_webhook(
+        &self,
+        _request: Request<TestWebhookRequest>,
+    ) -> Result<Response<TestWebhookResponse>, Status> {
+        Ok(Response::new(self.admin.test_webhook().await?))
     }
 
     type SaveSnapshotStream = SnapshotStream;

@@ -12,7 +12,7 @@ use crate::callers::connected::{ConnectionId, DNS};
 pub struct CallerCount {
     pub callers: usize,
     pub confirmed: usize,
-    /// The xDS callers that reject updates.
+    /// The xDS and Eureka callers that reject updates.
     pub rejecting: usize,
     /// The lowest revision that a caller behind has confirmed, apart from DNS and Eureka.
     pub lowest_behind: Option<u64>,

@@ -9,11 +9,21 @@ use trimtab_registry::name::ServiceName;
 
 use super::{Callers, NAMED_MAX, Table, process_key};
 use crate::callers::counts::Origin;
-use crate::callers::eureka::{Audience, CallerId, Fetch};
+use crate::callers::eureka::Audience;
+use crate::callers::eureka::fetch::{Ack, CallerId, Fetch};
+
+/// Why a caller with [`Ack::ignores_hashes`] keeps its first list.
+const IGNORES_HASHES: &str = "it asks only for deltas, which need cookies. Let it fetch full \
+    lists: in eureka-js-client, set shouldUseDelta to false";
 
 impl Callers {
     pub fn record_fetch(&self, now: Duration, audience: Audience, id: CallerId, fetch: Fetch) {
         self.lock().eureka[audience as usize].record(now, id, fetch);
+    }
+
+    /// Whether this replica has recently sent a list to a client of this name without a cookie.
+    pub fn has_served(&self, audience: Audience, name: &str) -> bool {
+        self.lock().eureka[audience as usize].has_served(name)
     }
 
     /// Sets the services of a Eureka list.
@@ -41,7 +51,7 @@ impl Callers {
 }
 
 impl Table {
-    pub(super) fn polling(&self, service: &ServiceName) -> impl Iterator<Item = (&CallerId, u64)> {
+    pub(super) fn polling(&self, service: &ServiceName) -> impl Iterator<Item = Ack<'_>> {
         self.eureka
             .iter()
             .flat_map(move |callers| callers.of(service))
@@ -49,31 +59,29 @@ impl Table {
 
     pub(super) fn polling_acks(&self, service: &ServiceName) -> impl Iterator<Item = CallerAck> {
         let mut callers = Vec::from_iter(self.polling(service));
-        callers.sort_unstable_by_key(|(_, revision)| *revision);
-        callers
-            .into_iter()
-            .enumerate()
-            .map(move |(index, (id, revision))| {
-                let caller_id = format!("{:016x} of {}", id.number, id.name);
-                let ack = CallerAck {
-                    kind: CALLER_KIND.to_owned(),
-                    service: service.to_string(),
-                    revision,
-                    ..CallerAck::default()
-                };
-                if index < NAMED_MAX {
-                    CallerAck {
-                        caller_id,
-                        name: id.name.clone(),
-                        ..ack
-                    }
-                } else {
-                    CallerAck {
-                        secret: process_key(&caller_id, 0),
-                        ..ack
-                    }
+        callers.sort_unstable_by_key(|caller| (!caller.ignores_hashes, caller.revision));
+        callers.into_iter().enumerate().map(move |(index, caller)| {
+            let caller_id = format!("{:016x} of {}", caller.number, caller.name);
+            let ack = CallerAck {
+                kind: CALLER_KIND.to_owned(),
+                service: service.to_string(),
+                revision: caller.revision,
+                refusal: String::from_iter(caller.ignores_hashes.then_some(IGNORES_HASHES)),
+                ..CallerAck::default()
+            };
+            if index < NAMED_MAX {
+                CallerAck {
+                    caller_id,
+                    name: caller.name.to_owned(),
+                    ..ack
                 }
-            })
+            } else {
+                CallerAck {
+                    secret: process_key(&caller_id, 0),
+                    ..ack
+                }
+            }
+        })
     }
 
     /// Updates the numbers for which commands wait if this replica is lost.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use trimtab_registry::printable::is_printable;
 use trimtab_rollout::QueryTarget;
 
-use crate::controllers::http_client::{send, with_causes};
+use crate::http_client::{send, with_causes};
 
 /// The time limit of both queries of a window, with the wait for their turn.
 const TIMEOUT: Duration = Duration::from_secs(10);

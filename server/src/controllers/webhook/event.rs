@@ -1,9 +1,8 @@
 //! The events of the webhook, with their JSON (pure). docs/guides/webhook.md describes them.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde_json::json;
 use trimtab_proto::checksum;
 use trimtab_proto::v1::{Alarm, AlarmKind, Severity};
 use trimtab_registry::command::ConfirmNotification;
@@ -13,14 +12,13 @@ use trimtab_registry::state::Registry;
 
 use crate::admin::describe_rollout::describe;
 use crate::admin::overview::Survey;
+use crate::webhook_sender::Message;
 
 #[derive(Debug)]
 pub(super) struct Event {
     /// Names the rollout or the alarm.
     pub(super) subject: String,
-    pub(super) id: String,
-    pub(super) at_ms: u64,
-    pub(super) body: String,
+    pub(super) message: Message,
     /// What to propose after the delivery.
     pub(super) confirmation: Option<ConfirmNotification>,
 }
@@ -47,6 +45,17 @@ impl Event {
                 ("rollout.stepped_back", format!("stepped back to {share}%"))
             }
             NotificationKind::Held => ("rollout.held", format!("is held at {share}%")),
+            NotificationKind::Paused => ("rollout.paused", format!("is paused at {share}%")),
+            NotificationKind::TakenOver => (
+                "rollout.taken_over",
+                "was taken over, and is no longer judged".to_owned(),
+            ),
+            NotificationKind::CanaryWorse => (
+                "rollout.canary_worse",
+                format!(
+                    "has found that the new release is worse, and it still has {share}% of the calls"
+                ),
+            ),
             NotificationKind::RolledBack => (
                 "rollout.rolled_back",
                 format!("was rolled back at {share}%"),
@@ -74,20 +83,18 @@ impl Event {
         let subject = subject_of(rollout);
         let id = format!("{subject}-{}-{cluster:x}", change.revision);
         Event {
-            body: body(
-                &id,
+            message: Message {
+                id,
                 kind,
-                change.at_ms,
-                &text,
-                &json!({ "rollout": described }),
-            ),
+                at_ms: change.at_ms,
+                text,
+                data: json!({ "rollout": described }),
+            },
             confirmation: Some(ConfirmNotification {
                 id: rollout.id,
                 revision: change.revision,
             }),
-            at_ms: change.at_ms,
             subject,
-            id,
         }
     }
 }
@@ -102,9 +109,12 @@ impl Alarms {
                 .map(|alarm| (Some(&service.service), alarm))
         });
         let all = of_services.chain(survey.alarms.iter().map(|alarm| (None, alarm)));
-        // The survey can be from before this replica's election.
-        let critical = all.filter(|(_, alarm)| {
-            alarm.severity() == Severity::Critical && alarm.kind() != AlarmKind::NoLeader
+        let critical = all.filter(|(_, alarm)| match alarm.kind() {
+            // The survey can be from before this replica's election.
+            AlarmKind::NoLeader => false,
+            // The rollout waits for a deploy job that has ended, and has no event for that.
+            AlarmKind::CheckOverdue => true,
+            _ => alarm.severity() == Severity::Critical,
         });
         let now = critical.map(|(service, alarm)| {
             let key = format!("{service:?} {} {}", alarm.kind, alarm.replica_id);
@@ -129,30 +139,21 @@ impl Alarms {
                     format!("This alarm of {name} has ended. It said: {}", alarm.message),
                 )
             } else {
-                ("alarm.began", format!("Critical alarm of {name}: {alarm}"))
+                ("alarm.began", format!("Alarm of {name}: {alarm}"))
             };
             let id = format!("{subject}-{}", survey.at_ms);
             Event {
-                body: body(
-                    &id,
+                message: Message {
+                    id,
                     kind,
-                    survey.at_ms,
-                    &text,
-                    &json!({ "service": service, "alarm": alarm }),
-                ),
+                    at_ms: survey.at_ms,
+                    text,
+                    data: json!({ "service": service, "alarm": alarm }),
+                },
                 confirmation: None,
-                at_ms: survey.at_ms,
                 subject: subject.clone(),
-                id,
             }
         });
         events.collect()
     }
-}
-
-fn body(id: &str, kind: &str, at_ms: u64, text: &str, data: &Value) -> String {
-    let timestamp =
-        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(at_ms)).to_string();
-    json!({ "id": id, "type": kind, "timestamp": timestamp, "text": text, "data": data })
-        .to_string()
 }

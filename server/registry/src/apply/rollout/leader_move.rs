@@ -77,8 +77,11 @@ impl Registry {
             _ => return Err(RolloutRefusal::Changed.into()),
         };
         if asked.to == Move::Warn {
-            let (kind, message) = (NotificationKind::ControlWorse, &asked.finding.message);
-            rollout.add_notification(kind, message, at.revision(), asked.at_ms);
+            let kind = match asked.finding.cause {
+                Cause::ControlWorse => NotificationKind::ControlWorse,
+                _ => NotificationKind::CanaryWorse,
+            };
+            rollout.add_notification(kind, &asked.finding.message, at.revision(), asked.at_ms);
         }
         rollout.checkpoint = asked.checkpoint.clone();
         Ok(self.finish(at, rollout, done))

@@ -7,7 +7,7 @@ use crate::model::outcome::{Done, Outcome};
 use crate::model::printable::shortened;
 use crate::model::rejection::{Rejection, RolloutRefusal};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Notification, NotificationKind, Rollout, State};
+use crate::model::rollout::{Cause, Notification, NotificationKind, Rollout, State};
 use crate::model::state::Registry;
 
 /// Without a webhook, no notification is ever confirmed.
@@ -44,7 +44,11 @@ impl Rollout {
             (Some(before), _) if self.position() < before.position() => {
                 NotificationKind::SteppedBack
             }
+            (Some(before), _) if self.awaits_operator() && !before.awaits_operator() => {
+                NotificationKind::Paused
+            }
             (Some(before), state) if before.state == state => return,
+            (_, State::TakenOver) => NotificationKind::TakenOver,
             (_, State::Held) => NotificationKind::Held,
             (_, State::RolledBack) => NotificationKind::RolledBack,
             (_, State::Done) => NotificationKind::Shipped,
@@ -52,6 +56,11 @@ impl Rollout {
         };
         let message = self.finding.message.clone();
         self.add_notification(kind, &message, self.revision, self.changed_at_ms);
+    }
+
+    /// A pause for the check of a deploy job ends without a person.
+    fn awaits_operator(&self) -> bool {
+        self.state == State::Paused && self.finding.cause != Cause::Check
     }
 
     /// Adds a notification with the current share.

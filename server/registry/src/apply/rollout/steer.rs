@@ -9,7 +9,7 @@ use crate::model::name::ServiceName;
 use crate::model::outcome::{Done, Outcome, Routed};
 use crate::model::rejection::{Rejection, RolloutRefusal, percent};
 use crate::model::revision::{Position, Revision};
-use crate::model::rollout::{Action, Canary, Cause, Finding, NotificationKind, Rollout, State};
+use crate::model::rollout::{Action, Canary, Cause, Finding, Rollout, State};
 use crate::model::route::shares;
 use crate::model::state::Registry;
 
@@ -106,13 +106,7 @@ impl Registry {
             }
             (Action::Pause, _) if rollout.is_live() => {
                 let finding = by_operator("paused", change);
-                let done = self.set_state(at, rollout, State::Paused, finding, change);
-                // A check had no answer. No person has asked for this pause.
-                if asked.checked_step.is_some() {
-                    let (kind, message) = (NotificationKind::Held, rollout.finding.message.clone());
-                    rollout.add_notification(kind, &message, at.revision(), change.at_ms);
-                }
-                Ok(done)
+                Ok(self.set_state(at, rollout, State::Paused, finding, change))
             }
             (Action::Resume, State::Paused) => {
                 if matches!(rollout.finding.cause, Cause::Check | Cause::PauseAt) {

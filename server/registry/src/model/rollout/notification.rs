@@ -33,4 +33,10 @@ pub enum NotificationKind {
     Shipped,
     /// A control is worse than its canary, so a rollback may do harm.
     ControlWorse,
+    /// It is paused, and waits for an operator.
+    Paused,
+    /// An operator has changed the weights, which has ended it.
+    TakenOver,
+    /// A canary is worse than its control, but the rollout may not or cannot roll it back.
+    CanaryWorse,
 }

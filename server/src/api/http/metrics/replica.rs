@@ -185,6 +185,12 @@ fn register_clients(registry: &mut Registry, metrics: &Metrics) {
     }
     let help = "Lines that were not written to the log or the audit file";
     registry.register("dropped_lines", help, dropped);
+    let failures = context
+        .webhook
+        .as_ref()
+        .map(|sender| sender.failures.clone());
+    let help = "Requests to the webhook that have failed";
+    registry.register("webhook_failures", help, failures.unwrap_or_default());
     metrics.admission.requests.register(registry);
 }
 

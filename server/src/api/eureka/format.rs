@@ -1,0 +1,155 @@
+//! Eureka's two formats. Its XML has the structure of its JSON: a key with `@` is an attribute,
+//! and the key `$` is the text of an element.
+
+use std::io::{self, Write};
+
+use http::HeaderMap;
+use http::header::ACCEPT;
+use quick_xml::escape::unescape;
+use quick_xml::events::{BytesEnd, BytesStart, BytesText, Event};
+use quick_xml::{Reader, Writer};
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+/// An instance has at most four levels of elements.
+const DEPTH_MAX: usize = 8;
+
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub(super) enum Format {
+    Json,
+    Xml,
+}
+
+impl Format {
+    /// As Eureka's own server does, this chooses XML unless the client names JSON.
+    pub(super) fn accepted(headers: &HeaderMap) -> Format {
+        let mut accepted = (headers.get_all(ACCEPT).iter()).flat_map(|value| value.to_str());
+        if accepted.any(|value| value.contains("json")) {
+            Format::Json
+        } else {
+            Format::Xml
+        }
+    }
+
+    pub(super) fn content_type(self) -> &'static str {
+        match self {
+            Format::Json => "application/json",
+            Format::Xml => "application/xml",
+        }
+    }
+
+    /// Writes a document whose root has this name.
+    pub(super) fn write(
+        self,
+        root: &str,
+        content: &impl Serialize,
+        output: &mut dyn Write,
+    ) -> io::Result<()> {
+        match self {
+            Format::Json => Ok(serde_json::to_writer(
+                output,
+                &serde_json::json!({ root: content }),
+            )?),
+            Format::Xml => {
+                let content = serde_json::to_value(content)?;
+                write_element(&mut Writer::new(output), root, &content)
+            }
+        }
+    }
+}
+
+/// Leaves out each key that is no XML name. Metadata can have such keys, and one of them would make
+/// the whole list unreadable.
+fn write_element(writer: &mut Writer<&mut dyn Write>, name: &str, value: &Value) -> io::Result<()> {
+    let mut start = BytesStart::new(name);
+    match value {
+        Value::Array(items) => {
+            return (items.iter()).try_for_each(|item| write_element(writer, name, item));
+        }
+        Value::Object(fields) => {
+            for (key, value) in fields {
+                if let Some(key) = key.strip_prefix('@').filter(|key| is_name(key)) {
+                    start.push_attribute((key, text(value).as_str()));
+                }
+            }
+            writer.write_event(Event::Start(start))?;
+            for (key, value) in fields {
+                if key == "$" {
+                    writer.write_event(Event::Text(BytesText::new(&text(value))))?;
+                } else if is_name(key) {
+                    write_element(writer, key, value)?;
+                }
+            }
+        }
+        value => {
+            writer.write_event(Event::Start(start))?;
+            writer.write_event(Event::Text(BytesText::new(&text(value))))?;
+        }
+    }
+    writer.write_event(Event::End(BytesEnd::new(name)))
+}
+
+/// A colon is left out, because parsers would look for its namespace.
+fn is_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_')
+        && (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        && !name.starts_with("xmlns")
+}
+
+/// XML has no escape for most control characters.
+fn text(value: &Value) -> String {
+    let is_forbidden =
+        |letter: char| letter.is_control() || matches!(letter, '\u{fffe}' | '\u{ffff}');
+    match value {
+        Value::String(text) => text.replace(is_forbidden, ""),
+        other => other.to_string(),
+    }
+}
+
+/// Reads an XML document as its JSON. Empty elements are left out.
+pub(super) fn xml_to_json(document: &str) -> Result<Value, String> {
+    let mut reader = Reader::from_str(document);
+    reader.config_mut().expand_empty_elements = true;
+    // The fields and the text of the current element, and of the elements around it.
+    let (mut current, mut outer) = ((Map::new(), String::new()), Vec::new());
+    loop {
+        match reader.read_event().map_err(|error| error.to_string())? {
+            Event::Start(_) if outer.len() >= DEPTH_MAX => {
+                return Err(format!("it has more than {DEPTH_MAX} levels"));
+            }
+            Event::Start(start) => {
+                let attributes = start.attributes().flatten().map(|attribute| {
+                    let (key, value) = (attribute.key.as_ref(), &attribute.value);
+                    (format!("@{key}"), Value::from(value.as_ref()))
+                });
+                outer.push(std::mem::replace(
+                    &mut current,
+                    (attributes.collect(), String::new()),
+                ));
+            }
+            Event::Text(text) => current.1.push_str(&text),
+            Event::CData(text) => current.1.push_str(&text),
+            Event::GeneralRef(name) => {
+                let reference = format!("&{};", &*name);
+                current.1 += &unescape(&reference).map_err(|error| error.to_string())?;
+            }
+            Event::End(end) => {
+                let parent = outer.pop().unwrap_or_default();
+                let (mut fields, text) = std::mem::replace(&mut current, parent);
+                let value = match text.trim() {
+                    "" if fields.is_empty() => continue,
+                    "" => Value::Object(fields),
+                    text if fields.is_empty() => Value::from(text),
+                    text => {
+                        fields.insert("$".to_owned(), text.into());
+                        Value::Object(fields)
+                    }
+                };
+                current.0.insert(end.name().as_ref().to_owned(), value);
+            }
+            Event::Eof if outer.is_empty() => return Ok(Value::Object(current.0)),
+            Event::Eof => return Err("an element is not closed".to_owned()),
+            _ => {}
+        }
+    }
+}

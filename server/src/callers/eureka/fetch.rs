@@ -1,0 +1,63 @@
+//! What a replica knows about the requests for a Eureka list.
+
+#[derive(Clone, Debug, Eq, Hash, PartialEq)]
+pub struct CallerId {
+    /// From the cookie of the request, or else from the one that the response offers.
+    pub number: u64,
+    /// The identity, the host and the program of the client. So another client cannot use the
+    /// number.
+    pub name: String,
+}
+
+/// One request for the list, and its response.
+#[derive(Clone, Copy, Debug)]
+pub struct Fetch {
+    pub scope: Scope,
+    pub has_cookie: bool,
+    pub has_cache: bool,
+    /// The sequence number in the cookie, if it is from this list.
+    pub returned: Option<u64>,
+    /// `None`: the response has no list.
+    pub sent: Option<Version>,
+    /// Whether the response is an error.
+    pub is_refused: bool,
+}
+
+/// What a client asks for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Scope {
+    All,
+    Delta,
+    OneService,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Version {
+    /// Rises when an entry of the list changes.
+    pub sequence: u64,
+    /// The list has all changes up to this revision.
+    pub revision: u64,
+}
+
+/// What a replica has concluded from the requests of one caller.
+#[derive(Debug)]
+pub struct Ack<'a> {
+    pub number: u64,
+    pub name: &'a str,
+    /// The caller uses no list that is older than this revision.
+    pub revision: u64,
+    /// Whether it asks only for deltas, although they have a wrong hash.
+    pub ignores_hashes: bool,
+}
+
+impl Fetch {
+    /// Whether the request shows that the client has a list already.
+    pub fn has_list(&self) -> bool {
+        self.scope == Scope::Delta || self.has_cookie
+    }
+
+    /// Whether the response was the delta that should make the client fetch the full list.
+    pub(super) fn is_wrong_delta(&self) -> bool {
+        self.scope == Scope::Delta && self.sent.is_none() && !self.is_refused
+    }
+}
